@@ -5,7 +5,7 @@ use core::time::Duration;
 
 use crate::failure::Failed;
 
-/// Why nothing more will come of a batch.
+/// Why a batch will deliver no more outcomes.
 #[derive(Debug, Clone, PartialEq)]
 pub enum BatchEnd {
     /// Every task has ended.
@@ -13,9 +13,9 @@ pub enum BatchEnd {
         /// The failure of the tasks that have no outcome.
         rest: Option<Failed>,
     },
-    /// The cluster does not take the batch.
+    /// The cluster has rejected the batch.
     Refused(String),
-    /// The cluster does not take the program.
+    /// The cluster has rejected the program.
     ProgramRefused(String),
     /// The session's lease had run out.
     Expired,
@@ -31,7 +31,7 @@ pub enum BatchEnd {
         /// Why coordinators stopped, if they reported it.
         fatal_error: Option<String>,
     },
-    /// The cluster was in this process and has ended.
+    /// The embedded cluster has stopped, for this reason.
     Lost(String),
     /// The session has ended.
     Closed,

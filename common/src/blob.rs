@@ -21,7 +21,7 @@ pub use crate::id::{BlobId, ChunkId};
 /// broadcast can be forwarded while it still arrives.
 pub const CHUNK_BYTES: u32 = 1 << 20;
 
-/// Most chunks of a blob: 16 TiB, with a manifest of 512 MiB.
+/// The maximum number of chunks of a blob. That is 16 TiB, with a manifest of 512 MiB.
 pub const CHUNKS_MAX: u32 = 1 << 24;
 
 impl ChunkId {

@@ -38,13 +38,13 @@ pub fn key_of(strings: &[&[u8]]) -> Option<CacheKey> {
 /// A selection of cached results.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheSelection {
-    /// All that the requester may see.
+    /// All results that the requester may see.
     All,
-    /// Those of a namespace.
+    /// The results in a namespace.
     Namespace(String),
-    /// Those of a function, in all its versions.
+    /// The results of a function, in all its versions.
     Function { namespace: String, function: String },
-    /// That of one call.
+    /// The result of one call.
     Call {
         namespace: String,
         function: String,
@@ -141,7 +141,7 @@ pub enum CacheRequest {
 pub enum CacheResponse {
     /// The response to [`CacheRequest::Functions`].
     Functions {
-        /// Largest first; at most [`FUNCTIONS_SHOWN_MAX`].
+        /// At most [`FUNCTIONS_SHOWN_MAX`] functions, those that use the most space first.
         functions: Vec<CachedFunction>,
         /// Number of functions left out.
         more: u64,

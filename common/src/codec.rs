@@ -14,8 +14,7 @@ use bincode::enc::write::{SizeWriter, Writer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Most memory that decoding one value may ask for, counted as bincode counts it (in-memory size).
-/// A frame's head is at most 1 MiB on the wire; eight-byte numbers of one byte each grow eightfold.
+/// The maximum memory that decoding one value may allocate, as bincode counts it. A frame's head is at most 1 MiB on the wire, and a one-byte varint can grow to eight bytes in memory.
 pub const DECODE_BYTES_MAX: usize = 16 << 20;
 
 /// The limit for snapshots of the replicated state. They are our own and a digest is checked before decoding, but the

@@ -61,7 +61,7 @@ impl DependencyKind {
 pub struct EarlierTries {
     /// The task's index in its batch.
     pub index: u32,
-    /// Differs in each round of a recurring task; 0 in the first.
+    /// The round of a recurring task. It is 0 in the first round, and differs in each later one.
     pub round: u32,
     /// Its earlier calls that ended without a value, sorted by id. These are submitted as new batches.
     pub failed: Vec<BatchId>,
@@ -107,7 +107,7 @@ pub struct OutcomeReply {
 pub enum StandIn {
     /// The argument is in a blob.
     Blob(BlobRef),
-    /// The argument is built from outcomes, which are sent with the task ([`Need::Value`]).
+    /// The argument is built from outcomes, which are sent with the task ([`DependencyKind::Value`]).
     Outcomes(Filling),
 }
 
@@ -129,7 +129,7 @@ pub const TASK_ID_BYTES: usize = 20;
 const BLOB_TAG: u8 = 0;
 /// First byte of a filling.
 const OUTCOMES_TAG: u8 = 1;
-/// Bytes of a filling before its tasks: the kind, the function, and whether it is plain.
+/// The size of an encoded [`Filling`] before its task ids: the tag, the function, and `is_passthrough`.
 const FILLING_HEAD_BYTES: usize = 1 + 2 + 8 + 1;
 
 impl TaskId {

@@ -31,7 +31,7 @@ pub enum Cause {
         /// The backtrace, shortened, where one was captured.
         backtrace: String,
     },
-    /// The task killed its executor process, alone and repeatedly.
+    /// The task has repeatedly crashed its executor process, even when it ran alone.
     ExecutorDied {
         /// The signal that ended the process.
         signal: Option<i32>,
@@ -68,7 +68,7 @@ pub enum Cause {
     Abandoned,
     /// An argument does not decode as the function's parameter.
     BadArgument {
-        /// Which, from 0. Messages count from 1.
+        /// The argument's index, from 0. Messages count from 1.
         position: u8,
         /// Both types, and the codec's error.
         message: String,
@@ -80,12 +80,12 @@ pub enum Cause {
     },
     /// The program cannot run on the worker, or has no such function.
     Program { message: String },
-    /// No worker can ever hold it.
+    /// No worker has the resources that the task needs.
     Unplaceable {
         /// The resources needed and available.
         message: String,
     },
-    /// No copy is left of data that it uses.
+    /// No copy is left of data that the task uses.
     BlobLost {
         /// Which data, and which nodes were asked.
         message: String,
@@ -99,7 +99,7 @@ pub enum Cause {
     },
     /// Its worker could not provide data that it uses, for example because the store is full.
     Unlent { message: String },
-    /// It returned, but the worker that stored its result does not deliver it.
+    /// The task has returned, but its result cannot be fetched from the worker that stored it.
     ResultLost { message: String },
     /// It did not run, because an execution whose value it takes ended without one.
     DependencyFailed {
@@ -113,7 +113,7 @@ pub enum Cause {
         /// Which outcome, and what to do.
         message: String,
     },
-    /// It would wait for itself.
+    /// The task would wait for itself.
     Cycle {
         /// The executions that form the cycle.
         message: String,

@@ -8,11 +8,10 @@ use alloc::vec::Vec;
 
 use crate::wire::note::{NOTES_MAX, Note};
 
-/// Most bytes of a job's first findings, and likewise of its latest. The first have what all tasks lack, and the latest are those
-/// that may not have arrived.
+/// The size limit for a job's first findings, and separately for its latest. The first ones show what all tasks lack, and the latest may not have reached the program yet.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The findings of one job that are kept to be repeated.
+/// The findings of one job, which are kept so that they can be sent again.
 #[derive(Debug, Default)]
 pub struct Findings {
     first: Vec<Note>,
@@ -34,7 +33,7 @@ impl Findings {
         }
     }
 
-    /// All of them in their order, in lists that each fit a message.
+    /// All findings in order, split into lists that each fit into a message.
     pub fn messages(&self) -> impl Iterator<Item = Vec<Note>> {
         let (older, newer) = self.latest.as_slices();
         [&self.first, older, newer].into_iter().flat_map(|all| all.chunks(NOTES_MAX)).map(Vec::from)

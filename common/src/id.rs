@@ -158,7 +158,7 @@ counted_id! {
     SegmentId(u64), "a segment id"
 }
 counted_id! {
-    /// A session's request that has no other id to deduplicate it, as a batch has.
+    /// Identifies a session's request for deduplication, if it has no other id such as a batch id.
     RequestId(u64), "a request id"
 }
 counted_id! {
@@ -199,7 +199,7 @@ impl BatchId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId {
     pub batch: BatchId,
-    /// From 0.
+    /// The task's index in its batch, from 0.
     pub index: u32,
 }
 

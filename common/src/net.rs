@@ -12,8 +12,7 @@
 //! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way over a QUIC stream. The embedded
 //!   cluster has a [`channel`] in its place.
 //! * [`handshake`] turns a fresh stream into a link after [`access`] has said that this role may open it.
-//! * [`place`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them, [`roster`] tracks which
-//!   links should exist, and [`complaint`] rate-limits warnings about missing ones.
+//! * [`host_port`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them, [`roster`] tracks which links should exist, and [`log_throttle`] rate-limits warnings about missing ones.
 //! * [`random`] reads the system's random bytes, and [`local`] runs a single-threaded runtime.
 //!
 //! **There is no insecure mode.** An [`endpoint::Endpoint`] cannot be made without an
@@ -49,7 +48,7 @@ pub mod tls;
 mod transport;
 pub mod tunnel;
 
-/// `advice` if the error is of the `kind` that it helps with, and otherwise nothing.
+/// Returns `advice` if the error is of this `kind`, and otherwise an empty string.
 fn hint(error: &std::io::Error, kind: std::io::ErrorKind, advice: &'static str) -> &'static str {
     if error.kind() == kind { advice } else { "" }
 }

@@ -20,9 +20,9 @@ use variables::Variables;
 pub struct BatchOptions {
     /// Extra environment variables of its executors. The leader reads none of them.
     pub env: Variables,
-    /// `None`: its executors serve any job of the program, and run other tasks while one waits.
+    /// How the batch's executors are isolated. With `None`, they serve any job of the program, and run other tasks while one waits.
     pub isolation: Option<Isolation>,
-    /// The calls of one job with equal numbers go to the same worker, and so find what the earlier ones have left there.
+    /// Calls of one job with the same number go to the same worker, where they find the state that earlier ones have left.
     pub affinity: Option<u64>,
     /// See [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
     pub cache_step: Option<CacheStep>,
@@ -42,8 +42,7 @@ impl BatchOptions {
         Self { cache_step: None, speculates: false, ..self.clone() }
     }
 
-    /// The most pieces of an executor with so many threads. Calls that arrive one by one are a piece each, and may all have to
-    /// run at once.
+    /// The maximum number of task ranges that an executor with this many threads holds. Calls that arrive one by one are a range each, and may all have to run at once.
     pub const fn pieces_max(&self, threads: u32) -> usize {
         let is_wide = self.has_many_threads && threads as usize > PIECES_MAX;
         if is_wide { WIDE_PIECES_MAX } else { PIECES_MAX }
@@ -64,20 +63,20 @@ pub struct Trees {
 /// How a worker finds a tree.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tree {
-    /// Its id, and the marks by which a worker tells whether it sees the same files. `None` if the batch has no such tree.
+    /// The tree's id, and fingerprints by which a worker checks whether it sees the same files. `None` if the batch has no such tree.
     pub stamp: Option<String>,
-    /// The blob of its listing, for a job that does without its program.
+    /// The blob with the tree's listing, for a job that runs on without its program.
     pub listing: Option<BlobRef>,
 }
 
-/// What an executor's tasks have in common, beside their program. An interpreter's globals belong to the whole process.
+/// Which tasks may share an executor process. This matters because an interpreter's globals belong to the whole process.
 ///
-/// Such an executor ends with its job, and its temporary files outlive it.
+/// An isolated executor ends with its job, and its temporary files outlive it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Isolation {
-    /// They are of one job.
+    /// The executor runs only tasks of one job.
     Job,
-    /// They are of one job, and none starts while another waits.
+    /// The executor runs only tasks of one job, and starts none while another waits.
     Task,
 }
 

@@ -21,14 +21,14 @@ pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outputs<'a> {
     Inline(&'a [u8]),
-    /// The outcome's [`Names`] list this blob, so that it is kept like an array.
+    /// The outcome's [`ResultRefs`] list this blob, so that it is kept like an array.
     Stored(BlobRef),
 }
 
 /// A file or directory in an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Absolute, as on the program's machine.
+    /// The absolute path on the program's machine.
     pub path: Vec<u8>,
     /// `None` for a directory.
     pub file: Option<Contents>,
@@ -43,7 +43,7 @@ pub struct Contents {
 }
 
 impl<'a> Outputs<'a> {
-    /// Those of a row of outcomes, if it has any.
+    /// The outputs of one row of an outcome segment, if it has any.
     pub fn of_row(segment: &'a Segment, row: u32) -> Option<Self> {
         match ResultRefs::split(segment.names(row)?).ok()?.1.split_first()? {
             (0, archive) => Some(Self::Inline(archive)),
@@ -51,13 +51,13 @@ impl<'a> Outputs<'a> {
         }
     }
 
-    /// Those of all rows, each with its row.
+    /// The outputs of all rows, each with its row number.
     pub fn all(segment: &'a Segment) -> impl Iterator<Item = (u32, Self)> {
         let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
         rows.filter_map(|row| Some((row, Self::of_row(segment, row)?)))
     }
 
-    /// Appends them to the encoded `names` of their outcome.
+    /// Appends the outputs to `names`, the encoded [`ResultRefs`] of their outcome.
     pub fn write(self, names: &mut Vec<u8>) {
         match self {
             Self::Inline(archive) => {

@@ -14,7 +14,7 @@ pub struct PagedMap<T> {
     pages: BTreeMap<u64, Box<Page<T>>>,
 }
 
-/// The values of `PAGE` consecutive keys.
+/// The values of `PAGE_SLOTS` consecutive keys.
 #[derive(Debug, Clone, Default)]
 struct Page<T> {
     /// One bit per slot.

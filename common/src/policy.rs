@@ -46,16 +46,15 @@ pub struct Policy {
     pub deadline_ms: Option<u64>,
     /// How long each task may take from its submission, including all waits, tries and rounds.
     pub task_deadline_ms: Option<u64>,
-    /// Higher first.
+    /// Tasks with a higher priority start first.
     pub priority: i16,
     /// What each task needs.
     pub resources: Resources,
     /// Whether a task that was started may be started again after its worker was lost.
     pub idempotent: bool,
-    /// What kind of executor.
+    /// Whether the tasks run in processes or in threads.
     pub prefer: Prefer,
-    /// Cap on tasks that run at once: positive as it is; -1 all slots of the cluster, -2 all but one,
-    /// and so on, never below 1.
+    /// The limit on tasks that run at once. -1 means all slots of the cluster, -2 all but one, and so on, but at least one.
     pub n_jobs: i32,
     /// A fixed number of tasks per range; `None` adapts it.
     pub batch_size: Option<u32>,
@@ -105,13 +104,12 @@ impl Policy {
         self.delay_ms.unwrap_or(ROUND_WAIT_MS)
     }
 
-    /// Whether the segments of a batch that is not kept may travel over direct links. The cache reads segments, and a task
-    /// that must not run twice should not depend on more links than it has to.
+    /// Whether segments may travel over direct links, in a batch whose outcomes the cluster does not keep. The cache must read the segments, and a task that must not run twice should depend on as few links as possible.
     pub const fn may_bypass_log(&self) -> bool {
         self.idempotent && self.caching.is_none()
     }
 
-    /// Whether only a cluster can follow it. A caller's own thread cannot be stopped, holds no resources, and has no cache.
+    /// Whether only a cluster can enforce this policy. A caller's own thread cannot be stopped, holds no resources, and has no cache.
     pub fn needs_cluster(&self) -> bool {
         self.timeout_ms.or(self.deadline_ms).or(self.task_deadline_ms).is_some()
             || self.caching.is_some()
@@ -136,7 +134,7 @@ pub enum EqualCalls {
     Memo,
     /// Unstarted calls with the same function and key share the newest one.
     Defer {
-        /// A hash of the key; `None`: the arguments.
+        /// A hash of the key. With `None`, the arguments are the key.
         key: Option<[u8; 16]>,
     },
 }
@@ -191,7 +189,7 @@ pub struct BatchSpec {
     pub name: String,
     /// The function table. The tags of argument segments index it.
     pub functions: Vec<Function>,
-    /// How to run them.
+    /// How to run the tasks.
     pub policy: Policy,
     pub options: BatchOptions,
 }
@@ -206,7 +204,7 @@ impl BatchSpec {
         }
     }
 
-    /// The step of a cached call that each task is. `None`: the tasks are computed by workers.
+    /// The cache step that the batch's tasks perform, or `None` if workers compute them as usual.
     pub fn cache_step(&self) -> Option<CacheStep> {
         self.policy.caching.as_ref().and(self.options.cache_step)
     }

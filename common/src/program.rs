@@ -43,8 +43,7 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// The `glibc` of a script that runs on any processor. Releases before 0.1.2 read it as a need that every glibc meets, and
-    /// keep to `arch`.
+    /// The `glibc` value that marks a script which runs on any processor. Releases before 0.1.2 read it as a requirement that every glibc meets, and still check `arch`.
     pub const PORTABLE: Option<(u16, u16)> = Some((0, 0));
 
     /// Whether a program built for `self` suits this processor.

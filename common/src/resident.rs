@@ -16,7 +16,7 @@ use crate::failure::{Cause, Failed};
 use crate::id::{AttemptId, BootId, TaskId, WorkerId};
 use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
 
-/// Names a value. Another attempt of the same task may have made other bytes.
+/// Identifies a value. It includes the attempt, because another attempt of the same task may have produced other bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ValueId {
     pub task: TaskId,
@@ -30,7 +30,7 @@ pub struct Replica {
     pub boot: BootId,
 }
 
-/// The string of a [`RESIDENT`] outcome.
+/// The content of a [`RESIDENT`] outcome, which says where the value is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resident {
     pub id: ValueId,
@@ -60,7 +60,7 @@ impl Resident {
         rows.filter_map(|row| Self::from_outcome(RESIDENT, segment.value(row)?.1)).collect()
     }
 
-    /// What a reader is told if nobody has the value.
+    /// The error message for a value that no worker has any more.
     pub fn lost_message(&self) -> String {
         let (task, [one, other]) = (self.id.task, self.replicas.map(|replica| replica.worker));
         format!(

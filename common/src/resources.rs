@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 /// are counts of whatever the operator names ("gpu", "licence").
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Resources {
-    /// Slots.
+    /// Number of slots.
     pub cpus: u32,
     /// Bytes of memory; 0 = not counted.
     pub memory_bytes: u64,
-    /// Counted things by name.
+    /// The amount of each custom resource, by name.
     pub custom: BTreeMap<String, u32>,
 }
 
@@ -25,7 +25,7 @@ impl Default for Resources {
 }
 
 impl Resources {
-    /// Just slots.
+    /// Resources that consist only of `cpus` slots.
     pub const fn cpus(cpus: u32) -> Self {
         Self { cpus, memory_bytes: 0, custom: BTreeMap::new() }
     }
@@ -95,7 +95,7 @@ impl Resources {
     }
 }
 
-/// An amount of memory, for people.
+/// A number of bytes that displays as MiB or GiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemorySize(pub u64);
 

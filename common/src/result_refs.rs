@@ -12,7 +12,7 @@ use crate::codec::{self, DecodeError};
 use crate::id::WorkerId;
 use crate::segment::{DONE, STORED};
 
-/// Most handles in one result: about 700 KiB, which fit a log entry beside a result of 1 MiB.
+/// The maximum number of handles in one result. They take about 700 KiB, which fit a log entry beside a result of 1 MiB.
 pub const RESULT_REFS_MAX: usize = 1 << 14;
 
 /// The arrays that one result refers to.
@@ -21,7 +21,7 @@ pub struct ResultRefs {
     /// The worker that ran the task and holds the blobs that it made. `None` for a cached result, whose blobs may be
     /// anywhere.
     pub worker: Option<WorkerId>,
-    /// Each content once, and whether the task's worker has stored it as a result.
+    /// Each distinct blob or file, and whether the task's worker has stored it as a result.
     pub contents: Vec<(Content, bool)>,
     /// Whether the task has called other tasks. Running it again would repeat those calls.
     pub has_called: bool,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// The role named in a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
-    /// A Raft node. Its key is full power over the cluster.
+    /// A Raft node. Its key gives full control of the cluster.
     Coordinator,
     /// The daemon of one machine.
     Worker,

@@ -116,7 +116,7 @@ impl SegmentBuilder {
         self.tasks
     }
 
-    /// The codec that was given.
+    /// The codec that was passed to [`Self::new`].
     pub const fn codec(&self) -> u8 {
         self.codec
     }
@@ -232,7 +232,7 @@ impl Run {
         self.lengths.as_ref().map_or(&self.ends, |lengths| &lengths[..usize::from(self.arity)])
     }
 
-    /// Its length in a segment.
+    /// The encoded length of the run.
     fn bytes(&self) -> usize {
         RUN_HEADER_BYTES + size_of_val(self.column()) + self.payload.len()
     }
@@ -465,8 +465,7 @@ impl Segment {
         Ok(out.into())
     }
 
-    /// Builds one segment of the rows of several. `None` if their codecs differ, or one is corrupt or a stub: the first
-    /// row of a stub speaks for all.
+    /// Concatenates the rows of several segments. Returns `None` if their codecs differ, or if one is corrupt or a stub. Stubs cannot be merged because only their first row is read.
     pub fn concat<'a>(segments: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
         let mut builder = None;
         for bytes in segments {

@@ -2,8 +2,7 @@
 //!
 //! The standard B-tree takes half a second to compile for each pair of key and value types, and the state machines use over a hundred pairs. These types have the same behaviour and order, with a quarter of the code. The entries are in a list of sorted chunks. A lookup is two binary searches. An update moves entries within one chunk, and only rarely changes the list.
 //!
-//! A B-tree is a fifth faster up to a thousand entries, and two to three times as fast at a million. So it remains where each
-//! range or each of millions of tasks costs an entry, and in the state, whose maps are public.
+//! A B-tree is a fifth faster up to a thousand entries, and two to three times as fast at a million. So B-trees are still used for maps with an entry per range or per task, and for the public maps of the replicated state.
 
 mod set;
 #[cfg(test)]
@@ -25,7 +24,7 @@ const CHUNK_ENTRIES_MIN: usize = if cfg!(test) { 4 } else { 32 };
 /// A chunk's number and an index in it. The index may be the chunk's length.
 type Position = (usize, usize);
 
-/// The part of `BTreeMap`'s interface that the machines use.
+/// A sorted map with the subset of `BTreeMap`'s interface that the state machines use.
 #[derive(Clone)]
 pub struct SortedMap<K, V> {
     /// A chunk is empty only if it is the only one.
@@ -84,7 +83,7 @@ impl<K, V> SortedMap<K, V> {
         self.chunks.dedup_by(|next, chunk| merge(chunk, next, entries_max));
     }
 
-    /// Chunks grow with their number, so that moving the list stays as cheap as moving entries.
+    /// The chunk size grows with the number of chunks, so that shifting the list of chunks stays as cheap as shifting the entries of one.
     fn chunk_entries_max(&self) -> usize {
         let by_size = CHUNK_BYTES_MAX / size_of::<(K, V)>().max(1);
         by_size.max(CHUNK_ENTRIES_MIN).max(self.chunks.len() / 256)
@@ -187,7 +186,7 @@ impl<K: Ord, V> SortedMap<K, V> {
         iter
     }
 
-    /// The position before `key`, or `behind` it.
+    /// The position just before `key`, or just after it if `after` is set.
     fn bound_position(&self, key: &K, after: bool) -> Position {
         match self.find(key) {
             Ok((chunk, index)) => (chunk, index + usize::from(after)),

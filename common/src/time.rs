@@ -1,4 +1,4 @@
-//! Time as data. Nothing here can read a clock: the shells do and hand the value in.
+//! Time as plain data. Nothing here reads a clock: the event loops do that, and pass the value in.
 
 use core::ops::{Add, Sub};
 use core::time::Duration;
@@ -32,8 +32,7 @@ impl Sub for Instant {
     }
 }
 
-/// A moment of the cluster, in milliseconds: stamped into each log entry by the leader's monotonic
-/// clock, never backwards. It may run late, never early.
+/// Cluster time in milliseconds. The leader stamps it on each log entry from its monotonic clock. It never goes backwards, and may run slower than real time but never faster.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]

@@ -46,7 +46,7 @@ pub struct UnixSeconds(pub u64);
 pub struct Token {
     /// The role of the identities that it issues.
     pub role: Role,
-    /// Their name. If `None`, the joiner chooses it.
+    /// The name of the identities that it issues. If `None`, the joining node chooses the name.
     pub name: Option<String>,
     /// Remaining uses.
     pub uses: u32,

@@ -1,4 +1,4 @@
-//! What the machines report when they check themselves, as tests and the simulator have them do after each step.
+//! The error of the state machines' invariant checks, which tests and the simulator run after each step.
 
 use alloc::string::String;
 

@@ -150,8 +150,7 @@ impl Authority {
 
     /// Issues an identity. It can be used directly, or written to `directory` with [`IdentityFiles::save`].
     ///
-    /// The certificate serves as client and as server, names the role's host name and carries role and
-    /// name as a URI. Key and `reset.key` are drawn afresh.
+    /// The certificate is valid for both TLS client and server. It has the role's host name, and carries role and name as a URI. The key and `reset.key` are newly generated.
     pub fn issue(
         &self,
         role: Role,

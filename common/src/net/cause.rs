@@ -101,7 +101,7 @@ pub enum Cause {
     Quic { detail: String },
 }
 
-/// The code in a peer's close.
+/// The code with which a peer has closed a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerCode {
     Known(CloseCode),

@@ -7,8 +7,7 @@ use crate::frame::PROTOCOL_VERSION;
 
 /// One end of a channel between two loops of a process.
 ///
-/// It is unbounded, as the queue before a link is: two loops that both wait for room would deadlock. The protocol limits what is
-/// queued, by the credits for arguments and outcomes and by the ranges that a worker may hold.
+/// The channel is unbounded, like a link's send queue, because two loops that both wait for room would deadlock. The protocol limits what is queued, by the credits for arguments and outcomes and by the ranges that a worker may hold.
 #[derive(Debug)]
 pub struct Channel<Out, In> {
     /// The peer sees the end once this sender and its clones are dropped.
@@ -17,14 +16,13 @@ pub struct Channel<Out, In> {
 }
 
 impl<Out, In> Channel<Out, In> {
-    /// Both ends.
+    /// Creates both ends of a channel.
     pub fn pair() -> (Self, Channel<In, Out>) {
         let ((out, theirs), (back, incoming)) = (unbounded_channel(), unbounded_channel());
         (Self { out, incoming }, Channel { out: back, incoming: theirs })
     }
 
-    /// Reports the channel as a link that is up, and then each message. Returns [`Down::Ended`] at the peer's end, or `None`
-    /// once `tell` returns false.
+    /// Reports the channel as a link that is up, and then each message. Returns [`LinkDown::Ended`] when the peer closes it, or `None` once `on_event` returns false.
     pub async fn serve<Fut>(self, on_event: impl Fn(Event<Out, In>) -> Fut) -> Option<LinkDown>
     where
         Fut: Future<Output = bool>,

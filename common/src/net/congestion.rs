@@ -1,8 +1,6 @@
 //! Congestion control: quinn's Cubic, which is told only of the losses that mean congestion.
 //!
-//! Cubic takes every lost packet for a full queue, and so uses a tenth of a line that loses one in 200, as Wi-Fi does. A full
-//! queue also delays packets. So, as in TCP Veno, rare losses without that delay do not count. Inside a cluster any load
-//! multiplies the round trip, and this is plain Cubic. Decision 32 has the figures, and those of quinn's BBR.
+//! Cubic treats every lost packet as a sign of a full queue, and so uses a tenth of a link that loses one in 200, as Wi-Fi does. A full queue also delays packets. So, as in TCP Veno, rare losses without that delay are ignored. Inside a cluster, any load multiplies the round trip time, so this behaves as plain Cubic there. Decision 32 has the measurements, also of quinn's BBR.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -11,13 +9,13 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// Enough for a bundle of a few thousand small tasks at once, and no more than a switch port can buffer.
+/// The initial congestion window. It holds a few thousand small tasks, and is no more than a switch port can buffer.
 const WINDOW_START_BYTES: u64 = 256 << 10;
 
-/// A loss is rare while at most one byte in this many is lost. A short queue, or a policer, drops more without delaying any.
+/// Losses count as random while at most one byte in this many is lost. Higher rates mean congestion even without delay, as with a short queue or a policer.
 const RANDOM_LOSS_ONE_IN: u64 = 32;
 
-/// The longest burst of losses that is rare.
+/// The largest burst of lost bytes that still counts as random loss.
 const BURST_BYTES_MAX: u64 = 16 << 10;
 
 /// Slow start pauses while the queueing delay is above this. On a slow link it would otherwise go on until the queue overflows, and a third of a short upload would be sent twice.
@@ -40,7 +38,7 @@ impl ControllerFactory for Factory {
 struct PathState {
     /// Whether the round trip time exceeds 1.5 times the minimum. Cubic's reduced window then still fills the link.
     has_queue: bool,
-    /// The bytes that may still be lost as rare.
+    /// How many more bytes may be lost before a loss counts as congestion.
     allowance_bytes: u64,
     was_congested: bool,
 }
@@ -58,7 +56,7 @@ impl PathState {
         self.was_congested || !self.has_queue || queued < SLOW_START_DELAY_MAX
     }
 
-    /// Notes a loss, or a router's mark, which has no bytes. Returns whether it means congestion.
+    /// Records a loss or, with 0 bytes, an ECN mark. Returns whether it means congestion.
     const fn on_loss(&mut self, bytes: u64) -> bool {
         let is_congestion = self.has_queue || bytes == 0 || bytes > self.allowance_bytes;
         self.allowance_bytes = self.allowance_bytes.saturating_sub(bytes);

@@ -27,7 +27,7 @@ use crate::id::CoordinatorId;
 /// How long one attempt to connect may take; a live coordinator takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits between attempts: short at first, for a coordinator that is just starting.
+/// The first and the longest pause between attempts. The first is short, for a coordinator that is just starting.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// How long a closing link may take to send its remaining messages.
@@ -44,7 +44,7 @@ pub enum Event<Out, In> {
         version: u16,
         out: UnboundedSender<Out>,
     },
-    /// A message has come.
+    /// A message was received.
     Received(In),
     /// The link could not be opened, or has ended.
     Down(LinkDown),
@@ -97,7 +97,7 @@ pub struct Dialler {
 }
 
 impl Dialler {
-    /// One attempt. `Out` and `In` must be the messages of the purpose.
+    /// Makes one attempt to open a link. `Out` and `In` must be the message types of `purpose`.
     ///
     /// # Errors
     /// The attempt times out, the peer is not the expected one, or the link is refused.
@@ -111,7 +111,7 @@ impl Dialler {
         Ok((link, connection))
     }
 
-    /// Keeps a link up until `tell` returns false. Logs outages, rate-limited by [`Complaint`], and recoveries.
+    /// Keeps a link up until `on_event` returns false. Logs outages, rate-limited by [`LogThrottle`], and recoveries.
     pub async fn maintain<Out, In, Fut>(&self, on_event: impl Fn(Event<Out, In>) -> Fut)
     where
         Out: Message + HasBulk,
@@ -204,8 +204,7 @@ pub async fn connect(
     Err(failed.unwrap_or(ConnectError::NoAddress))
 }
 
-/// Reads and writes until the link ends, and returns why. Returns `None` once the user has dropped the sender of
-/// [`Event::Up`]. A user whose `tell` returns false must drop that sender too.
+/// Reads and writes until the link ends, and returns why. Returns `None` once the user has dropped the sender of [`Event::Up`]. A user whose `on_event` returns false must drop that sender too.
 pub async fn serve<Out, In, Fut>(
     link: Link<Out, In>,
     coordinator: Option<CoordinatorId>,

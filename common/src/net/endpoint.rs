@@ -1,8 +1,6 @@
 //! The UDP port of a process: it accepts and it dials.
 //!
-//! A driver task of quinn runs behind it on the tokio runtime in which it was bound. Nothing of it survives
-//! a crash but the identity's `reset.key`, thanks to which peers of a restarted process learn at once that
-//! their connections are gone.
+//! quinn's driver task runs on the tokio runtime in which the endpoint was bound. Only the identity's `reset.key` survives a crash. With it, a restarted process tells its peers at once that their connections are gone.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -37,16 +35,16 @@ use fresh_ports::FreshPorts;
 use sockets::Sockets;
 pub(super) use sockets::udp_socket;
 
-/// Most sockets that accept chunks. Each carries some 4 Gbit/s.
+/// The maximum number of sockets that accept chunks. Each carries some 4 Gbit/s.
 pub const BULK_SOCKETS_MAX: usize = 8;
 
-/// Handshakes in progress. Beyond it newcomers are refused at once, at the price of one packet.
+/// The maximum number of handshakes in progress. Further connections are refused at once, which costs one packet.
 pub const HANDSHAKES_MAX: usize = 256;
 
 /// From this many handshakes in progress on, a newcomer must first prove that it owns its address.
 const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 
-/// First packets that wait for [`Endpoint::accept`], and the bytes that they may hold in all.
+/// The limits on connection attempts that wait for [`Endpoint::accept`]: their number, and their total bytes.
 const INCOMING_MAX: usize = 256;
 const INCOMING_BYTES_MAX: u64 = 1 << 20;
 
@@ -122,7 +120,7 @@ impl Endpoint {
         };
         let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
         let fresh_ports = Arc::new(FreshPorts::new(config.clone(), address));
-        // Whoever has loaded the identity has warned.
+        // Warnings are dropped here, because the code that loaded the identity has already shown them.
         let gateways = Gateway::load_all(&identity, drop);
         let tunnel = (!gateways.is_empty()).then(|| Tunnel::new(config, gateways).map(Arc::new));
         let tunnel = tunnel.transpose().map_err(failed)?;
@@ -144,8 +142,7 @@ impl Endpoint {
         self.apply_config()
     }
 
-    /// Also accepts machines without a certificate that want to [join](super::join). [`Arriving::greet`] tells them
-    /// from peers. Call it before the endpoint is used or cloned, and not on an endpoint for chunks.
+    /// Also accepts machines without a certificate that want to [join](super::join). [`PendingConnection::handshake`] distinguishes them from peers. Call it before the endpoint is used or cloned, and not on an endpoint for chunks.
     ///
     /// # Errors
     /// TLS cannot use the identity.
@@ -208,7 +205,7 @@ impl Endpoint {
         self.sockets.accepting[0].local_addr().map_err(|source| BindError::Address { source })
     }
 
-    /// Waits for a login that is under way. Returns since when a tunnel is open, and to where.
+    /// Waits for any SSH login in progress. If a tunnel is open, returns when it was opened, and its gateway.
     pub async fn tunnel(&self) -> Option<(Instant, Gateway)> {
         self.tunnel.as_ref()?.wait_for_login().await
     }
@@ -295,7 +292,7 @@ impl Endpoint {
             Err(ConnectError::Failed { source: Cause::NoResponse, .. }) => {
                 self.fresh_ports.set_due(address, fresh.is_none())
             }
-            // The peer may only have been down. Coordinators serve each other first, and know each other by the usual port.
+            // The usual port may have failed only because the peer was down, so try it again. Coordinators give priority to each other, and recognise each other by that port.
             Ok(connection) if fresh.is_some() && self.identity.own().role == Role::Coordinator => {
                 let deadline = deadline.min(REDIAL_MARGIN + 2 * connection.round_trip());
                 if let Ok(better) = self.connect_from(usual, address, expected, deadline).await {
@@ -346,7 +343,7 @@ impl Endpoint {
 
     /// The next incoming connection; `None` once the endpoint is closed.
     ///
-    /// Run [`Arriving::establish`] in a task of its own, so that a slow handshake delays nobody.
+    /// Run [`PendingConnection::establish`] in a task of its own, so that a slow handshake delays nobody.
     pub async fn accept(&self) -> Option<PendingConnection> {
         loop {
             let incoming = self.sockets.accept().await?;
@@ -408,7 +405,7 @@ pub enum AcceptedConnection {
 }
 
 impl PendingConnection {
-    /// Where the first packet came from. Nothing is proven yet.
+    /// The source address of the first packet, which is not authenticated yet.
     pub fn remote_address(&self) -> SocketAddr {
         self.incoming.remote_address()
     }

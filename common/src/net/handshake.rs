@@ -124,8 +124,7 @@ pub async fn open_link<Out: Message, In: Message>(
         .map_err(|_| OpenError::NoResponse { peer: peer.clone() })?
 }
 
-/// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not allowed.
-/// `None` once the connection has been closed in order.
+/// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not allowed. Returns `None` once the connection has been closed gracefully.
 ///
 /// Not cancel-safe: run it in a loop of its own, one per connection. An error concerns that stream alone
 /// unless [`AdmitError::connection_is_gone`].
@@ -169,7 +168,7 @@ pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>
     Ok(Some(IncomingLink { connection: connection.clone(), hello, writer, reader }))
 }
 
-/// A peer that may open the link that it asked for.
+/// A peer's request for a link, which has passed the access checks.
 #[derive(Debug)]
 pub struct IncomingLink {
     connection: Connection,

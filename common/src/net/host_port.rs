@@ -22,9 +22,9 @@ pub const IDENTITY_VARIABLE: &str = "ALLHANDS_IDENTITY";
 pub const CACHE_VARIABLE: &str = "ALLHANDS_CACHE";
 /// The file with the coordinators' addresses in a cluster's directory.
 pub const ADDRESSES_FILE: &str = "cluster";
-/// A program's identity in that directory, and its name.
+/// The name of the programs' identity, and of its subdirectory in a cluster's directory.
 pub const CLIENT_IDENTITY: &str = "client";
-/// The operator's identity in that directory, and its name.
+/// The name of the operator's identity, and of its subdirectory in a cluster's directory.
 pub const ADMIN_IDENTITY: &str = "admin";
 
 /// The timeout of a name lookup.
@@ -79,7 +79,7 @@ pub fn client_identity_path(directory: &Path) -> PathBuf {
     }
 }
 
-/// `0` makes a program without a cluster keep no history.
+/// If this variable is `0`, a program without a cluster keeps no history.
 pub const HISTORY_VARIABLE: &str = "ALLHANDS_HISTORY";
 
 /// Where programs without a cluster keep their history.

@@ -29,7 +29,7 @@ const KEY: &str = "issuer.key";
 /// The extra files in a coordinator's identity directory.
 pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
 
-/// The file with the id of the standing token.
+/// The file with the id of the standing join token, which admits any number of workers.
 pub const TOKEN_FILE: &str = "token-id";
 
 /// The intermediate authority, with its private key.
@@ -139,7 +139,7 @@ impl IntermediateAuthority {
         Ok(Some(issuing))
     }
 
-    /// Whether this is the standing token.
+    /// Whether `token` is the standing join token.
     pub fn is_standing(&self, token: TokenId) -> bool {
         self.standing_token == Some(token)
     }

@@ -255,7 +255,7 @@ impl Drop for Joiner {
     }
 }
 
-/// The joining side.
+/// A machine that is about to join a cluster with a token.
 #[derive(Clone, Debug)]
 pub struct JoinClient {
     pub token: JoinToken,

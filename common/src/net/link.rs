@@ -96,16 +96,14 @@ impl<Out: Message> LinkSender<Out> {
         self.flush().await
     }
 
-    /// Ends this direction in order, and waits until the peer has all of it. A peer that reads nothing makes
-    /// this wait until the connection ends: give it a deadline.
+    /// Closes this direction gracefully, and waits until the peer has received everything. If the peer reads nothing, this waits until the connection ends, so use a timeout.
     pub async fn finish(self) -> Result<(), LinkError> {
         self.writer.finish().await
     }
 }
 
 impl<In: Message> LinkReceiver<In> {
-    /// The next frame, or `None` once the peer has finished in order. After an error there is nothing more
-    /// to receive: drop the link.
+    /// The next frame, or `None` once the peer has closed the link gracefully. After an error there is nothing more to receive: drop the link.
     pub async fn recv(&mut self) -> Result<Option<(In, Bytes)>, LinkError> {
         self.reader.message().await
     }

@@ -13,7 +13,7 @@ pub(super) struct Revocations(Mutex<RevocationState>);
 
 #[derive(Debug, Default)]
 struct RevocationState {
-    /// Revoked names, and the one certificate of each that was issued since.
+    /// The revoked names, each with the serial of the one valid certificate that was issued since, if any.
     names: BTreeMap<String, Option<Serial>>,
     /// All open connections, and some closed ones that were not yet pruned.
     connections: Vec<Weak<ConnectionInner>>,

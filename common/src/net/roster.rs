@@ -35,7 +35,7 @@ pub struct RosterChanges {
 }
 
 impl Roster {
-    /// A link to each of `places`.
+    /// Starts with a link to each of `places`.
     pub fn new(places: &[HostPort]) -> Self {
         let entry = |place: &HostPort| RosterLink::new(place.name());
         Self { links: places.iter().map(entry).collect(), initial_links: places.len(), members_version: None }

@@ -27,14 +27,13 @@ use super::congestion::Factory;
 /// heartbeats, which would otherwise each be followed by one.
 const KEEP_ALIVE: Duration = Duration::from_millis(crate::limit::HEARTBEAT_MS + 150);
 
-/// A connection silent for so long is dead (quinn: or 3 × PTO, if that is longer; on a LAN it is not). The
-/// leader's death is noticed by push and sooner than this.
+/// A connection that is silent for this long is dead. (quinn uses 3 × PTO if that is longer, which it is not on a LAN.) The death of a leader is announced sooner than this.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Before the first sample. quinn's 333 ms make the loss of a first packet cost a second.
+/// The assumed round trip time before the first sample. With quinn's default of 333 ms, a lost first packet costs a second.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 
-/// Received and unread bytes of one link: half of the largest frame keeps a sender busy, see above.
+/// The receive window of one link. Half of the largest frame is enough to keep a sender busy, as measured above.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// The receive window for all links of a connection. Bounds the memory that one unread peer can cost.
@@ -58,10 +57,7 @@ const LINKS_MAX: u32 = 128;
 /// As [`LINKS_MAX`], on a bulk connection. A client opens one link to the relay for each worker that it cannot reach.
 const BULK_LINKS_MAX: u32 = 1024;
 
-/// Largest UDP payload; discovery finds what the path carries (1,472 on plain Ethernet). It decides the
-/// speed of bulk. Not more: quinn hands ten packets at a time to the kernel as one datagram of at most
-/// 65,507 bytes, and quinn-udp takes the refusal of a longer one for a lost probe, so that all ten are
-/// lost, again and again. Not 65,507 either because each endpoint reserves 2,048 times this for receiving.
+/// The upper bound for MTU discovery (plain Ethernet carries 1,472), which decides the speed of bulk transfers. It must not be higher: quinn passes ten packets to the kernel as one datagram of at most 65,507 bytes, and quinn-udp mistakes the rejection of a larger one for a lost probe, so all ten are lost repeatedly. Each endpoint also reserves 2,048 times this size for receiving.
 pub(super) const UDP_PAYLOAD_BYTES_MAX: u16 = 6_500;
 
 const QUINN_PACKETS_PER_SEND: u32 = 10;
@@ -74,10 +70,7 @@ pub(super) enum Traffic {
     Bulk,
 }
 
-/// For chunks: as [`STREAM_WINDOW_BYTES`]. Sixteen chunks of one link. On loopback windows make no difference
-/// that can be told from the noise (`throughput` of `allhands-transfer`, medians of two times five rounds in
-/// GB/s, bare stream / chunks): these 1.31 / 0.97; 4, 16 and 8 MiB 1.21 / 0.96; quinn's own 1.22 / 0.93. On a
-/// LAN with some delay only these let one stream fill the line.
+/// The receive window of one link for chunks, which holds sixteen of them. On a LAN with some delay, one stream fills the line only with windows this large. On loopback the difference is noise (`throughput` of `allhands-transfer`, medians of two times five rounds in GB/s, bare stream / chunks): these windows 1.31 / 0.97; 4, 16 and 8 MiB 1.21 / 0.96; quinn's defaults 1.22 / 0.93.
 const BULK_STREAM_WINDOW_BYTES: u32 = 16 << 20;
 
 /// For chunks: as [`CONNECTION_WINDOW_BYTES`]. Chunks flow both ways, on a link each.
@@ -114,7 +107,7 @@ pub(super) fn config(traffic: Traffic, idle: Duration) -> TransportConfig {
     let mut config = TransportConfig::default();
     config
         .keep_alive_interval(Some(KEEP_ALIVE))
-        // Longer than QUIC can say is for ever.
+        // A timeout that is too long for QUIC to encode becomes infinite.
         .max_idle_timeout(idle.try_into().ok())
         .initial_rtt(INITIAL_RTT)
         .stream_receive_window(VarInt::from_u32(stream))

@@ -25,10 +25,10 @@ pub use login::LOGIN_DEADLINE;
 use login::Login;
 use stream::{Datagrams, Frame, Outbox, FrameQueue};
 
-/// Waits after no gateway could be used. The longest is well within a session's lease.
+/// The first and the longest pause after all gateways have failed. The longest is well within a session's lease.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 
-/// The longest wait if no login has ever worked. UDP may reach all but a dead peer, and hosts ban who keeps failing.
+/// The longest pause if no login has ever worked. The tunnel may be wanted only because one peer is dead, and SSH hosts ban clients that keep failing.
 const RETRY_UNPROVEN_MAX: Duration = Duration::from_secs(3600);
 
 /// How long the exit may take to resolve a name.
@@ -50,7 +50,7 @@ pub(super) struct Tunnel {
     names: watch::Receiver<ResolvedNames>,
 }
 
-/// What the exit has resolved.
+/// The host names that the exit has resolved, with their addresses.
 type ResolvedNames = BTreeMap<String, Vec<SocketAddr>>;
 
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ enum State {
 }
 
 impl Tunnel {
-    /// Starts nothing but a task. Must be called inside a tokio runtime.
+    /// Spawns the driver task, which logs in only when a dial needs the tunnel. Must be called inside a tokio runtime.
     pub(super) fn new(config: EndpointConfig, gateways: Vec<Gateway>) -> io::Result<Self> {
         let (outbox, queued) = stream::queue();
         let (received, inbox) = mpsc::channel(RECEIVED_MAX);
@@ -102,7 +102,7 @@ impl Tunnel {
         }
     }
 
-    /// Waits for a login that is under way. Returns since when the tunnel is open, and to where.
+    /// Waits for any login in progress. If the tunnel is open, returns when it was opened, and its gateway.
     pub(super) async fn wait_for_login(&self) -> Option<(Instant, Gateway)> {
         let mut state = self.state.clone();
         match &*state.wait_for(|state| !matches!(state, State::Opening)).await.ok()? {

@@ -5,16 +5,16 @@
 /// The program's working directory at the time of the call.
 pub const DIRECTORY: &str = "ALLHANDS_DIRECTORY";
 
-/// The same in hexadecimal, if it is not UTF-8.
+/// The working directory in hexadecimal, if its path is not UTF-8.
 pub const DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
 
-/// Identifies that directory, so that a worker can tell whether it sees the very same. A program without it gets no workspace.
+/// A fingerprint of the working directory, so that a worker can tell whether it sees the same one. A program that does not set it gets no workspace.
 pub const DIRECTORY_STAMP: &str = "ALLHANDS_DIRECTORY_STAMP";
 
 /// The other directories with modules of the program: a list of paths, in hexadecimal.
 pub const MODULE_DIRECTORIES: &str = "ALLHANDS_MODULE_FOLDERS";
 
-/// The `LD_LIBRARY_PATH` with which the program was started. It serves where its libraries are used in place.
+/// The `LD_LIBRARY_PATH` with which the program was started. It applies on workers that use the program's libraries in place.
 pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 
 /// Names the program's session, so that an executor's output and files belong to one program. Only a program that takes
@@ -24,7 +24,7 @@ pub const SESSION: &str = "ALLHANDS_SESSION";
 /// How often the program has removed directories that its tasks had created. Executors keep such directories, so a changed count makes workers start new executors.
 pub const REMOVALS: &str = "ALLHANDS_REMOVALS";
 
-/// The end of [`SESSION`] if the job goes on without its program.
+/// The suffix of the value of [`SESSION`] if the job goes on without its program.
 pub const DETACHED_SUFFIX: &str = " detached";
 
 /// From the worker: the directory of the executor's workspace. Empty if the worker sees the program's directory.
@@ -45,7 +45,7 @@ pub const WORKSPACE_COPIES: &str = "copies";
 /// Set by the worker to the directory that describes the mounts which put the program's files at their original paths.
 pub const VIEW: &str = "ALLHANDS_VIEW";
 
-/// From the worker: why the program's files have other paths.
+/// Set by the worker to the reason why the program's files are not at their original paths.
 pub const RELOCATES: &str = "ALLHANDS_RELOCATES";
 
 /// From the worker: the part of the executor's `LD_LIBRARY_PATH` that the commands of its tasks need.

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use super::{BatchOptions, CacheStep, Isolation, Trees};
 use crate::blob::BlobRef;
 
-/// Names and values. Of two with one name, the later counts.
+/// Pairs of name and value. If a name occurs twice, the later value counts.
 pub type Variables = Vec<(String, String)>;
 
 pub const ISOLATION: &str = "ALLHANDS_ISOLATION";
@@ -26,7 +26,7 @@ const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 const SPECULATE: &str = "ALLHANDS_SPECULATE";
 
-/// Most bytes of one option with its name, without the text of a stamp.
+/// The maximum encoded size of one option with its name, not counting the text of a stamp.
 const OPTION_BYTES_MAX: usize = 128;
 
 /// The variable in which a worker tells an executor where a tree is. It is empty if the files are at their own paths.
@@ -75,7 +75,7 @@ impl BatchOptions {
         env.chain(stamps).chain(others).sum::<usize>() + 8
     }
 
-    /// Sets the option of this name. Returns `false` if there is none, or if the value is none of its values.
+    /// Sets the option of this name. Returns `false` if there is no such option, or the value is invalid.
     fn set_option(&mut self, name: &str, value: &str) -> bool {
         fn set<T>(option: &mut Option<T>, value: Option<T>) -> bool {
             *option = value;

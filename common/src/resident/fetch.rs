@@ -10,7 +10,7 @@ use super::{Resident, ValueId};
 use crate::id::WorkerId;
 use crate::time::Instant;
 
-/// Most bytes that are asked for at a time. They fill a line of 1 Gbit/s and 60 ms.
+/// Most bytes in flight at a time. This fills a link of 1 Gbit/s with a round trip of 60 ms.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
 /// How long work waits for a new link, which may have to find its way through the relay.
@@ -42,9 +42,9 @@ pub enum Reachability {
 /// The values that a reader waits for, and its links to replicas.
 #[derive(Debug, Default)]
 pub struct Fetcher {
-    /// Values for which there is no room yet.
+    /// Values that wait until fewer bytes are in flight.
     queued: BTreeMap<ValueId, Resident>,
-    /// Their order. It may list some that have left `queued`.
+    /// The order in which to fetch the queued values. It may still list ids that have left `queued`.
     order: VecDeque<ValueId>,
     fetches: BTreeMap<ValueId, Fetch>,
     fetching_bytes: usize,
@@ -64,7 +64,7 @@ struct Fetch {
 }
 
 impl Fetch {
-    /// `None` stands for the leader.
+    /// The replica to fetch from, or `None` for the leader.
     fn source(&self) -> Option<WorkerId> {
         self.value.replicas.get(self.failures).map(|replica| replica.worker)
     }
@@ -89,7 +89,7 @@ impl Fetcher {
         }
     }
 
-    /// Drops a value, unless it is on its way.
+    /// Removes a value from the queue. A fetch that has already started continues.
     pub fn remove_queued(&mut self, id: &ValueId) {
         self.queued.remove(id);
     }
@@ -152,7 +152,7 @@ impl Fetcher {
         }
     }
 
-    /// Whether a worker can be asked. Has it dialled if that is due.
+    /// Returns whether a worker can take requests, and appends a dial action to `out` if one is due.
     pub fn ensure_link(&mut self, now: Instant, worker: WorkerId, out: &mut Vec<FetchAction>) -> Reachability {
         match self.links.get_mut(&worker) {
             Some(Link::Up { .. }) => Reachability::Connected,

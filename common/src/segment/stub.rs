@@ -26,7 +26,7 @@ pub fn dropped(tasks: u32) -> Bytes {
     SegmentBuilder::repeated(DROPPED_CODEC, DONE, &[&[]], tasks)
 }
 
-/// The string of each task of a stub.
+/// Says where the real segment is. Every task of a stub segment has this, encoded, as its only string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stub {
     pub origin: Origin,
@@ -39,7 +39,7 @@ pub struct Stub {
 /// Identifies the real segment, which the client has in either case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// Arguments. Nobody reads the blob: it is part of the released layout.
+    /// Arguments. The blob reference is unused, and remains only because it is part of the released encoding.
     Arguments(BlobRef),
     /// Outcomes that this attempt has delivered.
     Outcomes(AttemptId),
@@ -70,7 +70,7 @@ impl Stub {
         codec::decode(segment.value(0)?.1).ok()
     }
 
-    /// Like [`of`](Self::of), for a segment that is not parsed yet. Also returns its number of tasks.
+    /// Like [`Self::from_segment`], for a segment that is not parsed yet. Also returns its number of tasks.
     pub fn read(bytes: &Bytes) -> Option<(Self, u32)> {
         if bytes.get(1) != Some(&CODEC) {
             return None;
@@ -79,7 +79,7 @@ impl Stub {
         Some((Self::from_segment(&segment)?, segment.tasks()))
     }
 
-    /// The length of a segment, or that of the bytes for which it stands.
+    /// The length of a segment or, for a stub, of the real segment that it replaces.
     pub fn real_bytes(bytes: &Bytes) -> usize {
         Self::read(bytes).map_or(bytes.len(), |(stub, tasks)| {
             (stub.task_bytes as usize).saturating_mul(tasks as usize)

@@ -44,7 +44,7 @@ pub const ERROR: u16 = 2;
 /// to [`FAILED`].
 pub const FAILED_NO_RETRY: u16 = 5;
 
-/// Like [`FAILED_FOR_GOOD`], for an [`ERROR`].
+/// Like [`FAILED_NO_RETRY`], for an [`ERROR`].
 pub const ERROR_NO_RETRY: u16 = 6;
 
 /// Tag of an outcome from a worker: a recurring task needs another round. The leader does not pass it on.

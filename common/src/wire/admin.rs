@@ -28,7 +28,7 @@ pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
 /// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AdminRequest {
-    /// Coordinators, workers, totals.
+    /// The status of the cluster: its coordinators, workers and task totals.
     Status,
     /// All jobs.
     Jobs,
@@ -70,7 +70,7 @@ pub enum AdminRequest {
     ChangeMembers(MemberChange),
     /// Summaries of the jobs that the leader still has.
     RunningJobs,
-    /// One of those jobs. The leader first passes its observations to the history.
+    /// The live state of a job that the leader still has. The leader first flushes its observations to the history.
     LiveJob(JobId),
     /// Summaries of finished jobs.
     FinishedJobs,
@@ -85,11 +85,11 @@ pub enum AdminRequest {
         /// Whether the URL should include a one-time login.
         login: bool,
     },
-    /// The batches whose ids begin like this.
+    /// The batches whose ids have this prefix.
     Batches(BatchPrefix),
     /// Cancels neighbouring tasks.
     CancelTasks(BatchId, TaskRange),
-    /// What workers and functions use.
+    /// The CPU and memory usage of workers and functions.
     Usage,
     /// The running tasks of a job.
     Tasks {
@@ -105,7 +105,7 @@ pub enum AdminRequest {
     Drain { worker: WorkerId, now: bool },
     /// Protocol 18's form of [`InspectRequest::workers`], which gives only their paths.
     Paths,
-    /// As [`Self::Demand`], for workers with this processor.
+    /// Like [`Self::Demand`], for workers with this CPU architecture.
     DemandForArch { offer: Resources, arch: String },
     /// The facts about the cluster that its fields select. New facts are added here.
     Inspect(InspectRequest),
@@ -189,14 +189,14 @@ pub enum AdminResponse {
     Inspect(InspectResponse),
 }
 
-/// What waits for more workers of one kind.
+/// The waiting work that more workers of one kind could run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
-    /// Tasks that could start on them now.
+    /// Number of tasks that could start on such workers now.
     pub tasks: u64,
-    /// The workers that those would fill, rounded up.
+    /// Number of workers that these tasks would fill, rounded up.
     pub workers: u64,
-    /// The need of some waiting task that fits neither them nor a present worker.
+    /// The resources of one waiting task that fits neither this kind of worker nor any connected worker.
     pub unmet: Option<Resources>,
 }
 
@@ -233,7 +233,7 @@ impl AdminResponse {
         Self::WithReports(response, reports)
     }
 
-    /// Undoes [`Self::sent`].
+    /// Undoes [`Self::attach_reports`].
     #[must_use]
     pub fn merge_reports(self) -> Self {
         let Self::WithReports(mut response, reports) = self else { return self };
@@ -317,7 +317,7 @@ pub const BLOBS_SHOWN_MAX: usize = 1024;
 /// Most worker names, and most client names, in one [`BlobView`].
 pub const BLOB_NAMES_SHOWN_MAX: usize = 8;
 
-/// Those names are truncated to this length.
+/// The names in a [`BlobView`] are truncated to this length.
 pub const BLOB_NAME_BYTES_MAX: usize = 48;
 
 /// One blob and its holders.

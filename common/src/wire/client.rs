@@ -199,19 +199,18 @@ pub enum FromClient {
     WantRelay { worker: String },
     /// The response to [`ToClient::WantArguments`].
     Arguments(WorkerId, Arguments),
-    /// How many tasks the program has called and knows that it will call; `None` while it reads calls from a source of unknown
-    /// length. Resent after each attach.
+    /// The total number of tasks that the program has submitted or will submit; `None` while it reads calls from a source of unknown length. Resent after each attach.
     ExpectedTasks(Option<u64>),
     /// How the program ends. Sent right before `Detach`, if the program knows.
     Exit(Exit),
-    /// For this worker, or for all.
+    /// A message about a file tree, for the given worker, or for all workers if `None`.
     Tree(Option<WorkerId>, FromProgram),
     /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any of the `earlier` builds. The
     /// most similar one comes first.
     OfferCompression { program: ProgramId, earlier: Vec<ProgramId> },
     /// This and the following message are only for a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
-    /// The program has no execution of these tasks any more, which have left values or arrays on workers. Resent after each attach.
+    /// The program has dropped its last execution handle for each of these tasks, whose values or arrays are still on workers. Resent after each attach.
     Dropped { batch: BatchId, tasks: Vec<TaskRange> },
 }
 
@@ -401,8 +400,7 @@ pub enum ToClient {
         /// most [`crate::limit::HOLDERS_LISTED_MAX`].
         holders: Vec<(Holder, bool)>,
     },
-    /// A task needs a blob that the client keeps, and no copy is left. The client recomputes it, or sends a [`Keep`]
-    /// without `again`. Sent once for each try of such a task.
+    /// A task needs a blob that the client keeps, and no copy is left. The client recomputes it, or sends a [`KeepRequest`] without `is_recomputable`. Sent once for each try of such a task.
     BlobLost {
         blob: BlobId,
     },
@@ -429,7 +427,7 @@ pub enum ToClient {
     /// Cache hits for tasks that the client has just submitted, sent early. The same outcomes come again as `Outcomes`,
     /// once the arguments and the outcomes are committed.
     CacheHits {
-        /// A batch opened with `kept`.
+        /// A batch opened with `keeps_outcomes`.
         batch: BatchId,
         range: TaskRange,
         /// The outcomes.

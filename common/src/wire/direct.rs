@@ -13,7 +13,7 @@ use crate::id::{AttemptId, BatchId, JobId};
 use crate::range::TaskRange;
 use crate::wire::resident::{FromReplica, ToReplica};
 
-/// The first protocol of the log that has stubs. A stored log may be older until its leader raises it.
+/// The first protocol version that allows stubs in the log. A stored log may have an older version until its leader raises it.
 pub const DIRECT_VERSION: u16 = 17;
 
 /// Asks for the arguments of tasks that have one stub.
@@ -35,7 +35,7 @@ pub struct Arguments {
 /// The next bytes of an executor's standard output or error.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PrintedOutput {
-    /// A random name of that stream.
+    /// A random id of the output stream.
     pub stream: u64,
     /// The piece's sequence number in its stream. A piece is resent if its link closes before it is acknowledged.
     pub number: u64,
@@ -66,12 +66,11 @@ pub enum ClientToWorker {
     RelayTo {
         worker: String,
     },
-    /// What the relay sends in place of `To`: the name in the client's certificate.
+    /// The relay sends this in place of `RelayTo`, with the name in the client's certificate.
     RelayedFrom {
         owner: String,
     },
-    /// First on the link, or after `From`: names the client's job. The worker uses the link only if the client's certificate is that of
-    /// the job's owner.
+    /// First on the link, or after `RelayedFrom`: names the client's job. The worker uses the link only if the client's certificate is that of the job's owner.
     Job(JobId),
     Arguments(Arguments),
     Received {
@@ -81,7 +80,7 @@ pub enum ClientToWorker {
         /// Whether the client keeps the outcomes until their stub arrives. If not, they go through the log.
         is_kept: bool,
     },
-    /// The last piece of this stream is printed.
+    /// Acknowledges that the client has printed the latest piece of this stream.
     Printed {
         stream: u64,
     },

@@ -90,7 +90,7 @@ pub enum ToExecutor {
     Stop,
     /// An outcome that tasks of this process wait for.
     AwaitedOutcome(OutcomeReply),
-    /// This many more of the batches submitted by the executor's tasks are committed.
+    /// Reports that `batches` more batches, submitted by this executor's tasks, are committed.
     BatchesCommitted { batches: u32 },
     /// A started task was cancelled. The executor notifies the task.
     Cancel { task: StartedTaskRef },
@@ -211,8 +211,7 @@ pub enum FromExecutor {
     Poll { awaited: Awaited },
     /// A task of a [recorded](BatchData::recorded) batch starts. `text` is its function and arguments.
     TaskStarted { task: StartedTaskRef, text: String },
-    /// A task that is about to block may have threads, and asks that no other task starts here until it ends. `is_needed` says
-    /// that such threads have made calls.
+    /// Reserves this executor for a task that is about to block and may have threads of its own: no other task should start here until it ends. `is_needed` is set if such threads have made calls.
     Reserve { task: StartedTaskRef, is_needed: bool },
 }
 

@@ -31,7 +31,7 @@ pub(super) fn abridged(text: &str, bytes: usize) -> String {
     [&text[..text.floor_char_boundary(bytes.saturating_sub("…".len()))], "…"].concat()
 }
 
-/// A job in numbers.
+/// The summary of a job: its names, times and task counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub job: JobId,
@@ -50,7 +50,7 @@ pub struct Summary {
     /// Counts per function. If there are many functions, the last entry sums up the rest.
     pub functions: Vec<(String, Counts)>,
     pub first_error: Option<Error>,
-    /// Added by whoever shows the job. It is stored and sent beside the summary, whose encoding is older.
+    /// Filled in by the code that shows the job. It is stored and sent separately, because the summary's released encoding has no field for it.
     #[serde(skip)]
     pub report: Report,
 }
@@ -71,7 +71,7 @@ impl Summary {
         }
     }
 
-    /// How many tasks it has, with those that were not sent. `None` while that is unknown.
+    /// The job's total number of tasks, including those not yet submitted. `None` while that is unknown.
     pub fn total(&self) -> Option<u64> {
         let total = self.report.total.or_else(|| self.ended_ms.map(|_| 0))?;
         Some(total.max(self.counts.tasks))
@@ -102,11 +102,11 @@ impl Summary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Counts {
     pub tasks: u64,
-    /// With a value.
+    /// Tasks that ended with a value.
     pub done: u64,
     pub failed: u64,
     pub cancelled: u64,
-    /// Of `done`, those whose value came from the cache.
+    /// The tasks in `done` whose value came from the cache.
     pub cached: u64,
     /// How often a task was tried again.
     pub retries: u64,
@@ -148,7 +148,7 @@ impl Error {
 pub struct Details {
     pub job: JobId,
     pub term: Term,
-    /// Added to the cluster time of its moments, gives milliseconds since 1970.
+    /// The offset that converts the cluster times in these details to milliseconds since 1970.
     pub clock_offset_ms: u64,
     /// Slots of the cluster.
     pub slots: u32,
@@ -197,7 +197,7 @@ pub struct Span {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum QueueReason {
     Slot,
-    /// A worker has memory for fewer of them than it has slots for.
+    /// Memory, not slots, limits how many of the tasks fit on a worker.
     Memory,
     /// Like `Memory`, for a custom resource.
     Resource,

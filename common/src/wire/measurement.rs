@@ -1,7 +1,6 @@
 //! What a worker measures and tells the leader, in a form that can grow without a new protocol.
 //!
-//! Each [`Measurement`] is encoded on its own, so its variant is a tag and its length is known. A reader skips those that it
-//! cannot decode. So the cluster must work without any of them.
+//! Each [`Measurement`] is encoded separately, with its variant tag and its length, so a reader can skip those that it cannot decode. The cluster must therefore work without any of them.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -22,31 +21,31 @@ pub enum Measurement {
     Leaving(bool),
     /// The bytes of memory that a task needs, for the batches of these attempts.
     MemoryNeeds(Vec<(AttemptId, u64)>),
-    /// What functions have used since the last heartbeat.
+    /// The resources that each function has used since the last heartbeat.
     Used(Vec<(JobId, String, FunctionUsage)>),
-    /// What all executors use, and the oldest running tasks. Sent every second while any run.
+    /// The total load of all executors, and the oldest running tasks. Sent every second while tasks run.
     Running(Load, Vec<TaskSample>),
     /// The worker cannot write to its disk. Sent with each heartbeat while that lasts.
     Disk(DiskFault),
-    /// Which paths the files of programs have here. Sent once to each leader.
+    /// Whether this worker has programs' files at their original paths. Sent once to each leader.
     Paths(PathMode),
-    /// The worker has so many slots from now on. Only that of an embedded cluster changes them.
+    /// The worker's new number of slots. Only the worker of an embedded cluster changes it.
     Slots(u32),
 }
 
 /// Which paths a worker gives the files of a program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PathMode {
-    /// Those that the program has, by means of a mount namespace.
+    /// The files have the same paths as in the program, by means of a mount namespace.
     Same,
-    /// Others, for this reason.
+    /// The files have different paths. The text says why.
     Relocated(String),
 }
 
 /// What is wrong with a worker's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskFault {
-    /// For people.
+    /// A human-readable description of the fault.
     pub description: String,
     /// Whether writes hang. Otherwise they fail.
     pub hangs: bool,
@@ -57,7 +56,7 @@ pub struct DiskFault {
 pub struct Measurements(Vec<Vec<u8>>);
 
 impl Measurements {
-    /// Those that this release knows.
+    /// Decodes the measurements, and skips those that this release does not know.
     pub fn known(&self) -> impl Iterator<Item = Measurement> + '_ {
         self.0.iter().filter_map(|bytes| codec::decode(bytes).ok())
     }

@@ -23,7 +23,7 @@ pub const RUNS_MAX: usize = 64;
 /// Most blobs in one run. Those with the most mapped chunks are kept.
 pub const PARTS_MAX: usize = 4;
 
-/// Shorter blobs are not listed: transferring one takes less time than a message about it.
+/// Smaller blobs are not listed: transferring one takes less time than a message about it.
 pub const BLOB_BYTES_MIN: u64 = 256 << 10;
 
 /// The chunks that the tasks of one segment map.

@@ -27,7 +27,7 @@ pub const ECHO_VARIABLE: &str = "ALLHANDS_ECHO";
 /// The field that marks a line as printed by a task. Its value is `stdout` or `stderr`.
 pub const PRINTED_FIELD: &str = "printed";
 
-/// The value of a second field [`PRINTED`]: the program has got the line on a direct link, so this is only for the history.
+/// A line that has a second [`PRINTED_FIELD`] with this value is only for the history: the program has already received it over a direct link.
 pub const HISTORY_COPY: &str = "copy";
 
 /// The field that marks a warning about a task's surroundings. A program shows one warning for each value.
@@ -54,7 +54,7 @@ impl Note {
         fields.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether it is a [`COPY`].
+    /// Whether the note is marked as a [`HISTORY_COPY`].
     pub fn is_copy(&self) -> bool {
         self.field(PRINTED_FIELD).any(|value| value == HISTORY_COPY)
     }
@@ -64,7 +64,7 @@ impl Note {
         self.field(WARNING_TOPIC_FIELD).chain(self.field(LOOKUPS_FIELD)).next().is_some()
     }
 
-    /// About how much room it takes.
+    /// The approximate size of the note.
     pub fn bytes(&self) -> usize {
         match &self.said {
             TaskMessage::Line(line) => NOTE_BYTES + line.bytes(),
@@ -144,7 +144,7 @@ impl Line {
         self.bytes() <= LINE_BYTES_MAX && self.fields.len() <= FIELDS_MAX
     }
 
-    /// Where it comes from, for people: the stream to which it was printed, or else its level.
+    /// A label for display: the stream to which the line was printed, or its level if it was logged.
     pub fn origin(&self) -> &str {
         let printed = self.fields.iter().find(|(name, _)| name == PRINTED_FIELD);
         printed.map_or_else(|| self.level.name(), |(_, stream)| stream)

@@ -108,7 +108,7 @@ pub struct Stretch {
 }
 
 impl Stretch {
-    /// Tasks of which only the submission is known.
+    /// Creates a stretch of tasks for which only the time of submission is known.
     pub const fn new(batch: BatchId, range: TaskRange, submitted: Moment) -> Self {
         Self {
             batch,

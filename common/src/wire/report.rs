@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::usage::FunctionUsage;
 
-/// What a job's [summary](super::history::Summary) cannot know from the log.
+/// The facts about a job that are not in the log, and so not in its [summary](super::history::Summary).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// How many tasks the job has, with those that its program has not sent yet. `None` if nobody knows.
+    /// The job's total number of tasks, including those not yet submitted. `None` if unknown.
     pub total: Option<u64>,
-    /// `None` if the program runs, has left without saying how it fared, or is not needed by its job.
+    /// How the program ended. `None` if it is still running, exited without reporting, or is not needed by its job.
     pub exit: Option<Exit>,
-    /// What its functions have used, under the latest leader.
+    /// The resources that each function has used since the latest leader took over.
     pub used: Vec<(String, FunctionUsage)>,
     /// The run time so far of a task that takes far longer than its peers, or 0 if there is no such task.
     pub straggler_ms: u64,
@@ -26,7 +26,7 @@ pub struct Report {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exit {
     Succeeded,
-    /// With the error that has ended it.
+    /// The program ended with this error.
     Failed(String),
     Interrupted,
     /// The leader has no connection with it. While its lease lasts it may come back.
@@ -34,7 +34,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The same with at most `bytes` of text.
+    /// Returns a copy whose error text is truncated to `bytes`.
     #[must_use]
     pub fn cut(&self, bytes: usize) -> Self {
         match self {

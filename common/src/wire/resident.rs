@@ -17,7 +17,7 @@ use crate::wire::data::Holder;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Value {
     pub id: ValueId,
-    /// Empty if it is missing. No resident value is.
+    /// The value's bytes, or empty if the sender lacks it. A resident value is never empty.
     bulk: Bulk,
 }
 
@@ -44,7 +44,7 @@ pub enum ToReplica {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromReplica {
     Value(Value),
-    /// Names the process that keeps the copy, unless it declines.
+    /// The response to a `Keep`. `by` is the process that keeps the copy, or `None` if it declined.
     Kept {
         id: ValueId,
         by: Option<BootId>,

@@ -25,11 +25,11 @@ pub enum ToProgram {
 /// What a program says to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FromProgram {
-    /// Those of the wanted packs that are ready.
+    /// The requested packs that are ready.
     Packs { tree: TreeId, blobs: Vec<(PackId, BlobRef)> },
     /// The program cannot read its files.
     Failed { tree: TreeId, cause: String },
-    /// The program cannot be asked. The leader says this, or the worker's own loop.
+    /// The program cannot be reached. This message comes from the leader or from the worker's own event loop.
     Unreachable { tree: TreeId, cause: String },
     /// Asks whether the worker sees the program's own files.
     Probe { stamp: String },

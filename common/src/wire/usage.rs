@@ -1,4 +1,4 @@
-//! What runs now and what it uses: as workers tell the leader, and as the leader tells people.
+//! Running tasks and their resource usage, as workers report them to the leader and the leader shows them to users.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,22 +13,22 @@ pub const TASKS_SHOWN_MAX: usize = 128;
 /// A stack is truncated to this length.
 pub const STACK_BYTES_MAX: usize = 4 << 10;
 
-/// What processes use at one moment.
+/// The CPU and memory usage of processes at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
-    /// Of one core, during the last second.
+    /// CPU usage during the last second, in percent of one core.
     pub cpu_percent: u32,
     /// Private memory.
     pub memory_bytes: u64,
 }
 
-/// What the tasks of a function have used, as far as samples have seen them. The history stores it as it is encoded.
+/// The sampled resource usage of a function's tasks. Its encoding is also a disk format of the history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FunctionUsage {
     pub cpu_us: u64,
     /// The time for which executors ran them.
     pub run_us: u64,
-    /// The most private memory of an executor that ran one.
+    /// The peak private memory of an executor that ran one of the tasks.
     pub peak_bytes: u64,
 }
 
@@ -53,9 +53,9 @@ pub struct TaskSample {
     /// Function and arguments, or only the function if the arguments were not recorded.
     pub call: String,
     pub age_ms: u64,
-    /// That of its process, which tasks on threads share.
+    /// The load of the task's process. Tasks on threads of one process report the same load.
     pub load: Load,
-    /// Its stack, innermost call first, if one was taken lately. With its age in milliseconds.
+    /// The age in milliseconds and the text of a recently captured stack, innermost call first.
     pub stack: Option<(u64, String)>,
 }
 
@@ -86,7 +86,7 @@ impl RunningTasks {
     }
 }
 
-/// What a cluster uses.
+/// The resource usage of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// The workers that run tasks, with their names.

@@ -123,10 +123,9 @@ pub enum FromWorker {
     WantLink { job: JobId },
     /// Asks the client by way of the leader, because there is no direct link. Resent until [`ToWorker::Arguments`] comes.
     WantArguments(WantArguments),
-    /// Follows a heartbeat if there is anything to say. Only for a leader that has sent [`ToWorker::Jobs`]: earlier ones do
-    /// not know it. Never resent.
+    /// Follows a heartbeat if there are measurements. Sent only to a leader that has sent [`ToWorker::Jobs`], since older leaders do not know this message. Never resent.
     Measured(Measurements),
-    /// For the program of this job.
+    /// A message about a file tree, for the program of this job.
     Tree(JobId, ToProgram),
     /// This and the following messages are only for a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
@@ -136,7 +135,7 @@ pub enum FromWorker {
     Value(Value),
     /// Adds to [`StoreInfo::results`], within the same limit.
     HoldsResults(Vec<BatchId>),
-    /// A [`Self::Heartbeat`] of a worker with many blocked tasks that has missed no order. It names only the attempts that run.
+    /// A short form of [`Self::Heartbeat`] that lists only the running attempts. A worker sends it if it has many blocked tasks and has missed no order.
     ShortHeartbeat { number: u64, processed: u64, running: Vec<AttemptId> },
 }
 
@@ -475,7 +474,7 @@ pub enum ToWorker {
     Tree(JobId, FromProgram),
     /// Take the stacks of this job's running tasks. They come with the next measurements.
     CaptureStacks(JobId),
-    /// The cluster ends: a worker with an idle timeout leaves at once.
+    /// The cluster is shutting down, so a worker with an idle timeout exits at once.
     Dismiss,
     /// An operator takes the worker out: it drains, as after SIGTERM.
     Drain {
@@ -483,9 +482,9 @@ pub enum ToWorker {
         now: bool,
     },
     Reader(ToReader),
-    /// `None`: the job's values go through the log.
+    /// Names the worker that keeps the second copies of this job's values. With `None`, the values go through the log.
     Partner(JobId, Option<WorkerId>),
-    /// The log is to store these resident values. Answered by a [`FromWorker::Value`] for each.
+    /// Requests these resident values, to store them in the log. Answered by a [`FromWorker::Value`] for each.
     WantValues(Vec<ValueId>),
     /// Tells a draining worker without tasks that it may exit, because its resident values are not needed. Sent in response to its heartbeat.
     MayLeave,
@@ -541,7 +540,7 @@ pub enum Order {
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
     /// The response to [`FromWorker::Poll`] if the outcome does not exist yet.
     NotReady { awaited: Awaited },
-    /// Follows the `Run` of a range that is meant for so many slots. Without it, idle slots steal their shares.
+    /// Follows a `Run`, and says over how many slots to spread its range. Without this order, idle slots steal parts of the range.
     Spread { attempt: AttemptId, slots: u32 },
 }
 

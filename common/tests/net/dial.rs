@@ -1,4 +1,4 @@
-//! A link that is kept, over real QUIC on loopback.
+//! Tests a link that redials automatically, over real QUIC on loopback.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! The frame header: golden bytes, caps, and bytes from nowhere. Needs no socket.
+//! Tests the frame header: golden bytes, size limits and arbitrary input. Needs no socket.
 
 use allhands_common::frame::{
     FrameError, HEADER_BYTES, Header, Kind, MAGIC, OLDEST_VERSION, PROTOCOL_VERSION,

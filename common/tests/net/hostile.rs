@@ -1,4 +1,4 @@
-//! Peers that misbehave, die or come back: nobody else notices, and whoever must know is told.
+//! Tests peers that misbehave, die or come back. Other links are unaffected, and the affected side is notified.
 
 use std::time::Duration;
 

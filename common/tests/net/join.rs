@@ -1,4 +1,4 @@
-//! How a machine without a certificate gets one, and nothing else; and how one that has one is kept out.
+//! A machine without a certificate can request one, and can do nothing else. A machine with a revoked certificate is refused.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};

@@ -1,5 +1,4 @@
-//! Every way of not being let in, over real QUIC on loopback: each is a clear sentence, on the side that
-//! can act on it.
+//! Tests each way in which a connection is refused, over real QUIC on loopback. The side that can fix the problem gets a clear message.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -10,10 +10,10 @@ use quinn::{Endpoint, EndpointConfig, TokioRuntime};
 
 use super::udp_socket;
 
-/// Most fresh ports at a time, each of which is an open file.
+/// The maximum number of fresh ports at a time. Each is an open file.
 const PORTS_MAX: usize = 32;
 
-/// Most addresses that are remembered. Those of workers that have left are never dialled again.
+/// The maximum number of remembered addresses. Without it, the addresses of departed workers would accumulate.
 const ADDRESSES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl FreshPorts {
         Self { config, local, state: Mutex::default() }
     }
 
-    /// A fresh port, if it is the turn of one.
+    /// Opens a fresh port, if the next dial of `address` is due to use one.
     pub(super) fn for_dial(&self, address: SocketAddr) -> Option<Endpoint> {
         let mut state = self.state();
         state.open.retain(|port| port.open_connections() > 0);

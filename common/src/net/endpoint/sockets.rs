@@ -32,7 +32,7 @@ impl Sockets {
         address: SocketAddr,
         count: usize,
     ) -> io::Result<Self> {
-        // The first is shared only once it is bound, so that a port which another process has is refused.
+        // `SO_REUSEPORT` is set only after the first socket is bound, so that binding fails if another process has the port.
         let first = udp_socket(address, false)?;
         let bound = first.local_addr()?.as_socket().unwrap_or(address);
         let mut any_port = address;

@@ -24,7 +24,7 @@ const REFRESH_AFTER: Duration = Duration::from_secs(10);
 /// How long to wait for the command before its previous output is used.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// The command of a list, if it is one.
+/// Returns the command, if `list` has the form `exec:COMMAND`.
 pub fn command_of(list: &str) -> Option<&str> {
     list.trim().strip_prefix(PREFIX)
 }
@@ -33,7 +33,7 @@ pub fn command_of(list: &str) -> Option<&str> {
 #[derive(Debug)]
 pub(super) struct Listing {
     command: String,
-    /// One address for each `Place`.
+    /// One address for each `HostPort`.
     addresses: Mutex<Vec<String>>,
     /// When it was last run; locked while it runs.
     last_run: Mutex<Instant>,

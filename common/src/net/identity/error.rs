@@ -46,7 +46,7 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    /// Whether doing the same again can succeed: only a clock that is being set changes anything.
+    /// Whether a retry can succeed. That is so only if the certificate is not valid yet, as the clock may still be adjusted.
     pub const fn retry_can_help(&self) -> bool {
         matches!(self, Self::NotYetValid { .. })
     }

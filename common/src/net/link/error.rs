@@ -54,7 +54,7 @@ impl LinkError {
         match error {
             ReadError::Reset(_) => Self::Abandoned { peer },
             ReadError::ConnectionLost(error) => Self::Lost { peer, source: Cause::from_error(&error) },
-            // Ordered reads only and no 0-RTT: what remains is a stream that we stopped ourselves.
+            // We use only ordered reads and no 0-RTT, so this can only be a stream that we have stopped ourselves.
             ReadError::ClosedStream
             | ReadError::IllegalOrderedRead
             | ReadError::ZeroRttRejected => Self::AlreadyClosed { peer },

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 /// microsecond. On a LAN this still is half a million flushes per second.
 const BUFFERS_PER_TRIP: usize = 512;
 
-/// Acknowledgements come no more often than this under load, and timers are no finer.
+/// The shortest pacing interval. Under load, acknowledgements arrive no more often than this, and timers are no finer.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]

@@ -21,7 +21,7 @@ use crate::frame::{FrameError, HEADER_BYTES, Header, Kind, Message};
 use crate::net::cause::CloseCode;
 use crate::net::connection::Connection;
 
-/// Packets taken from the stream under one lock.
+/// How many packets are read from the stream at once, under one lock.
 const READ_BATCH: usize = 32;
 
 /// The part of the frame that is being received.
@@ -36,9 +36,9 @@ enum Stage {
 #[derive(Debug)]
 pub(in crate::net) struct FrameReader {
     stream: RecvStream,
-    /// Received and not yet taken.
+    /// Packets that were received and not yet parsed.
     packets: VecDeque<Bytes>,
-    /// The beginning of the piece that [`Self::take`] was asked for.
+    /// The bytes that an unfinished [`Self::read_exact`] has collected so far.
     partial: BytesMut,
     stage: Stage,
     /// The uncopied bulk pieces, if the caller joins them itself.
@@ -50,8 +50,7 @@ pub(in crate::net) struct FrameReader {
     connection: Connection,
 }
 
-/// Most uncopied pieces; a mebibyte has about 900. Each piece keeps its whole packet alive, so a peer that sends one
-/// byte at a time could otherwise fill the memory.
+/// The maximum number of uncopied pieces; a mebibyte has about 900. Each piece keeps its whole packet alive, so a peer that sends one byte at a time could otherwise fill the memory.
 const PIECES_MAX: usize = 1 << 12;
 
 #[derive(Debug, Default)]
@@ -177,8 +176,7 @@ impl FrameReader {
         })
     }
 
-    /// Reads exactly `want` bytes; `None` if the stream ended in order before the first. With `copy` they are in a
-    /// buffer of their own. Cancel-safe, if the next call asks for the same piece.
+    /// Reads exactly `want` bytes. Returns `None` if the stream has ended gracefully before the first. With `copy`, the bytes get their own buffer. Cancel-safe, if the next call asks for the same bytes.
     async fn read_exact(&mut self, want: usize, copy: bool) -> Result<Option<Bytes>, LinkError> {
         if want == 0 {
             return Ok(Some(Bytes::new()));
@@ -211,7 +209,7 @@ impl FrameReader {
         }
     }
 
-    /// As [`Self::take`], into [`Self::scattered`].
+    /// Like [`Self::read_exact`], but collects the uncopied pieces in `self.scattered`.
     async fn scatter(&mut self, want: usize) -> Result<(), LinkError> {
         loop {
             if let Some(scattered) = &mut self.scattered {
@@ -235,7 +233,7 @@ impl FrameReader {
         }
     }
 
-    /// Adds packets; false at the orderly end of the stream.
+    /// Reads more packets from the stream. Returns `false` at its graceful end.
     async fn receive(&mut self) -> Result<bool, LinkError> {
         let mut batch = [const { Bytes::new() }; READ_BATCH];
         let read = self

@@ -7,7 +7,7 @@ use crate::bulk::{self, HasBulk};
 use crate::frame::Message;
 
 impl<Out: Message + HasBulk> LinkSender<Out> {
-    /// As [`LinkSender::feed`], bulk included.
+    /// Like [`LinkSender::feed`], but takes the bulk from the message's fields.
     ///
     /// # Errors
     /// As [`LinkSender::feed`].
@@ -18,7 +18,7 @@ impl<Out: Message + HasBulk> LinkSender<Out> {
 }
 
 impl<In: Message + HasBulk> LinkReceiver<In> {
-    /// As [`LinkReceiver::recv`], bulk in place.
+    /// Like [`LinkReceiver::recv`], but puts the bulk into the message's fields.
     ///
     /// # Errors
     /// As [`LinkReceiver::recv`], and when the bulk is not what the message announces.
@@ -33,11 +33,10 @@ impl<In: Message + HasBulk> LinkReceiver<In> {
         self.reader.received_bytes()
     }
 
-    /// As [`Self::hear`], but returns bulk as the pieces in which it arrived, without copying. The pieces keep whole
-    /// receive buffers alive, so join them soon, for example with [`bulk::attach`].
+    /// As [`Self::recv_message`], but returns bulk as the pieces in which it arrived, without copying. The pieces keep whole receive buffers alive, so join them soon, for example with [`bulk::attach`].
     ///
     /// # Errors
-    /// As [`Self::hear`].
+    /// As [`Self::recv_message`].
     pub async fn recv_scattered(&mut self) -> Result<Option<(In, Vec<Bytes>)>, LinkError> {
         let Some((mut message, pieces)) = self.reader.scattered().await? else { return Ok(None) };
         self.reader.check(&mut message, pieces.iter().map(Bytes::len).sum())?;

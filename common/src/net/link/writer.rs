@@ -28,7 +28,7 @@ const ABANDONED_CODE: VarInt = VarInt::from_u32(0);
 #[derive(Debug)]
 pub(in crate::net) struct FrameWriter {
     stream: SendStream,
-    /// Frames that are still growing; they follow `queue`.
+    /// The buffer into which new frames are encoded. It is sent after `queue`.
     tail: Vec<u8>,
     queue: VecDeque<Bytes>,
     /// Bytes in `queue`.

@@ -20,13 +20,13 @@ use super::socket::to_ipv6_mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
 use crate::net::endpoint::udp_socket;
 
-/// After so long a silence the near end is gone, although `sshd` may not know for hours.
+/// After this long without input, the near end counts as gone, although `sshd` may not notice for hours.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// A peer that has not answered for so long has no connection any more, and is dialled from a fresh port.
 const UNANSWERED_MAX: Duration = Duration::from_secs(3);
 
-/// Most fresh ports, each of which is an open file.
+/// The maximum number of fresh ports. Each is an open file.
 const PORTS_MAX: usize = 256;
 
 /// Since when each peer has left datagrams unanswered.
@@ -53,7 +53,7 @@ impl Port {
     }
 }
 
-/// Notes that something is sent to `peer`. Returns whether it is time for another port.
+/// Records that a datagram is sent to `peer`. Returns whether the peer has been silent for so long that another port should be tried.
 fn is_stuck(unanswered: &Unanswered, peer: SocketAddr) -> bool {
     let (mut unanswered, now) =
         (unanswered.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
@@ -118,7 +118,7 @@ async fn look_up(name: String, outbox: Outbox) {
     outbox.send(Frame::Resolved(name, addresses));
 }
 
-/// If the socket fails, its peers seem silent, and get other ports.
+/// Forwards the socket's datagrams into the tunnel. If the socket fails, its peers seem silent, and are moved to other ports.
 async fn receive(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, unanswered: Unanswered) {
     let (mut buffer, mut metas) = (vec![0; DATAGRAMS_BYTES_MAX], [RecvMeta::default()]);
     loop {

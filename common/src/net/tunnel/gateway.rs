@@ -14,7 +14,7 @@ pub const GATEWAYS_FILE: &str = "ssh";
 /// A way to run `allhands` in a place from which UDP reaches the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
-    /// As `ssh` takes it. Without a host, the command runs on this machine.
+    /// The destination as `ssh` takes it. Without a host, the command runs on this machine.
     pub host: Option<String>,
     /// What starts `allhands` in a shell, as in `kubectl exec -i POD -- allhands`.
     pub command: String,
@@ -44,7 +44,7 @@ impl Gateway {
         process
     }
 
-    /// How messages name it.
+    /// The gateway's name in messages.
     pub fn name(&self) -> String {
         self.host.as_ref().map_or_else(|| self.command.clone(), |host| format!("ssh {host}"))
     }
@@ -53,14 +53,14 @@ impl Gateway {
     pub fn ssh(host: &str, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);
-        // It uses a master that exists. If it became one, its end would end the user's other sessions.
+        // Use an existing control master, but never become one, or ending this process would end the user's other sessions.
         ssh.args(["-o", "RemoteCommand=none", "-o", "ControlMaster=no"]);
         ssh.args(options).args(["--", host]);
         ssh
     }
 }
 
-/// Its line in the file.
+/// Formats the gateway as its line in the gateways file.
 impl fmt::Display for Gateway {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.host {

@@ -22,7 +22,7 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The most that is read of a banner, or kept of an error.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
 
-/// A process whose exit has greeted.
+/// A running tunnel process, whose remote end has sent its greeting.
 pub(super) struct Login {
     pub(super) input: UnixStream,
     pub(super) output: BufReader<UnixStream>,
@@ -32,7 +32,7 @@ pub(super) struct Login {
 struct Process(Child);
 
 impl Login {
-    /// The error is the last line that the process has printed.
+    /// Starts the process and waits for the greeting. The error is the last line of its standard error.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut login, errors) = Self::spawn(gateway)
             .map_err(|error| format!("cannot start it ({error}); is it installed?"))?;
@@ -46,7 +46,7 @@ impl Login {
         let reason = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
         let reason = reason
             .unwrap_or_else(|| format!("`{} tunnel` ended without answering", gateway.command));
-        // `allhands up` copies the command, and an idle cluster removes it.
+        // The command may be missing because `allhands up` had copied it there, and the cluster removed it when it shut down for being idle.
         match gateway.host.is_some()
             && gateway.command.contains('/')
             && (reason.contains("No such file") || reason.contains("not found"))

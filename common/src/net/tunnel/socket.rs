@@ -26,7 +26,7 @@ impl Socket {
     }
 }
 
-/// An address as a socket for both families has it.
+/// Converts an IPv4 address to its IPv6-mapped form, as a dual-stack socket reports it.
 pub(super) fn to_ipv6_mapped(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(address) => (address.ip().to_ipv6_mapped(), address.port()).into(),

@@ -25,17 +25,17 @@ pub(super) const DATAGRAMS_BYTES_MAX: usize = 1 << 16;
 /// The longest frame.
 const FRAME_BYTES_MAX: usize = 2 * DATAGRAMS_BYTES_MAX;
 
-/// Bytes of one read or write.
+/// The size of the buffer for one read or write.
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
-/// Frames that wait for the stream. With single packets of Ethernet that is 12 MB, more than `ssh` has under way.
+/// The capacity of the queue of frames. With single Ethernet packets that is 12 MB, more than `ssh` has in flight.
 const QUEUED_MAX: usize = 8192;
 
 /// Datagrams that have waited so long are dropped. TCP loses nothing, so only this tells QUIC to send more slowly, before
 /// the delay reaches its idle timeout.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(200);
 
-/// An end that has nothing to send says so at this interval.
+/// An idle end of the tunnel sends a heartbeat at this interval.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

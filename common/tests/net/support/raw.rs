@@ -1,4 +1,4 @@
-//! QUIC without our manners: peers that show no certificate, speak another protocol or send what they like.
+//! Raw QUIC peers that ignore our protocol: they show no certificate, speak another protocol or send arbitrary bytes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
