@@ -22,7 +22,7 @@ use super::outbox::{Notify, Outbox};
 use super::promise::{OutcomeSource, Promise};
 use super::submission::Submission;
 
-/// Takes calls and brings their outcomes.
+/// Accepts calls, and delivers their outcomes.
 pub trait Caller: OutcomeSource {
     /// Opens a run of calls whose outcomes arrive in `inbox`.
     fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier>;
@@ -38,7 +38,7 @@ pub trait Caller: OutcomeSource {
     ) -> Result<Arc<Promise>, BatchEnd>;
 }
 
-/// Empties the outboxes of a run, and fills its inbox.
+/// Sends the calls in a run's outboxes to the cluster, and delivers their outcomes to its inbox.
 pub trait Carrier: Debug + Send + Sync {
     /// Picks up the changes in `outbox`: new tasks, the seal, consumed outcomes, or a cancellation.
     fn take(&self, outbox: &Arc<Outbox>);

@@ -19,7 +19,7 @@ use allhands_common::wire::client::Placement;
 /// The result type of most functions of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Something is wrong with the cluster, or between this process and it.
+/// An error of the cluster, or of this process's connection to it.
 ///
 /// `Debug` prints what `Display` prints, for a `main` that returns it.
 pub struct Error {
@@ -76,7 +76,7 @@ pub enum Kind {
     HandleBeforeConnect,
     /// An array was put into another cluster than the one that is to use it.
     OtherCluster,
-    /// This process has no session with an execution's cluster. `others`: it has one with another cluster.
+    /// This process has no session with an execution's cluster. `others` says whether it has a session with another cluster.
     NoSession { cluster: ClusterId, others: bool },
     /// A call names an execution of another cluster.
     OtherExecution { execution: TaskId, cluster: ClusterId },

@@ -26,7 +26,7 @@ pub struct Inbox {
     condvar: Condvar,
     rules: OutcomeRules,
     call: CallNumber,
-    /// Outcomes have arrived since the caller last asked. It asks for each task, so this is outside the lock.
+    /// Whether outcomes have arrived since the caller last checked. It checks for each task, so this is outside the lock.
     has_arrivals: AtomicBool,
     leaves_large_on_workers: AtomicBool,
 }
@@ -56,15 +56,15 @@ pub struct InboxState {
     pub ends: Vec<(u32, BatchEnd)>,
     /// Arguments of unfinished tasks, by part.
     pub pending: Vec<PendingArguments>,
-    /// Tasks that ended, of all parts.
+    /// The number of tasks that have ended, in all parts.
     pub finished: u64,
     /// Failed tasks. A function's own `Err` counts only with `errors_count`.
     pub failures: u64,
     /// Bytes of `arrived`.
     pub arrived_bytes: usize,
-    /// Parts of the call.
+    /// The number of parts of the call.
     pub parts: u32,
-    /// No part will be added, and no task to one.
+    /// Whether the call is complete, so that no more parts or tasks will be added.
     pub sealed: bool,
     /// The slots that the call's window must keep busy.
     pub slots: u32,
@@ -118,7 +118,7 @@ impl Inbox {
         self.leaves_large_on_workers.load(Ordering::Relaxed)
     }
 
-    /// What other calls need to count towards the same `n_jobs`.
+    /// The call's shared number. Other calls that use it count towards the same `n_jobs`.
     pub fn call_number(&self) -> CallNumber {
         self.call.clone()
     }
@@ -171,7 +171,7 @@ impl Inbox {
         state.sealed && state.parts == 1
     }
 
-    /// Keeps an argument segment that was cut. `stored` is the extra weight of its stored arguments, in bytes.
+    /// Records a closed argument segment as pending. `stored` is the extra weight of its stored arguments, in bytes.
     pub fn add_pending(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
         self.state().pending_of(part).push(tasks, arguments, stored);
     }
@@ -284,7 +284,7 @@ impl InboxState {
         self.is_over() || self.is_stopped(rules) || self.is_met(wanted)
     }
 
-    /// How many times wider than usual the window is: it has room for a mebibyte a slot, up to 256.
+    /// The factor by which the window grows on a large cluster: it holds 1 MiB for each slot, up to 256 slots.
     fn window_scale(&self) -> usize {
         (self.slots as usize / 16).clamp(1, 16)
     }

@@ -24,7 +24,7 @@ struct CallRange {
 }
 
 impl KeepAlives {
-    /// Keeps `named` for the call at `place`. Places must ascend.
+    /// Keeps `values` for the call at `index`. Indices must ascend.
     pub fn keep(&mut self, index: usize, values: Vec<KeepAlive>) {
         let same = |run: &CallRange| {
             let address = |value: &KeepAlive| Arc::as_ptr(value).cast::<()>();
@@ -42,7 +42,7 @@ impl KeepAlives {
         }
     }
 
-    /// Whether the last kept call names `one` too, in which case the array was already provided to the workers.
+    /// Whether the last call refers to `mapping` too, in which case the array was already provided to the workers.
     pub fn last_call_uses(&self, mapping: &Arc<Mapping>) -> bool {
         let address = Arc::as_ptr(mapping).cast::<()>();
         let last = self.0.back();
@@ -57,13 +57,13 @@ impl KeepAlives {
         self.0.is_empty()
     }
 
-    /// The values kept for the call at `place`.
+    /// The values kept for the call at `index`.
     pub fn values_of(&self, index: usize) -> &[KeepAlive] {
         let run = self.0.get(self.0.partition_point(|run| run.indices.end <= index));
         run.filter(|run| run.indices.contains(&index)).map_or(&[], |run| &run.values)
     }
 
-    /// Releases the call at `place`. Returns the values that no call needs any more; drop them while no lock is held.
+    /// Releases the call at `index`. Returns the values that no call needs any more; drop them while no lock is held.
     #[inline]
     pub fn release(&mut self, index: usize) -> Vec<KeepAlive> {
         if self.0.is_empty() { Vec::new() } else { self.release_one(index) }

@@ -13,10 +13,9 @@ const ENTRIES_MAX: usize = 100_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lookup {
     pub kind: Kind,
-    /// As on the program's machine.
+    /// The path as it is on the program's machine.
     pub path: PathBuf,
-    /// The [stamp](allhands_store::tree::stamp::of_path) of the worker's own file there, if it has one. Of a search, the
-    /// number of its matches.
+    /// The [stamp](allhands_store::tree::stamp::of_path) of the worker's own file at that path, if it has one. For a search, this is the number of matches.
     pub found: String,
     pub detail: String,
 }
@@ -34,7 +33,7 @@ pub enum Kind {
     Searched,
     /// The executor cannot observe all lookups of its tasks. The path is the program's directory, and the detail says why.
     Unseen,
-    /// The task has opened a library by its name, and has not got this file.
+    /// The task has opened a shared library by name, but did not get the file at this path.
     Library,
     /// The task has read a variable that is not set. The path is its name, or `*` if the task has read all variables.
     Variable,
@@ -57,7 +56,7 @@ impl Kind {
 }
 
 impl Lookup {
-    /// A line of text, without its end.
+    /// Encodes the lookup as one line of text, without the newline.
     pub fn encode(&self) -> String {
         let Self { kind, path, found, detail } = self;
         let path = hex::encode(path.as_os_str().as_bytes());
@@ -74,7 +73,7 @@ impl Lookup {
     }
 }
 
-/// Whether Python's own machinery looks for files like this one. Those travel without being named.
+/// Whether this is a file that Python's import system looks up. Such files are sent to workers without being listed in `files`.
 pub fn is_code(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let directories = ["__pycache__", "site-packages", "dist-packages", ".git"];
@@ -129,7 +128,7 @@ fn name_matches(pattern: &str, name: &OsStr) -> bool {
         && both.is_some_and(|(pattern, name)| observe::name_matches(&pattern, &name))
 }
 
-/// How a program names `path` among its `what`, which is `files` or `outputs`. `is_native`: it is no interpreter.
+/// Advice on how to add `path` to the option `what`, which is `files` or `outputs`. `is_native` selects Rust's syntax instead of Python's.
 pub fn option_hint(what: &str, path: &Path, is_native: bool) -> String {
     let (path, variable) = (path.to_string_lossy(), what.to_uppercase());
     match is_native {

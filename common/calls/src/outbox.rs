@@ -1,8 +1,6 @@
 //! The outbox passes one batch from the calling thread to the session's thread.
 //!
-//! The caller writes tasks into the open segment. The segment is cut when the caller asks, when it is full, or when it has
-//! been open for one beat. The last rule keeps a blocking iterator from holding back earlier tasks, and requires a lock on
-//! the open segment. That lock is nearly always free and costs a task some ten nanoseconds. Nothing else is shared per task.
+//! The caller writes tasks into the open segment. The segment is cut when the caller asks, when it is full, or when it has been open for one *beat*, a tick of the session's timer. The last rule keeps a blocking iterator from holding back earlier tasks, and requires a lock on the open segment. That lock is nearly always free and costs a task some ten nanoseconds. Nothing else is shared per task.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -79,7 +77,7 @@ struct OutboxState {
     stopped: bool,
 }
 
-/// The arguments of a task, while they are still here.
+/// The arguments of a task, for as long as this process keeps them.
 #[derive(Debug)]
 pub struct TaskArguments {
     /// The segment that contains them.
@@ -353,8 +351,7 @@ impl Outbox {
 /// The session is notified after this many consumed bytes: an eighth of the delivery window.
 const NOTIFY_CONSUMED_BYTES: usize = DELIVER_BYTES_MAX / 8;
 
-/// Longest encoded specification of a batch. It forms one command with the context and the first segment. The limit is the
-/// room in an entry beside the longest segment, less 16 KiB for the entry's own fields.
+/// The maximum encoded size of a batch's specification. It shares one log entry with the context and the first segment, so the limit is the entry size minus the largest segment, minus 16 KiB for the entry's own fields.
 pub const SPEC_BYTES_MAX: usize = ENTRY_BYTES_MAX - SEGMENT_BYTES_MAX - (16 << 10);
 
 /// The encoded length of `spec`.

@@ -19,7 +19,7 @@ use crate::arrays::mapping::{self, Mapping};
 #[derive(Debug, Clone)]
 pub struct Outcomes {
     segment: Segment,
-    /// Held so that they stay in the store. There are few: each is longer than a mebibyte.
+    /// The large results, which are held so that they stay in the store. There are few, as each is above 1 MiB.
     stored: Vec<LargeResult>,
     /// The arrays that its values refer to.
     arrays: Vec<Arc<Mapping>>,
@@ -81,13 +81,13 @@ impl Outcomes {
         self.arrays.iter().find(|mapping| mapping.content() == content)
     }
 
-    /// Runs `read`, which decodes some of its values.
+    /// Runs `read`, which decodes values of this segment. Their handles resolve to this segment's arrays.
     #[inline]
     pub fn while_decoding<R>(&self, read: impl FnOnce() -> R) -> R {
         mapping::with_preferred(&self.arrays, read)
     }
 
-    /// The length of the longest result. Results inside the segment count with their average length.
+    /// The size of the largest result. Results inside the segment count with their average size.
     pub fn largest_bytes(&self) -> u64 {
         let stored = self.stored.iter().filter_map(LargeResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
@@ -230,8 +230,7 @@ pub fn mark_lost(
     )
 }
 
-/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause. Of the names of other rows,
-/// only what `keep` returns stays.
+/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause. In the other rows, `keep` filters the encoded list of what the value refers to.
 #[cold]
 pub(crate) fn rewrite_rows(
     segment: &Segment,

@@ -1,5 +1,4 @@
-//! Takes the [outputs](allhands_common::outputs) out of outcomes, and puts them in place before the outcomes are read. A program
-//! does that for its calls, and a task for its own, whose files so become its outputs.
+//! Extracts the [output files](allhands_common::outputs) from outcomes, and writes them before the outcomes are read. A program does this for its calls. A task does it for its children, whose files thereby become its own outputs.
 //!
 //! Two calls that overlap in time must not write different contents to one path: the result would depend on their order. A call
 //! that was made after the file had arrived may replace it.
@@ -28,7 +27,7 @@ use crate::arrays::mapping::Mapping;
 use crate::outcomes::rewrite_rows;
 use destination::Destination;
 
-/// Most replaced files that stay open, to be restored after a conflict. Conflicts nearly always show among the first tasks.
+/// The maximum number of replaced files that are kept open, to be restored after a conflict. Conflicts nearly always occur among the first tasks.
 const ORIGINALS_MAX: usize = 256;
 
 /// The maximum number of task-created directories that are watched for removal. An executor keeps far fewer.
@@ -50,20 +49,20 @@ fn path_key(path: &Path) -> [u8; 16] {
     archive::truncate_hash(blake3::hash(path.as_os_str().as_bytes()))
 }
 
-/// Puts outputs in place, and knows which task has written what.
+/// Writes the output files of tasks, and tracks which task has written each.
 #[derive(Debug, Default)]
 pub struct OutputReceiver {
-    /// Stands for `/`. Empty in a program.
+    /// The directory that stands for `/`. It is empty in a program.
     root: PathBuf,
-    /// The outputs that were named. Nothing is written elsewhere.
+    /// The paths that were declared as outputs. Nothing is written elsewhere.
     allowed: BTreeSet<PathBuf>,
-    /// Counts the tasks whose outputs have arrived.
+    /// A logical clock, which counts the tasks whose outputs have arrived.
     clock: u64,
     /// When each unfinished batch was opened, and when the newest was.
     open_batches: BTreeMap<BatchId, u64>,
     last_opened_at: u64,
     written: BTreeMap<[u8; 16], WrittenFile>,
-    /// What the program had at some of those paths.
+    /// The program's original files at some of the written paths, to be restored after a conflict.
     originals: BTreeMap<[u8; 16], File>,
 }
 
@@ -106,8 +105,7 @@ impl OutputReceiver {
         }
     }
 
-    /// Writes the outputs of `outcomes`, whose first row is that of the task `first`. Returns the outcomes without them, since a
-    /// caller may keep those for long. A task whose outputs cannot be written gets an error. `find` maps a long archive. Blocks.
+    /// Writes the outputs of `outcomes`, whose first row belongs to the task `first`. Returns the outcomes without the outputs, since a caller may keep them for a long time. A task whose outputs cannot be written gets an error. `find` maps a large archive. Blocks.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -139,7 +137,7 @@ impl OutputReceiver {
     fn unpack(&mut self, task: TaskId, archive: &mut dyn Read) -> io::Result<()> {
         let entries = archive::entries(archive)?;
         let path_of = |entry: &Entry| PathBuf::from(OsStr::from_bytes(&entry.path));
-        // A task that is refused writes nothing.
+        // All entries are checked first, so that a rejected task writes nothing.
         for entry in &entries {
             let path = path_of(entry);
             self.output_of(&path)?;
@@ -167,7 +165,7 @@ impl OutputReceiver {
         })
     }
 
-    /// Fails if a task that ran meanwhile has written other contents to `path`. The program then gets its own file back.
+    /// Fails if a concurrent task has written different contents to `path`. The program's original file is then restored.
     fn check_conflict(&mut self, task: TaskId, path: &Path, contents: Contents) -> io::Result<()> {
         // The calls of a task were made no earlier than that task was.
         let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);

@@ -1,8 +1,6 @@
 //! [`Promise`]: the cell in which one task's outcome arrives, however many handles wait for it.
 //!
-//! Its [`Home`] settles a promise once. Waiting registers a [`Waiter`]; nothing polls. The handles of this process on one
-//! task share a promise, or have promises that share one request. Dropping the last handle drops the promise and notifies its
-//! home.
+//! A promise is settled once, by its *home*: the [`OutcomeSource`] that it belongs to. Waiting registers a [`Waiter`]; nothing polls. The handles of this process on one task share a promise, or have promises that share one request. Dropping the last handle drops the promise and notifies its home.
 
 pub mod referenced;
 pub mod wait_cell;
@@ -63,10 +61,10 @@ pub trait UnsentCall: Any + fmt::Debug + Send + Sync {
 /// The outcome of one task, as far as this process knows it.
 pub struct Promise {
     subject: Subject,
-    /// Zero if unknown.
+    /// The id of the task's cluster, or zero if that is unknown.
     cluster: ClusterId,
     home: Arc<dyn OutcomeSource>,
-    /// Whether the home counts this promise, which belongs to one of the home's own batches.
+    /// Whether the home keeps a reference count of this promise, as it does for the tasks of its own batches.
     counted: bool,
     /// The function, if this process made the call.
     function: Option<&'static dyn Function>,
@@ -76,9 +74,9 @@ pub struct Promise {
     origin: Option<Arc<Self>>,
     /// Whether the origin returns this execution in an `Ok`. Its `Err` has another type than this execution's results.
     flattens: bool,
-    /// Whether the outcome arrives unasked, or was already requested.
+    /// Whether the outcome will arrive without a further request.
     will_arrive: AtomicBool,
-    /// Whether it was passed to a call. Its value is then not fetched before it is read.
+    /// Whether the execution was passed to another call. Its value is then not fetched before it is read.
     is_passed: AtomicBool,
     settled: WaitCell<Settled>,
     /// The large result that the outcome refers to. Set when its value is first requested.
@@ -302,7 +300,7 @@ impl Promise {
         self.is_passed.load(Ordering::Relaxed)
     }
 
-    /// Where its value is, if it has ended with a resident one.
+    /// The location of the task's value, if that is resident in the memory of workers.
     pub fn resident(&self) -> Option<Resident> {
         self.settled()?.resident()
     }

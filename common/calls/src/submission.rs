@@ -23,7 +23,7 @@ pub struct Submission<'a> {
     pub strings: &'a [&'a [u8]],
     /// The executions that the arguments refer to.
     pub needs: &'a [ReferencedExecution],
-    /// The arrays that they refer to.
+    /// The arrays that the arguments refer to.
     pub arrays: &'a [ReferencedArray],
     /// The chunks that the task maps, if the cluster has to know.
     pub chunk_needs: Option<ChunkNeeds>,

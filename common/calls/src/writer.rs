@@ -12,10 +12,10 @@ use bytes::Bytes;
 use super::needs::{ChunkNeeds, NeedsBuilder};
 use crate::promise::referenced::ReferencedExecution;
 
-/// Most bytes of one dependency in a command of the log.
+/// The maximum encoded size of one dependency in a command of the log.
 pub const DEPENDENCY_BYTES: usize = 26;
 
-/// Most bytes in such a command for one array that a task's call refers to.
+/// The maximum encoded size, in a command of the log, of one array that a task's call refers to.
 pub const ARRAY_BYTES: usize = 48;
 
 /// Bytes of a segment reserved for its header, and for the length columns of runs whose lengths differ.
@@ -24,7 +24,7 @@ const RESERVED_BYTES: usize = 64 << 10;
 /// This many bytes in a store count as one byte in flight. So a window of 16 MiB allows 1 GiB of stored arguments or results.
 pub const STORED_WEIGHT_DIVISOR: usize = 64;
 
-/// Most bytes of one call's arguments and dependencies.
+/// The maximum size of one call's arguments and dependencies.
 pub const CALL_BYTES_MAX: usize = SEGMENT_BYTES_MAX - RESERVED_BYTES;
 
 /// The calls of one batch, as they are written.
@@ -37,7 +37,7 @@ pub struct Writer {
     common_needs: ChunkNeeds,
     /// The extra weight of the open segment's stored arguments, in bytes.
     stored: usize,
-    /// Calls so far.
+    /// The number of calls written so far.
     tasks: u32,
 }
 
@@ -68,7 +68,7 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// Calls so far.
+    /// The number of calls written so far.
     #[inline]
     pub const fn tasks(&self) -> u32 {
         self.tasks

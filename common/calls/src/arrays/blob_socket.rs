@@ -227,8 +227,7 @@ impl BlobStream {
     }
 }
 
-/// Writes `pieces` into a nameless file on the disk of the worker's store, which adopts it. `None` if this user may not, or the
-/// disk is full: only the worker can make room.
+/// Writes `pieces` into an unnamed file in the worker's store, which adopts it. Returns `None` if this user lacks permission, or the disk is full, since only the worker can free space.
 fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let store = std::env::var_os(STORE_VARIABLE)?;

@@ -8,13 +8,13 @@ use rustix::process::{Resource, getrlimit};
 
 use super::mapping::Mapping;
 
-/// Most cached mappings. Each holds an open file, and most of the process's file limit is left to its tasks.
+/// The maximum number of cached mappings. Each holds an open file, and most of the process's file limit is left to its tasks.
 static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 4).map_or(128, |maps| maps.min(128))
 });
 
-/// Most bytes of all cached mappings together.
+/// The maximum total size of the cached mappings.
 const BYTES_MAX: u64 = 8 << 30;
 
 static CACHED: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());

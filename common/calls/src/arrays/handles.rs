@@ -11,7 +11,7 @@ use allhands_common::blob::{BlobRef, Content};
 
 use super::mapping::Mapping;
 
-/// Whether this process has ever had a handle. While it has not, a call pays nothing.
+/// Whether this process has ever had an array handle. Until it has, calls skip the recording.
 static HAS_HANDLES: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
@@ -64,7 +64,7 @@ pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
     });
 }
 
-/// Runs `write`, which writes an argument.
+/// Runs `write`, which serialises an argument, and records the handles in it.
 #[inline]
 pub fn recording<R>(write: impl FnOnce() -> R) -> R {
     // A `Serialize` implementation may make another call, so this can nest.

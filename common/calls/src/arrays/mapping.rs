@@ -105,7 +105,7 @@ impl Drop for ReplicationGuard {
     }
 }
 
-/// The error message for reaching `SESSION_KEEPS_MAX`.
+/// The error message for reaching `SESSION_PINS_MAX`.
 pub fn too_many_pins_message() -> String {
     format!(
         "this program already holds handles to {SESSION_PINS_MAX} arrays stored on workers, \
@@ -163,7 +163,7 @@ impl Mapping {
         match &self.origin {
             Origin::InPlace { file, .. } if handles_may_leave_machine() => {
                 if let Some(blob) = self.as_blob.get() {
-                    // If the file has changed, the chunks that were not sent yet can no longer be.
+                    // If the file has changed, its remaining chunks can no longer be sent.
                     file.check()?;
                     return Ok(*blob);
                 }
@@ -239,7 +239,7 @@ impl Mapping {
             })?,
             Origin::Remote(remote) if *range == self.mapped => remote.load(range)?,
             Origin::Remote(remote) => return remote.load(range).map(Some),
-            // They are mapped from the beginning.
+            // These origins are mapped when they are created.
             Origin::InPlace { .. } | Origin::Lent(..) => return Ok(None),
         };
         // Another thread may have been faster.
@@ -437,7 +437,7 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
     let found = found.or_else(|| held.iter().find(|mapping| mapping.covers(range)).cloned());
     // Borrowing may need the space that these mappings take.
     drop(held);
-    // Also if the lookup fails: `task::run` must then check the task for that failure.
+    // Recording is enabled even if the lookup fails, because `task::run` must then check the task for that failure.
     handles::enable();
     let mapping = match found {
         // A task does not start before all its arrays are mapped.
@@ -522,7 +522,7 @@ fn find_live(content: Content, is_match: impl Fn(&Mapping) -> bool) -> Option<Ar
 }
 
 thread_local! {
-    /// Mappings that `find` prefers on this thread; see `near`.
+    /// Mappings that `find` prefers on this thread; see `with_preferred`.
     static PREFERRED: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
 }
 

@@ -15,7 +15,7 @@ use crate::context;
 struct TaskArrays {
     /// Files in place that the task uses. They are checked for changes when it ends.
     in_place: Vec<Arc<Mapping>>,
-    /// Its arguments that are blobs.
+    /// The mappings of the task's arguments that are blobs.
     lent: Vec<Arc<Mapping>>,
     /// Why a handle's array was not found, or has changed.
     failure: Option<Cause>,

@@ -11,7 +11,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::wire::client::KeepRequest;
 use allhands_store::map::{FileRange, Map};
 
-/// Makes workers keep blobs for this process.
+/// Pins blobs on workers, so that they are kept for this process.
 pub trait BlobPinner: Debug + Send + Sync {
     /// Counts a new handle on a blob that workers must keep. Returns `false` if the limit of handles is reached.
     fn keep(&self, keep: KeepRequest) -> bool;

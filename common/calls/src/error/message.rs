@@ -7,7 +7,7 @@ use allhands_common::wire::client::Placement;
 
 use super::{Kind, may_connect_later};
 
-/// Most blobs that one error lists.
+/// The maximum number of blobs that one error lists.
 const LISTED_BLOBS_MAX: usize = 4;
 
 /// Why workers do not keep a blob.
@@ -37,7 +37,7 @@ impl fmt::Display for Kind {
                 let text =
                     |at: usize| Some(causes.get(at)?.1.as_ref().map(|cause| cause.cause.as_str()));
                 for (at, (address, _)) in causes.iter().enumerate() {
-                    // A gateway fails for all in the same words.
+                    // Addresses with the same error are listed together, as happens when their gateway fails.
                     if text(at) == text(at + 1) {
                         write!(f, "{address}, ")?;
                         continue;

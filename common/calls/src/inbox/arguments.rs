@@ -55,7 +55,7 @@ impl PendingArguments {
         self.segments.push_back(pending);
     }
 
-    /// The bytes that count for a window that is `scale` times as wide. The room in the store does not grow with it.
+    /// The bytes that count towards a window that is `scale` times as large. Stored arguments count in full, because the store does not grow with the window.
     pub const fn bytes(&self, scale: usize) -> usize {
         (self.bytes - self.stored) / scale + self.stored
     }

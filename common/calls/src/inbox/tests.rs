@@ -1,4 +1,4 @@
-//! What waits for a caller: order, wakes, the end.
+//! Tests of the inbox: the order of outcomes, wake-ups, and the end of a call.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Calls that are under way: what is resent, what is consumed, how they end.
+//! Tests of calls in flight: what is resent, what is consumed, and how they end.
 
 use std::time::Duration;
 

@@ -17,7 +17,7 @@ use crate::arrays::mapping::Mapping;
 /// How many bytes of a large archive are fetched at a time.
 const WINDOW_BYTES: u64 = 32 << 20;
 
-/// The longest list of entries.
+/// The maximum encoded size of an archive's list of entries.
 const LIST_BYTES_MAX: u64 = 256 << 20;
 
 /// The files and directories of an archive that is yet to be written.
@@ -31,7 +31,7 @@ impl ArchivePlan {
     /// Reads the files and directories that have these `paths` below `root`.
     ///
     /// # Errors
-    /// One of them cannot be read, or is neither.
+    /// A path cannot be read, or is neither a file nor a directory.
     pub fn scan<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
         let (mut entries, mut files) = (Vec::new(), Vec::new());
         for path in paths {
@@ -103,7 +103,7 @@ pub(super) fn entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
 pub(super) struct BlobReader {
     mapping: Arc<Mapping>,
     position: u64,
-    /// The fetched part that has `at`, and where it begins.
+    /// The start offset and the map of the fetched part that contains `position`.
     window: Option<(u64, Map)>,
 }
 

@@ -1,4 +1,4 @@
-//! Writes one file of an output: whole or not at all, and through no link.
+//! Writes one output file atomically, without following symbolic links.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -45,19 +45,19 @@ impl Destination {
         open_or_create_directory(&self.directory, &self.name).map(drop)
     }
 
-    /// The file that is here now.
+    /// Opens the file that is at this destination now, if any.
     pub(super) fn existing_file(&self) -> Option<File> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         openat(&self.directory, &self.name, flags, Mode::empty()).ok().map(File::from)
     }
 
-    /// Puts a file with `bytes` here, which must have the length in `contents`. A file that it replaces passes its mode on.
+    /// Writes a file with `bytes`, which must have the length in `contents`. If it replaces a file, it takes that file's mode.
     pub(super) fn write(&self, bytes: &mut dyn Read, contents: Option<Contents>) -> io::Result<()> {
         let is_executable = contents.is_some_and(|contents| contents.is_executable);
         let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });
         let temporary = format!(".allhands-{}", rustix::thread::gettid().as_raw_pid());
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
-        // Without a name, nothing is left of it if this process is killed.
+        // An unnamed file leaves nothing behind if this process is killed.
         let nameless = openat(&self.directory, ".", flags | OFlags::TMPFILE, mode);
         let is_nameless = nameless.is_ok();
         let named = flags | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW;

@@ -9,7 +9,7 @@ use allhands_common::execution::{Dependency, DependencyKind};
 
 use super::Promise;
 
-/// Whether this process has ever had an execution. While it has not, a call pays nothing.
+/// Whether this process has ever had an execution. Until it has, calls skip the recording.
 static HAS_EXECUTIONS: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
@@ -19,7 +19,7 @@ thread_local! {
     static RECORDED: RefCell<Vec<ReferencedExecution>> = const { RefCell::new(Vec::new()) };
 }
 
-/// An execution that an argument or a result names.
+/// An execution that an argument or a result refers to.
 #[derive(Debug, Clone)]
 pub struct ReferencedExecution {
     pub promise: Arc<Promise>,
@@ -99,7 +99,7 @@ pub fn argument_mask() -> u8 {
     if is_enabled() { RECORDED.with_borrow(|named| argument_mask_of(named)) } else { 0 }
 }
 
-/// A bit mask of the arguments that name `named`.
+/// A bit mask of the arguments that refer to the executions in `named`.
 pub fn argument_mask_of(named: &[ReferencedExecution]) -> u8 {
     named.iter().fold(0, |places, named| places | 1 << named.place)
 }

@@ -21,7 +21,7 @@ thread_local! {
 }
 
 impl Signal {
-    /// Calls `wait` with this thread's signal and a waker that gives it.
+    /// Calls `wait` with this thread's signal and a waker that sets it.
     pub fn with_current<R>(wait: impl FnOnce(&Arc<Self>, &Waker) -> R) -> R {
         let (signal, waker) = THREAD_SIGNAL.with(|(signal, waker)| (Arc::clone(signal), waker.clone()));
         wait(&signal, &waker)
