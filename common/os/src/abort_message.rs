@@ -1,4 +1,4 @@
-//! Prints a panic that was not printed, if it then aborts the process.
+//! Prints a suppressed panic message if the panic goes on to abort the process.
 //!
 //! A panic hook cannot tell whether its panic will unwind: that depends on how the final program was linked.
 
@@ -13,11 +13,10 @@ thread_local! {
     static MESSAGE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// The action for SIGABRT before [`leave`] replaced it.
+/// The action for SIGABRT before [`record`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Has `words` printed if this thread aborts the process while it panics. Call it in a panic hook. Earlier words
-/// stay, up to `bytes_max` in all, because a panic that cannot unwind raises another.
+/// Records `message`, to be printed if this thread aborts the process while it panics. Call it in a panic hook. Earlier messages are kept, up to `bytes_max` in all, because a panic that cannot unwind raises another.
 pub fn record(message: &str, bytes_max: usize) {
     static INSTALLED: Once = Once::new();
     // This fails only while the thread ends.
@@ -41,12 +40,12 @@ pub fn record(message: &str, bytes_max: usize) {
     });
 }
 
-/// Drops the words of a panic that was caught.
+/// Discards the message of a panic that was caught.
 pub fn clear() {
     MESSAGE.take();
 }
 
-/// Prints the words, and passes the signal on to the previous action.
+/// Prints the message, and passes the signal on to the previous action.
 extern "C" fn on_abort(signal: libc::c_int) {
     if std::thread::panicking() {
         _ = MESSAGE.try_with(|message| {

@@ -10,14 +10,14 @@ use crate::proc;
 /// A sleep that only another thread of the process can end: it has no time limit, and waits for no file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockedOn {
-    /// On the word at this address: a lock, a channel, or the end of a thread.
+    /// The thread waits on the futex at this address, for a lock, a channel, or the end of a thread.
     Futex(u64),
-    /// In an async runtime that has no timer and no socket.
+    /// The thread waits in an async runtime that has no timer and no socket.
     Runtime,
 }
 
 impl BlockedOn {
-    /// `None` if the thread runs, or may wake without another's help.
+    /// Returns `None` if the thread is running, or may wake without the help of another thread.
     pub fn of_thread(thread: Pid) -> Option<Self> {
         let line = read(thread, "syscall")?;
         let mut words = line.split(' ');
@@ -39,7 +39,7 @@ impl BlockedOn {
     }
 }
 
-/// Whether all threads of this process are [`Asleep`], except those with these names.
+/// Whether all threads of this process are [blocked](BlockedOn), except those with these names.
 pub fn are_all_blocked(except: &[&str]) -> bool {
     let Some(threads) = proc::list_ids("self/task") else { return false };
     threads.into_iter().filter_map(Pid::from_raw).all(|thread| {

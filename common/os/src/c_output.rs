@@ -1,5 +1,4 @@
-//! The standard output of the C library, which has a buffer of its own. Into a pipe it would write only when that is full, or when
-//! the process ends.
+//! Controls the C library's buffer for standard output. On a pipe, that buffer is by default flushed only when it is full, or when the process ends.
 
 use libc::FILE;
 
@@ -14,14 +13,14 @@ fn stream() -> *mut FILE {
     unsafe { stdout }
 }
 
-/// Has it write each line at once, as Rust and Python do in an executor.
+/// Makes C's standard output line-buffered, as that of Rust and Python is in an executor.
 #[expect(unsafe_code, reason = "std does not know this buffer")]
 pub fn buffer_lines() {
     // SAFETY: the stream is valid, and keeps a buffer that the library owns.
     unsafe { libc::setvbuf(stream(), std::ptr::null_mut(), libc::_IOLBF, 0) };
 }
 
-/// Writes an unfinished line.
+/// Flushes C's standard output, including an unfinished line.
 #[expect(unsafe_code, reason = "std does not know this buffer")]
 pub fn flush() {
     // SAFETY: the stream is valid, and has its own lock.

@@ -34,17 +34,17 @@ use rustix::process::Pid;
 
 use self::line::Line;
 
-/// Most task threads of one executor, as for tasks that mostly wait. Their lanes take 16 KiB of the cell.
+/// The maximum number of task threads of one executor, enough for tasks that mostly wait. Their lanes take 16 KiB of the cell.
 pub const LANES_MAX: u32 = 256;
 
 /// Extra lanes of each executor, for tasks that resume while all regular lanes are busy. Further such tasks wait for
 /// one of them.
 pub const EXTRA_LANES: u32 = 16;
 
-/// Most loads of one executor. Short loads queue, so the executor need not wait for a message after each.
+/// The maximum number of loads of one executor. Short loads queue, so the executor need not wait for a message after each.
 pub const SLOTS: usize = 32;
 
-/// Most loads and most task threads with a wide cell. Only the pages that are used take memory.
+/// The maximum number of loads, and of task threads, with a wide cell. Only the pages that are used take memory.
 pub const WIDE_SLOTS: usize = 4096;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
@@ -79,7 +79,7 @@ pub struct Running {
 pub struct Cell {
     map: MmapRaw,
     memory: OwnedFd,
-    /// A power of two.
+    /// The number of slots, which is a power of two.
     slots: usize,
 }
 
@@ -145,12 +145,12 @@ impl Cell {
         Ok(Self { map, memory, slots })
     }
 
-    /// Most loads at a time.
+    /// The maximum number of loads at a time.
     pub const fn slots(&self) -> usize {
         self.slots
     }
 
-    /// Most task threads.
+    /// The maximum number of task threads.
     pub fn lanes_max(&self) -> u32 {
         self.lanes().len() as u32 - EXTRA_LANES
     }
@@ -211,7 +211,7 @@ impl Cell {
         self.lane(lane).set_thread(thread.as_raw_pid() as u64);
     }
 
-    /// The thread that runs task `index` of load `sequence`, if the executor says.
+    /// The thread that runs task `index` of load `sequence`, if the executor has recorded it.
     pub fn thread_of(&self, lanes: u32, sequence: u32, index: u32) -> Option<Pid> {
         let mut lanes = self.lanes().iter().take((lanes + EXTRA_LANES) as usize);
         let thread = lanes.find_map(|lane| lane.thread_of(sequence, index))?;

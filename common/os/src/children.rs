@@ -10,7 +10,7 @@ pub fn exist() -> bool {
     waitid(WaitId::All, peek).is_ok()
 }
 
-/// The page faults of all children that were waited for. Each such child raises the number.
+/// The page faults of all reaped children. The number grows with each child that is reaped.
 #[expect(unsafe_code, reason = "rustix lacks getrusage")]
 pub fn page_faults() -> i64 {
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();

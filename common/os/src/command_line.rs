@@ -13,16 +13,16 @@ use std::sync::OnceLock;
 use crate::hex;
 use crate::proc::OWN_EXECUTABLE;
 
-/// Holds the command line in hexadecimal, or `@` and the length of the appendix.
+/// The environment variable that holds the command line in hexadecimal, or `@` and its length if it is appended to the executable.
 const VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 
-/// The longest command line in a variable. A task's single calls cost a coordinator about as much without it.
+/// The longest command line that is sent in the variable. This is about what a coordinator stores anyway for each single call of a task.
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
 
 /// The name and the arguments, with a zero byte between them.
 static COMMAND_LINE: OnceLock<Vec<u8>> = OnceLock::new();
 
-/// Has executors start with this program's name and `arguments`. Only the first call counts.
+/// Makes executors start with this program's name and `arguments`. Only the first call counts.
 pub fn set(arguments: &[OsString]) {
     COMMAND_LINE.get_or_init(|| {
         let name = std::env::args_os().next().unwrap_or_default();
@@ -31,7 +31,7 @@ pub fn set(arguments: &[OsString]) {
     });
 }
 
-/// The bytes that workers must get after those of the executable, if any.
+/// The command line, if it is so long that it must be appended to the executable that workers get.
 pub fn appendix() -> Option<&'static [u8]> {
     COMMAND_LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
 }

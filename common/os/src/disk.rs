@@ -58,7 +58,7 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
 pub trait Disk: Debug + Send + Sync {
     /// Makes a new, empty file that only its owner may read.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens a file that is there.
+    /// Opens an existing file.
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>>;
     /// Unlinks a file. Open descriptors and maps stay valid.
     fn remove(&self, path: &Path) -> io::Result<()>;
@@ -73,8 +73,7 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes the names in a directory durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Replaces a file durably and in one step: after a crash it has the old bytes or the new. The crash may leave
-    /// [`replacement`] behind.
+    /// Replaces a file durably and atomically: after a crash it has the old bytes or the new. The crash may leave a file at [`replacement_path`] behind.
     fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let new = replacement_path(path);
         _ = self.remove(&new);

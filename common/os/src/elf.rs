@@ -31,7 +31,7 @@ const DT_RUNPATH: u64 = 29;
 const DT_VERDEF: u64 = 0x6fff_fffc;
 const DT_VERNEED: u64 = 0x6fff_fffe;
 
-/// Most steps through a chain of records. No real file comes near it, but a chain may be circular.
+/// The maximum number of steps through a chain of records. No real file comes near it, but a chain may be circular.
 const RECORDS_MAX: usize = 10_000;
 
 /// Processors by their `e_machine`.
@@ -47,7 +47,7 @@ pub fn arch(file: &[u8]) -> Option<&'static str> {
 #[derive(Debug, Default)]
 pub struct Dependencies {
     pub libraries: Vec<String>,
-    /// The name by which others need it.
+    /// The library's `SONAME`, by which other files refer to it.
     pub soname: Option<String>,
     /// Directories that are searched before `LD_LIBRARY_PATH`, also for indirect dependencies. They are ignored if there is a `runpath`.
     pub rpath: Vec<String>,

@@ -16,7 +16,7 @@ use crate::variables::addresses;
 /// The variable that holds the number.
 pub const VARIABLE: &str = "ALLHANDS_MOMENT";
 
-/// The number of a state.
+/// The number of a recorded state of the variables and the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotId(usize);
 
@@ -24,7 +24,7 @@ type Variables = BTreeMap<OsString, OsString>;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Snapshot {
-    /// The differences from [`Moments::first`]. `None` is a removed variable.
+    /// The differences from [`Snapshots::initial`]. `None` is a removed variable.
     changes: Vec<(OsString, Option<OsString>)>,
     directory: Directory,
 }
@@ -48,12 +48,12 @@ fn snapshots() -> Option<MutexGuard<'static, Snapshots>> {
     Some(SNAPSHOTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Makes [`Moment::now`] work. An interpreter does not call it, because its calls bring their changes themselves.
+/// Enables [`SnapshotId::now`]. An interpreter does not call this, because it sends its changes with each call.
 pub fn enable() {
     SNAPSHOTS.get_or_init(|| Mutex::new(Snapshots { initial: variables(), ..Snapshots::default() }));
 }
 
-/// Whether [`follow`] was called.
+/// Whether [`enable`] was called.
 pub fn is_enabled() -> bool {
     SNAPSHOTS.get().is_some()
 }
@@ -68,7 +68,7 @@ fn directory() -> Directory {
 }
 
 impl SnapshotId {
-    /// The present state. `None` before [`follow`].
+    /// Records the current state, and returns its id. Returns `None` before [`enable`].
     pub fn now() -> Option<Self> {
         let (mut all, directory) = (snapshots()?, directory());
         if let Some((last, seen)) = &all.last
@@ -99,7 +99,7 @@ impl SnapshotId {
     }
 }
 
-/// Gives `command` the state that the variables of a batch name, in place of the present one. Returns whether they name one.
+/// Applies the snapshot that a batch's variables name to `command`, in place of the current environment. Returns whether they name one.
 pub fn restore(env: &[(String, String)], command: &mut Command) -> bool {
     let named = env.iter().find(|(name, _)| name == VARIABLE);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());

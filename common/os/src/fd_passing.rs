@@ -13,7 +13,7 @@ use rustix::net::{
     sendmsg, socketpair,
 };
 
-/// Most descriptors in one message.
+/// The maximum number of descriptors in one message.
 pub const FILES_MAX: usize = 2;
 
 /// Creates a connected pair of message-oriented (`SEQPACKET`) sockets.

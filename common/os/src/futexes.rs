@@ -1,4 +1,4 @@
-//! The kernel's table of this process's waiting threads.
+//! Enlarges the kernel's futex hash table of this process.
 //!
 //! Since Linux 6.17 it has four buckets for each core, however many threads wait, and each wake-up searches a bucket.
 
@@ -10,7 +10,7 @@ const PR_FUTEX_HASH: c_int = 78;
 const SET_SLOTS: c_ulong = 1;
 const GET_SLOTS: c_ulong = 2;
 
-/// A power of two. A bucket takes 64 bytes.
+/// The size of the enlarged table, which must be a power of two. A bucket takes 64 bytes.
 const BUCKETS: u16 = 4096;
 
 /// Makes room for thousands of waiting threads, which takes some 30 ms. If the kernel refuses, wake-ups are only slower.
@@ -20,7 +20,7 @@ pub fn grow_table() {
     }
 }
 
-/// Older kernels have one large table for all processes, and return an error.
+/// Whether the table has fewer than `BUCKETS` buckets. Older kernels return an error, as they have one large table for all processes.
 fn is_small() -> bool {
     (1..BUCKETS.into()).contains(&futex_hash_prctl(GET_SLOTS, 0))
 }

@@ -1,14 +1,12 @@
 //! Which glibc this machine has, for the check whether a program can run here.
 //!
-//! Read from the version definitions of the `libc.so.6` that lies there: asking `ldd` or `getconf`
-//! needs programs that a slim image lacks, and `gnu_get_libc_version` is foreign code that a static
-//! worker does not even carry.
+//! The version is read from the symbol versions in `libc.so.6`. A slim image lacks `ldd` and `getconf`, and a statically linked worker cannot call `gnu_get_libc_version`.
 
 use std::path::PathBuf;
 
 use crate::elf::{self, Version};
 
-/// Where distributions keep it. Searched if this process has none mapped.
+/// Where distributions keep `libc.so.6`. These are searched if this process has not mapped it.
 const DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/lib/aarch64-linux-gnu", "/lib64", "/usr/lib64", "/usr/lib", "/lib"];
 

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-/// Two digits for each byte.
+/// Encodes each byte as two hexadecimal digits.
 pub fn encode(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
@@ -16,12 +16,12 @@ pub fn decode(digits: &str) -> Option<Vec<u8>> {
     (0..digits.len()).step_by(2).map(byte).collect()
 }
 
-/// A list of paths.
+/// Encodes a list of paths, separated by zero bytes.
 pub fn encode_paths(paths: &[PathBuf]) -> String {
     encode(&paths.iter().map(|path| path.as_os_str().as_bytes()).collect::<Vec<_>>().join(&0))
 }
 
-/// The paths that [`encode_paths`] was given. None if the digits are damaged.
+/// Reverses [`encode_paths`]. Returns an empty list if the digits are invalid.
 pub fn decode_paths(digits: &str) -> Vec<PathBuf> {
     let bytes = decode(digits).unwrap_or_default();
     let paths = bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty());

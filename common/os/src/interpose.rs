@@ -29,16 +29,16 @@ const SLOT_RELOCATIONS: [u32; 2] = if cfg!(target_arch = "aarch64") { [1025, 102
 pub(crate) struct Replacement {
     pub(crate) name: &'static CStr,
     pub(crate) address: usize,
-    /// Gets the address of the replaced function, before any call is redirected.
+    /// Receives the address of the replaced function, before any call is redirected.
     pub(crate) original: &'static AtomicUsize,
-    /// Whether only the object that has this code is redirected.
+    /// Whether to redirect only the calls of the object that contains allhands itself.
     pub(crate) is_for_own_object: bool,
 }
 
 /// Which objects are redirected already.
 #[derive(Debug, Default)]
 pub(crate) struct RedirectState {
-    /// How many objects the loader had added and removed by then.
+    /// How many objects the loader had added and removed at the last redirection.
     loader_counts: Option<(u64, u64)>,
     redirected_bases: Vec<usize>,
     /// How many slots were written.
@@ -58,7 +58,7 @@ struct Object<'a> {
     headers: &'a [Elf64_Phdr],
 }
 
-/// Redirects the objects that are not `done`. It is cheap if there are none.
+/// Redirects the objects that `state` does not list yet. This is cheap if there are none.
 ///
 /// # Safety
 /// Each replacement must accept the arguments of the function that it replaces, and have its effect.
@@ -139,7 +139,7 @@ impl Object<'_> {
         entries.find_map(|[its, value]| (*its == tag).then_some(*value))
     }
 
-    /// Likewise an address. glibc has added the base to it, unless the section is read-only.
+    /// The address in an entry of the dynamic section. glibc has added the base to it, unless the section is read-only.
     fn address(&self, tag: usize) -> Option<usize> {
         let value = self.entry(tag)?;
         [value, self.base.wrapping_add(value)].into_iter().find(|address| self.contains(*address))
@@ -158,10 +158,10 @@ impl Object<'_> {
             // SAFETY: the loader has used this symbol.
             let symbol = unsafe { &*symbols.wrapping_add(relocation.symbol as usize) };
             if symbol.st_shndx != 0 {
-                // The object defines it.
+                // The object defines this symbol itself.
                 return false;
             }
-            // SAFETY: and its name, which ends with a zero byte.
+            // SAFETY: the loader has also used the symbol's name, which ends with a zero byte.
             let name = unsafe { CStr::from_ptr(names.wrapping_add(symbol.st_name as usize)) };
             let replacement = replacements.iter().find(|replacement| replacement.name == name);
             replacement.is_some_and(|it| self.write(self.base.wrapping_add(relocation.offset), it))
@@ -174,7 +174,7 @@ impl Object<'_> {
         let original = replacement.original.load(Ordering::Relaxed);
         // SAFETY: a slot is an aligned word, which others read and write as a whole.
         let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
-        // Until its first call, a slot may lead to the object's own code that asks the loader.
+        // With lazy binding, a slot points to the object's own stub until the first call.
         let is_bound = |address| address == original || self.contains(address);
         // In an executable that is not relocatable, the "original" may be a jump through this very slot.
         if original == 0

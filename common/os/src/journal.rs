@@ -1,4 +1,4 @@
-//! A queue of records that leaves out repetitions, and to which any thread or forked child may add, even in a signal handler.
+//! A lock-free queue of records that drops duplicates. Any thread or forked child may add to it, even in a signal handler.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::io;
@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 
-/// Most records that are known at a time. Others are added again if they are repeated.
+/// The maximum number of records that are remembered to detect duplicates. Beyond that, a record may be queued twice.
 const RECORDS_MAX: usize = 10_000;
 
-/// Most bytes of the records that are not taken yet. Only the part that was used takes memory.
+/// The capacity of the queue in bytes. Only the part that was used takes memory.
 const BYTES_MAX: usize = 2 << 20;
 
 #[derive(Debug)]
 pub struct Journal {
-    /// A record is added once in each period.
+    /// The hash of the current period. Duplicates are dropped only within one period.
     period: AtomicU64,
     seen_count: AtomicUsize,
     has_dropped: AtomicBool,
@@ -24,12 +24,12 @@ pub struct Journal {
     /// Where the next record is read, and where the next is written.
     start: AtomicUsize,
     end: AtomicUsize,
-    /// A ring. A record is a tag, which is not zero and is written last, and then bytes up to a zero.
+    /// A ring buffer. Each record is a non-zero tag, which is written last, followed by zero-terminated bytes.
     bytes: [AtomicU8; BYTES_MAX],
 }
 
 impl Journal {
-    /// Makes one that stays for the life of the process.
+    /// Creates a journal that lives as long as the process.
     ///
     /// # Errors
     /// There is no memory.
@@ -42,7 +42,7 @@ impl Journal {
         Ok(unsafe { &*map.cast() })
     }
 
-    /// Lets each record be added again, if `period` is another than the last.
+    /// Sets the period. If it differs from the last one, each record can be added again.
     pub fn set_period(&self, period: impl Hash) {
         self.period.store(hash(period), Relaxed);
     }
@@ -52,7 +52,7 @@ impl Journal {
         self.period.load(Relaxed)
     }
 
-    /// Adds a record that consists of `parts`, unless this period has had it. No byte may be zero.
+    /// Adds a record that consists of `parts`, unless it was already added in this period. No byte may be zero.
     pub fn add(&self, tag: u8, parts: &[&[u8]]) {
         if self.try_add(tag, parts).is_none() {
             self.has_dropped.store(true, Relaxed);
@@ -73,7 +73,7 @@ impl Journal {
         Some(())
     }
 
-    /// From now on the record is known, if there is room.
+    /// Returns whether the record with this hash was seen before, and remembers it if there is room.
     fn check_and_mark_seen(&self, hash: u64) -> bool {
         let (before, after) = self.seen.split_at(hash as usize % self.seen.len());
         for slot in after.iter().chain(before) {
@@ -93,7 +93,7 @@ impl Journal {
         &self.bytes[at % BYTES_MAX]
     }
 
-    /// Whether any record has found no room since the last call.
+    /// Whether any record was dropped for lack of space since the last call.
     pub fn take_dropped(&self) -> bool {
         self.has_dropped.swap(false, Relaxed)
     }

@@ -11,14 +11,14 @@ use rustix::system::sysinfo;
 /// The statistics of ZFS's cache, if the machine has one.
 const ZFS_CACHE: &str = "/proc/spl/kstat/zfs/arcstats";
 
-/// How many cores it may use.
+/// How many cores this process may use.
 pub fn cores() -> u32 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let cores = u32::try_from(cores).unwrap_or(u32::MAX);
     SlurmAllocation::from_variables(numeric_variable).cores.map_or(cores, |given| cores.min(given))
 }
 
-/// How much memory it may use.
+/// How much memory this process may use.
 pub fn memory_bytes() -> u64 {
     let machine = sysinfo();
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
@@ -27,12 +27,12 @@ pub fn memory_bytes() -> u64 {
     limits.chain(SlurmAllocation::from_variables(numeric_variable).memory_bytes).fold(all, u64::min)
 }
 
-/// The memory of the machine, or of the control group that has least left.
+/// The memory of the machine, or of the control group that has the least free memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryStatus {
     /// The lowest limit; 0 if it is unknown.
     pub total_bytes: u64,
-    /// With the caches that the kernel can drop.
+    /// The free memory, including the caches that the kernel can drop.
     pub free_bytes: u64,
     /// Whether the machine has free swap, and the control groups may use it.
     pub may_swap: bool,
@@ -80,7 +80,7 @@ impl MemoryGauge {
     }
 }
 
-/// The limit of the control group that has this limit `file`. Beyond `memory.high` the kernel kills nobody, but slows all down.
+/// The memory limit of the control group that has this limit `file`. `memory.high` counts too, because above it the kernel throttles all processes of the group.
 fn limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u64> {
     let high = file.ends_with("memory.max").then(|| file.with_file_name("memory.high"));
     [file]
@@ -106,7 +106,7 @@ fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
     is_used_up().unwrap_or(false)
 }
 
-/// What ZFS gives back of its cache on demand, from lines of `NAME TYPE VALUE`. `MemAvailable` leaves it out.
+/// How much of its cache ZFS frees on demand, parsed from lines of `NAME TYPE VALUE`. `MemAvailable` does not include it.
 fn spare_zfs_bytes(statistics: &str) -> u64 {
     let value = |name| {
         let line = statistics.lines().find(|line| line.split(' ').next() == Some(name))?;
@@ -126,7 +126,7 @@ pub fn out_of_memory_kills() -> u64 {
     field(&read_text(&FILE), "oom_kill").unwrap_or(0)
 }
 
-/// The number after `name`, in a file of the kernel that has one on each line.
+/// The number after `name`, in a kernel file with one name and number on each line.
 pub(crate) fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();

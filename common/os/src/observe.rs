@@ -17,22 +17,22 @@ use rustix::fs::{CWD, readlinkat_raw};
 
 use crate::interpose::{self, RedirectState, Replacement};
 
-/// What a call is about. A relative path begins at the working directory.
+/// What an observed call of the C library does. Relative paths begin at the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call<'a> {
-    /// Its effect depends on whether this file exists.
+    /// The call depends on whether this file exists.
     Checks(&'a [u8]),
-    /// Its effect depends on what this file has.
+    /// The call depends on this file's contents.
     Reads(&'a [u8]),
     Writes(&'a [u8]),
     Lists(&'a [u8]),
-    /// It searches for this pattern of the shell.
+    /// The call searches for this glob pattern.
     Searches(&'a [u8]),
-    /// It starts a command.
+    /// The call starts a command.
     StartsCommand,
-    /// That command has this argument.
+    /// The command that is being started has this argument.
     PassesArgument(&'a [u8]),
-    /// That command runs this code, as `sh -c` does.
+    /// The command that is being started runs this code, as `sh -c` does.
     RunsCode(&'a [u8]),
     /// The executable opens a shared library by this name or path.
     LoadsLibrary(&'a [u8]),
@@ -40,10 +40,10 @@ pub enum Call<'a> {
     ReadsUnsetVariable(&'a [u8]),
 }
 
-/// It may be called in a signal handler, in an allocator or after `vfork`. So it must not allocate, lock or panic.
+/// A callback for observed calls. It may run in a signal handler, in an allocator or after `vfork`, so it must not allocate, lock or panic.
 pub type Observer = fn(Call<'_>);
 
-/// Where a function has which argument, from 0.
+/// The kind of a C function, and the positions of its arguments, counted from 0.
 #[derive(Clone, Copy)]
 enum Shape {
     Check {
@@ -56,10 +56,10 @@ enum Shape {
     /// The flags come after the path.
     Open,
     OpenAt,
-    /// Likewise the mode of `fopen`.
+    /// The mode string comes after the path, as in `fopen`.
     Fopen,
     Create,
-    /// The file at the first path gets the second.
+    /// The file at the first path is linked or renamed to the second.
     Link,
     LinkAt,
     List,
@@ -73,12 +73,11 @@ enum Shape {
     Variable,
 }
 
-/// No function here has more arguments, and each is an integer or a pointer, as its result is. All travel in registers, also
-/// those of the variadic `open`.
+/// The arguments of an observed function. None has more than six, and all are integers or pointers, as is the result. All are passed in registers, even those of the variadic `open`.
 type Arguments = [usize; 6];
 type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
 
-/// Most arguments of a command that are reported.
+/// The maximum number of a command's arguments that are reported.
 const ARGUMENTS_MAX: usize = 100;
 
 /// Longest path that is observed. Its buffer is on the caller's stack, and in hexadecimal it must fit into a log line.
@@ -115,8 +114,7 @@ macro_rules! replacements {
     };
 }
 
-/// Calls `observer` from now on; without `of_files`, only for libraries and variables. Returns whether that is possible: not in
-/// a static executable.
+/// Calls `observer` from now on. Without `with_files`, it sees only libraries and variables. Returns `false` if observing is impossible, as in a static executable.
 pub fn start(observer: Observer, with_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
@@ -145,7 +143,7 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
     observation.redirected.lock().is_ok_and(|redirected| redirected.slots_written > 0)
 }
 
-/// Observes the libraries too that were loaded since the last call. It is cheap if there are none.
+/// Extends the observation to libraries that were loaded since the last call. This is cheap if there are none.
 pub fn observe_new_libraries() {
     let Some(observation) = OBSERVATION.get().filter(|_| !cfg!(target_feature = "crt-static")) else { return };
     // A process may fork while another thread has the lock.
@@ -200,7 +198,7 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         if flags & O_EXCL != 0 {
             observer(Call::Checks(path));
         } else if flags & O_TRUNC == 0 {
-            // What is appended to a missing file would have gone after its contents.
+            // Appending counts as reading too, since the result depends on the file's earlier contents.
             observer(Call::Reads(path));
         }
         // With `O_TMPFILE` the path is a directory, and no named file is written.
@@ -238,7 +236,7 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             let list = list.filter(|list| !list.is_null())?;
             // SAFETY: the list ends with a null pointer, and nothing after that is read.
             let all = (0..ARGUMENTS_MAX).map(|at| unsafe { *list.wrapping_add(at) });
-            // SAFETY: the others are strings.
+            // SAFETY: the pointers before the null one are strings.
             let all = all.take_while(|it| *it != 0).filter_map(|it| unsafe { c_string(it) });
             let mut is_code = false;
             for argument in all {

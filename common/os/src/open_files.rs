@@ -34,7 +34,7 @@ pub fn raise_limit(wanted: u64) -> u64 {
     more
 }
 
-/// Passes the original limit to an executor, for [`take_back`].
+/// Passes the original limit to an executor, for [`restore_limit`].
 pub fn pass_original_limit(command: &mut Command) {
     match ORIGINAL_LIMIT.get() {
         Some(limit) => command.env(VARIABLE, limit.to_string()),

@@ -1,4 +1,4 @@
-//! Tells the threads that allhands has started in an executor from those that tasks have started.
+//! Distinguishes the threads that allhands has started in an executor from those that tasks have started.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -32,7 +32,7 @@ pub fn spawn<T: Send + 'static>(
     Ok(thread)
 }
 
-/// Counts this thread, which becomes an executor, and the main thread, which is another one in a test.
+/// Counts the executor's initial thread as one of allhands. In a test, the main thread is a separate one, and is counted too.
 pub fn register_initial() {
     let is_main = rustix::thread::gettid() == rustix::process::getpid();
     STARTED.fetch_add(if is_main { 1 } else { 2 }, Ordering::SeqCst);

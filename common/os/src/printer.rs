@@ -15,7 +15,7 @@ use rustix::io::Errno;
 /// A write of up to this length is not interleaved with others, even into a pipe.
 const ATOMIC_BYTES: usize = 4096;
 
-/// So much of an unfinished line is printed without waiting for its end. It is probably no text.
+/// An unfinished line of this size is printed without waiting for its end. It is probably not text.
 const LINE_BYTES_MAX: usize = 1 << 30;
 
 /// The next bytes of a stream.
@@ -50,7 +50,7 @@ impl Printer {
         Ok(Self(Some((queue, thread::Builder::new().name("allhands-print".into()).spawn(print)?))))
     }
 
-    /// Prints the lines that `piece` finishes, and then calls `done`. The caller must limit what waits for that.
+    /// Prints the lines that `piece` completes, and then calls `done`. The queue is unbounded, so the caller must limit the pending pieces.
     pub fn print(&self, piece: Piece, done: impl FnOnce() + Send + 'static) {
         if let Some((queue, _)) = &self.0 {
             _ = queue.send((piece, Box::new(done)));
@@ -98,13 +98,13 @@ fn print(is_error: bool, mut bytes: &[u8]) {
     let (out, error) = (io::stdout(), io::stderr());
     let file = if is_error { error.as_fd() } else { out.as_fd() };
     while !bytes.is_empty() {
-        // The program's own lines can come between these writes, so each ends with a line.
+        // The program's own output can come between these writes, so each write ends at a newline.
         let is_end = |byte: &u8| *byte == b'\n';
         let end = bytes[..bytes.len().min(ATOMIC_BYTES)].iter().rposition(is_end);
         let end = end.or_else(|| bytes.iter().position(is_end)).map_or(bytes.len(), |at| at + 1);
         match write(file, &bytes[..end]) {
             Ok(()) => {}
-            // A reader that has left wants no more.
+            // The reader has closed the pipe, so the rest is dropped.
             Err(Errno::PIPE) => return,
             Err(cause) => {
                 static WARNED: Once = Once::new();

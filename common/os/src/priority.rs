@@ -7,18 +7,18 @@
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_pgrp, setpriority_process};
 use rustix::thread::{CapabilitySet, capabilities, gettid};
 
-/// The default of `nice`: a ninth of the weight. At 5, 128 workers that fetch a program beside the coordinators unseat the leader.
+/// The default increment of `nice`, which gives a ninth of the scheduling weight. With 5, the leader loses its election when 128 workers on the coordinators' machine fetch a program.
 const NICENESS: i32 = 10;
 
-/// Puts the calling thread below its process's main thread. Threads and processes that it starts inherit that.
+/// Lowers the calling thread's priority below that of the main thread. Threads and processes that it starts inherit that.
 pub fn lower() {
-    // On Linux a niceness belongs to one thread. A sandbox may refuse the calls, which costs only the precedence.
+    // On Linux, each thread has its own niceness. If a sandbox refuses these calls, the priority simply stays the same.
     if let Some(low) = target_niceness() {
         _ = setpriority_process(Some(gettid()), low);
     }
 }
 
-/// Does the same for all threads of the process group that `leader` leads, unless the leader is that low already.
+/// Lowers the priority of all threads in the process group of `leader`, unless the leader's is already that low.
 pub fn lower_group(leader: Pid) {
     if let Some(low) = target_niceness()
         && getpriority_process(Some(leader)).is_ok_and(|niceness| niceness < low)

@@ -32,12 +32,12 @@ pub fn last_pid() -> Option<i32> {
     read_text("loadavg")?.split_whitespace().last()?.parse().ok()
 }
 
-/// The kernel's random id of this boot, or nothing.
+/// The kernel's random id of this boot, or an empty string if it is unavailable.
 pub fn boot_id() -> String {
     read_text("sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
-/// The lowest port that the kernel gives to sockets which ask for any.
+/// The lowest port of the kernel's range for ephemeral ports.
 pub fn first_ephemeral_port() -> Option<u16> {
     read_text("sys/net/ipv4/ip_local_port_range")?.split_whitespace().next()?.parse().ok()
 }
@@ -53,7 +53,7 @@ pub fn mapped_ids() -> Option<[Vec<Range<u64>>; 2]> {
     Some([read("self/uid_map")?, read("self/gid_map")?])
 }
 
-/// A path of an open file, which is a link to its name.
+/// The path of an open file in `/proc/self/fd`, which is a link to the file.
 pub fn descriptor_path(file: BorrowedFd<'_>) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
@@ -68,20 +68,20 @@ pub fn variables(process: i32) -> Vec<u8> {
     fs::read(format!("/proc/{process}/environ")).unwrap_or_default()
 }
 
-/// The file `status` of a process. It can be read again and again, and never describes a later process of that id.
+/// Opens `/proc/PID/status`. The open file can be read repeatedly, and never describes a later process with the same id.
 pub fn status(process: i32) -> Option<File> {
     File::open(format!("/proc/{process}/status")).ok()
 }
 
-/// Makes the kernel kill this process sooner for lack of memory: as if it used so many more thousandths of the machine's.
+/// Raises this process's `oom_score_adj`. The OOM killer then treats it as if it used `by` more thousandths of the machine's memory.
 pub fn raise_oom_score(by: i32) {
     let own = read_text("self/oom_score_adj").and_then(|text| text.trim().parse().ok());
     _ = fs::write("/proc/self/oom_score_adj", (own.unwrap_or(0) + by).min(1000).to_string());
 }
 
-/// The fields of a `stat` file from the one that proc(5) gives this number.
+/// The fields of a `stat` file, starting at field `number` as proc(5) counts them.
 fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> {
-    // The process's name is the second, and may contain anything.
+    // The second field is the process's name, which may contain spaces and parentheses.
     Some(stat.rsplit_once(") ")?.1.split(' ').skip(number - 3))
 }
 
@@ -113,7 +113,7 @@ pub fn open_for_writing() -> Vec<(u64, u64)> {
 pub struct Stat {
     pub parent: i32,
     pub group: i32,
-    /// With that of the children which it has waited for.
+    /// The process's CPU time, including that of its reaped children.
     pub cpu_us: u64,
 }
 

@@ -1,9 +1,8 @@
-//! The signals by which a worker has a thread of an executor write its stack into a file, without ptrace.
+//! The signals with which a worker makes an executor's thread write its stack trace into a file, without ptrace.
 //!
-//! A signal may interrupt anything, also the allocator. So the handler only forks: the copy of the thread describes itself,
-//! and if it hangs, the task does not. An interpreter has its own handler, which writes the stack and then calls this one.
+//! A signal may interrupt anything, including the allocator. So the handler only forks, and the child writes the trace. If the child hangs, the task is unaffected. An interpreter has its own handler, which writes the stack and then calls this one.
 //!
-//! The file gets [`BEGUN`] once the stack is safe, then the text, then [`ENDED`].
+//! The file gets [`BEGIN_MARK`] once the stack has been captured, then the text, then [`END_MARK`].
 
 #![expect(unsafe_code, reason = "neither std nor rustix handles signals")]
 
@@ -19,16 +18,16 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use libc::{c_int, c_long};
 use rustix::process::Pid;
 
-/// Asks for a stack. A process without a handler ignores it.
+/// Requests a stack trace. A process without a handler ignores this signal.
 pub const DUMP_SIGNAL: c_int = libc::SIGWINCH;
 
-/// The same, and the thread never goes on: its process is about to be killed. A real-time signal that libraries leave alone.
+/// Requests a stack trace, and stops the thread for good, as its process is about to be killed. This is a real-time signal that libraries do not use.
 pub const FINAL_DUMP_SIGNAL: c_int = 59;
 
 pub const BEGIN_MARK: u8 = 1;
 pub const END_MARK: u8 = 0;
 
-/// How long a copy may live.
+/// How long a forked child may live.
 const FORK_TIMEOUT_SECONDS: u32 = 5;
 
 /// Returns the stack of the calling thread.
@@ -36,10 +35,10 @@ pub type FormatStack = fn() -> String;
 
 static OUTPUT: OnceLock<(File, Option<FormatStack>)> = OnceLock::new();
 
-/// The latest copy. It is reaped when the next is made.
+/// The process id of the latest forked child. It is reaped before the next fork.
 static LAST_FORK: AtomicI32 = AtomicI32::new(0);
 
-/// Where the worker has made the file, for the executor that has `socket`.
+/// The path of the stack file that the worker has created for the executor at `socket`.
 pub fn path(socket: &Path) -> PathBuf {
     socket.with_file_name("stack")
 }
@@ -108,7 +107,7 @@ fn dump_in_fork(mut file: &File, describe: FormatStack) {
     unsafe { libc::signal(libc::SIGALRM, libc::SIG_DFL) };
     // SAFETY: it has no preconditions.
     unsafe { libc::alarm(FORK_TIMEOUT_SECONDS) };
-    // If the allocator is locked, this hangs before `BEGUN`, and the worker asks again.
+    // If the allocator is locked, this hangs before `BEGIN_MARK` is written, and the worker sends the signal again.
     drop(black_box(Vec::<u8>::with_capacity(64 << 10)));
     _ = file.write_all(&[BEGIN_MARK]);
     _ = file.write_all(&[describe().as_bytes(), &[END_MARK]].concat());

@@ -1,5 +1,4 @@
-//! Tells the variables that a program has set itself from those that it has inherited. Only the former go to other machines:
-//! the others may be secrets.
+//! Distinguishes the environment variables that a program has set itself from those that it has inherited. Only the former go to other machines, since the others may be secrets.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, OsStr, OsString};
@@ -56,21 +55,21 @@ pub(crate) fn addresses() -> Option<impl Iterator<Item = usize>> {
     Some(strings().filter(|_| cfg!(target_env = "gnu"))?.map(<*const libc::c_char>::addr))
 }
 
-/// How many variables were assigned since the start. It is cheap, and changes when an inherited one is.
+/// How many variables were assigned since the process started. This is cheap, and the count changes when an inherited variable is overwritten.
 pub fn assigned_count() -> usize {
     strings().into_iter().flatten().filter(|string| !INHERITED_ADDRESSES.contains(&string.addr())).count()
 }
 
-/// The variables that this process has set, even to the value that they had. Those [of the machine](is_of_machine) are left out.
+/// The variables that this process has set, even to the value that they had. [Machine-specific](is_machine_specific) ones are left out.
 #[expect(unsafe_code, reason = "std does not tell where a variable is")]
 pub fn assigned() -> Vec<(OsString, OsString)> {
     let all: Vec<_> = strings().into_iter().flatten().collect();
     let mut new: Vec<_> = all.iter().filter(|one| !INHERITED_ADDRESSES.contains(&one.addr())).collect();
-    // To set the title of the process moves all variables, and so does restoring a saved copy. Then only changed values count.
+    // Setting the process title moves all variables, and so does restoring a saved environment. In that case only changed values count.
     let first = (new.len() == all.len()).then(inherited);
     let first: Option<BTreeSet<&[u8]>> =
         first.as_ref().map(|bytes| bytes.split(|byte| *byte == 0).collect());
-    // A title has overwritten the first values, so nothing is known to be the program's own.
+    // If a process title has overwritten the initial values, no variable is known to be the program's own.
     if first.iter().flatten().any(|one| !one.is_empty() && !one.contains(&b'=')) {
         new.clear();
     }
@@ -84,8 +83,7 @@ pub fn assigned() -> Vec<(OsString, OsString)> {
     new.into_iter().filter_map(split).collect()
 }
 
-/// The variables with which this process was started, each ended by a zero byte. If they are unknown or were erased, that is a
-/// word without `=`.
+/// The variables with which this process was started, each ended by a zero byte. If they are unknown or were erased, this returns a string without `=`.
 fn inherited() -> Vec<u8> {
     match std::fs::read("/proc/self/environ") {
         Ok(bytes) if bytes.is_empty() || bytes.contains(&b'=') => bytes,

@@ -36,7 +36,7 @@ pub struct Bind {
 pub enum Kind {
     Writable = b'w',
     ReadOnly = b'r',
-    /// Writable, and left out if it is gone or out of reach.
+    /// A writable mount that is skipped if its source is missing or inaccessible.
     Optional = b'i',
 }
 
@@ -77,7 +77,7 @@ pub fn enter(setup_dir: &Path) -> io::Result<()> {
         let [from, to] = [from, to].map(|path| Path::new(OsStr::from_bytes(path)));
         let target = root.join(to.strip_prefix("/").unwrap_or(to));
         match bind(from, &target, *kind == [Kind::ReadOnly as u8]) {
-            // An empty file must not stand in for it.
+            // Remove the mount point, so that it does not appear as an empty file.
             Err(_) if *kind == [Kind::Optional as u8] => {
                 _ = fs::remove_file(&target).or_else(|_| fs::remove_dir(&target));
             }
@@ -87,7 +87,7 @@ pub fn enter(setup_dir: &Path) -> io::Result<()> {
     std::env::set_current_dir(&root)?;
     match pivot_root(".", ".") {
         Ok(()) => unmount(".", UnmountFlags::DETACH)?,
-        // A root file system that is the initial RAM disk cannot be left.
+        // `pivot_root` fails if the root file system is the initial RAM disk.
         Err(_) => chroot(".")?,
     }
     if !is_root {

@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
 use super::{AtomicU64, Running};
 
-/// The head, a slot or a lane. Only a lane uses more than the first word.
+/// One cache line of the cell: the header, a slot or a lane. Only a lane uses more than the first word.
 #[derive(Default)]
 #[repr(C, align(64))]
 pub(super) struct Line {
     pub(super) word: AtomicU64,
     pub(super) started_us: AtomicU64,
-    /// 0 if the executor gives no stacks.
+    /// The id of the lane's thread, or 0 if the executor provides no stack traces.
     thread: AtomicU64,
 }
 
@@ -22,7 +22,7 @@ const fn split(word: u64) -> (u32, u32) {
     ((word >> 32) as u32, word as u32)
 }
 
-/// As a slot.
+/// The operations on a line that is a slot.
 impl Line {
     pub(super) fn arm(&self, tasks: u32) {
         self.word.store(join(tasks, 0), Release);
@@ -53,7 +53,7 @@ impl Line {
     }
 }
 
-/// As a lane.
+/// The operations on a line that is a lane.
 impl Line {
     #[inline]
     pub(super) fn go_on(&self, Running { sequence, index, started_us }: Running) {
@@ -74,7 +74,7 @@ impl Line {
     pub(super) fn running(&self) -> Option<Running> {
         let current = self.word.load(Acquire);
         let started_us = self.started_us.load(Acquire);
-        // Otherwise `started_us` may belong to another task, and this one could seem overdue.
+        // If the word has changed meanwhile, `started_us` may belong to another task, and this one could seem overdue.
         let is_same_task = self.word.load(Relaxed) == current;
         let (sequence, number) = split(current);
         let index = number.checked_sub(1).filter(|_| is_same_task)?;

@@ -1,4 +1,4 @@
-//! The cell under several takers, limits that are lowered under way, and another process.
+//! Tests of the cell with concurrent takers, with limits that are lowered meanwhile, and across processes.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU32, Ordering};
