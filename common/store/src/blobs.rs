@@ -88,7 +88,7 @@ struct StoreInner {
     /// Whether an unpinned blob is removed with its last handle.
     removes_unreferenced: AtomicBool,
     full_callbacks: FullCallbacks,
-    /// Held, not read.
+    /// Keeps the directory locked for as long as the store is open.
     _lock: std::fs::File,
 }
 
@@ -104,7 +104,7 @@ struct FullCallbacks {
 }
 
 impl FullCallbacks {
-    /// Calls `tell`. Returns whether it is set.
+    /// Calls `drop_idle_maps`. Returns whether that callback is set.
     fn notify_map_holders(&self) -> bool {
         self.drop_idle_maps.get().inspect(|tell| tell()).is_some()
     }
@@ -217,7 +217,7 @@ impl Store {
         Some(self.new_handle(body, None, false))
     }
 
-    /// A few blobs other than `but` whose manifests contain `chunk`, and its index in each.
+    /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's index in each.
     fn blobs_with_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(Blob, u32)> {
         let mut index = self.lock();
         let places = index.locate_chunk(chunk, except);
@@ -249,7 +249,7 @@ impl Store {
 
     /// Removes a pin. Returns whether it existed.
     pub fn release(&self, id: &BlobId, owner: Owner) -> bool {
-        // If blobs are removed with their last handle, dropping this removes one that only the pin has kept.
+        // With eager removal, dropping this temporary handle removes a blob that only the pin has kept alive.
         let _last = self.peek(id);
         let mut index = self.lock();
         let released = index.release(id, owner);
@@ -347,8 +347,7 @@ impl Store {
         Some(self.new_handle(body, used, partial))
     }
 
-    /// If the file cannot be removed, the pin comes back at the next start. Its owner then releases it again, or never
-    /// learns of it.
+    /// Removes a pin's file. If that fails, the pin comes back at the next start, and stays unless its owner releases it again.
     fn remove_pin(&self, id: &BlobId, owner: Owner) {
         let path = self.shared.layout.pin(owner, id);
         if let Err(error) = self.shared.disk.remove(&path) {
@@ -360,7 +359,7 @@ impl Store {
         }
     }
 
-    /// Notes that a handle was dropped, and removes the blob if it is to go with its last handle.
+    /// Records that a handle was dropped. With eager removal, also removes the blob if it has no handles or pins left.
     fn release_handle(&self, body: &Arc<Body>, partial: bool) -> Option<RemovedBlob> {
         let mut index = self.lock();
         let last = index.release_handle(body, partial);
@@ -378,7 +377,7 @@ impl Store {
         Some(RemovedBlob { store: self.clone(), file: held.body.remove(), bytes: held.disk_bytes })
     }
 
-    /// With `used`, must not be called while the index is locked: it locks the blob, which can take long during a renewal.
+    /// Creates a handle, and records the use if `used` is set. In that case the index must be unlocked: recording locks the blob, which can take a long time during a renewal.
     fn new_handle(&self, body: Arc<Body>, used: Option<u64>, partial: bool) -> Blob {
         if let Some(used) = used {
             body.record_use(used);

@@ -1,4 +1,4 @@
-//! The records of which the files of a history or a spool consist.
+//! The record format of history files and spool files.
 //!
 //! ```text
 //! checksum u64 | kind u32 | payload bytes u32 | job u64 | milliseconds since 1970 u64 | payload
@@ -19,9 +19,9 @@ use twox_hash::XxHash3_64;
 pub const SUMMARY: u32 = 1;
 /// The payload is a `Details`.
 pub const DETAILS: u32 = 2;
-/// The payload is a `Report`. Of several, the latest counts.
+/// The payload is a `Report`. If a job has several, the latest one applies.
 pub const REPORT: u32 = 3;
-/// Without a cluster: the payload is the `Summary` that counts if the program leaves no later one.
+/// Written by an embedded cluster. The payload is a provisional `Summary`, which applies if the program writes no later one.
 pub const INTERIM_SUMMARY: u32 = 4;
 /// Written by an embedded cluster. The payload is the path of the socket on which the program serves queries.
 pub const SOCKET: u32 = 5;

@@ -48,9 +48,9 @@ pub struct FileInPlace {
     /// Only for messages.
     path: PathBuf,
     identity: FileRef,
-    /// Set once the file was hashed at least `TICK_NS` after its last change. Outlasts the bounded process-wide cache.
+    /// Set once the file was hashed at least `SETTLE_TIME_NS` after its last change. Outlasts the bounded process-wide cache.
     manifest: OnceLock<Arc<Manifest>>,
-    /// Of one of [`Copies`].
+    /// Set if [`Copies`] made the file. Removes the file on drop.
     _removal: Option<copies::RemoveOnDrop>,
 }
 

@@ -193,7 +193,7 @@ pub(crate) fn write_through_map(file: BorrowedFd<'_>, offset: u64, bytes: &[u8])
     // SAFETY: the map lies within the file, which nobody else has seen, and no other thread writes this part of it.
     let Ok(mut pages) = (unsafe { options.map_mut(file.as_raw_fd()) }) else { return false };
     _ = pages.advise(Advice::HugePage);
-    // So a full disk is an error here, and no SIGBUS below.
+    // Populating the pages first turns a full disk into an error, instead of a SIGBUS during the copy.
     pages.advise(Advice::PopulateWrite).map(|()| pages.copy_from_slice(bytes)).is_ok()
 }
 

@@ -62,7 +62,7 @@ pub fn encode_manifest(manifest: &Manifest) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// A chunk of a program. Blocks.
+/// Reads one chunk of a program. Blocks.
 ///
 /// # Errors
 /// It cannot be read, or there is none.
@@ -84,7 +84,7 @@ pub struct Assembly {
     part_path: PathBuf,
     manifest: Arc<Manifest>,
     missing: Mutex<BTreeSet<u32>>,
-    /// Locked during a write, so that none is under way once nothing is missing. Readers do not wait for a write that hangs.
+    /// Held during a write, so that no write is in progress once `missing` is empty. It is a separate lock so that readers do not wait for a write that hangs.
     writing: Mutex<()>,
 }
 

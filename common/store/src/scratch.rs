@@ -161,7 +161,7 @@ pub fn find_in_siblings(own: &Path, name: &str) -> Vec<PathBuf> {
     others.map(|other| other.join(name)).filter(|path| path.exists()).collect()
 }
 
-/// Whether this is the name of such a directory, made since this machine's last boot.
+/// Whether `name` is that of a scratch directory made since this machine's last boot.
 pub(crate) fn is_scratch_name(name: &str) -> bool {
     name.starts_with(PREFIX) && name.ends_with(&*BOOT_ID)
 }

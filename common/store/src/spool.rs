@@ -24,8 +24,7 @@ use crate::scratch::Directory;
 /// The variable that tells an executor the directory of its cluster's cache.
 pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
 
-/// An executor keeps its last two files. It fills each for so long that the cache has written its results, unless the cache is so
-/// far behind that it drops results anyway.
+/// How long an executor appends to one file. It keeps its last two files, so the cache has written a file's results before the file is removed, unless the cache is so far behind that it drops results anyway.
 const ROTATION_INTERVAL: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_secs(5) };
 const FILE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
@@ -73,7 +72,7 @@ impl Spool {
         caching: &Caching,
     ) -> io::Result<Self> {
         let path = directory_of(cache, batch);
-        // Until it is locked, another program may take it for abandoned.
+        // Until the directory is locked, another program may consider it abandoned and remove it.
         let directory = loop {
             fs::create_dir_all(&path)?;
             if let Some(directory) = Directory::take_over(path.clone())? {
@@ -141,7 +140,7 @@ impl Spool {
 pub struct Writer {
     directory: PathBuf,
     file: Option<File>,
-    /// The number of that file, when it was begun, and the bytes written to it.
+    /// The sequence number of the current file.
     number: u64,
     opened_at: Instant,
     bytes: usize,

@@ -16,7 +16,7 @@ use allhands_os::file_system;
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 
-/// Under a limit on addresses, the file may grow by one part in this many of it. The rest is the program's.
+/// If the address space is limited, the file may grow by that limit divided by this number. The rest is left to the program.
 const ADDRESS_SPACE_DIVISOR: u64 = 8;
 
 /// Most tables in one directory, and most concurrent readers across all processes.
@@ -47,7 +47,7 @@ fn is_lock_conflict(error: &io::Error) -> bool {
     matches!(code, Some(Errno::AGAIN | Errno::ACCESS))
 }
 
-/// The map sizes to try for a file of `file_bytes`, if the process may have `limit` addresses.
+/// The map sizes to try for a file of `file_bytes`, if the process's address space is limited to `limit` bytes.
 fn map_sizes(limit: Option<u64>, file_bytes: u64) -> [usize; 3] {
     // LMDB wants whole pages, which have at most 1 MiB.
     let most = limit
@@ -55,7 +55,7 @@ fn map_sizes(limit: Option<u64>, file_bytes: u64) -> [usize; 3] {
     MAP_SIZES.map(|size| size.min(most as usize))
 }
 
-/// Names `ulimit -v` as the cause of an error, if the map has been too small or too large for it.
+/// Rewrites an error about the map's size to name `ulimit -v` as the cause, if that limit is set.
 pub fn explain_address_limit(error: heed::Error) -> heed::Error {
     let is_of_map = match &error {
         heed::Error::Io(error) => error.kind() == io::ErrorKind::OutOfMemory,

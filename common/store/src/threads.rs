@@ -10,7 +10,7 @@ pub(crate) const THREADS_MAX: usize = 4;
 /// Runs `work` on this thread and others: one per core, but at most `parts` and [`THREADS_MAX`]. Waits for all of them,
 /// and returns the first error.
 pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync) -> Result<(), E> {
-    // Counting them reads several files.
+    // The number of cores is cached, because finding it reads several files.
     static CORES: LazyLock<usize> =
         LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get));
     let others = CORES.min(THREADS_MAX).min(parts).saturating_sub(1);

@@ -28,7 +28,7 @@ use allhands_os::elf::Version;
 pub struct Selection {
     /// Absolute paths. What their symbolic links lead to belongs to the tree too.
     pub roots: Vec<(OsString, Kind)>,
-    /// The program's `LD_LIBRARY_PATH`. `Some` for an environment, whose shared objects bring their libraries.
+    /// The program's `LD_LIBRARY_PATH`. It is `Some` for a Python environment, and the tree then includes the libraries that its shared objects need.
     pub library_path: Option<Vec<OsString>>,
 }
 
@@ -51,7 +51,7 @@ pub enum Kind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     pub selection: Selection,
-    /// Equal for a copy of the files that has kept their paths, lengths and times.
+    /// A digest of the files' paths, lengths and modification times. A copy that preserves these has the same digest.
     pub digest: [u8; 16],
     pub packs: Vec<ListedPack>,
     /// Directories that must be created even if no file is in them.
@@ -77,24 +77,23 @@ impl Listing {
         self.packs.iter().fold(0, |sum, pack| sum.saturating_add(pack.bytes))
     }
 
-    /// Whether a link leads into the copy even if that has the program's paths. So it is on the way to the libraries of the
-    /// program's [system](is_of_system), which never replace those of the worker.
+    /// Whether a symbolic link must point into the worker's copy even when the tree is mounted at the program's paths. This holds for links to the program's [system](is_system_path) libraries, which must never replace the worker's own.
     pub fn must_link_into_copy(&self, link: &Path, target: &Path) -> bool {
         let has_libraries = self.selection.library_path.is_some() || !self.libraries.is_empty();
         has_libraries && (is_system_path(link) || is_system_path(target))
     }
 }
 
-/// Which paths the links and scripts in a worker's copy of a tree name.
+/// The kind of paths that links and scripts contain in a worker's copy of a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum PathStyle {
-    /// Those in the copy, which is used where it is.
+    /// Paths inside the copy, which is used at its own location.
     Relocated,
-    /// Those of the program. The copy is used by way of a workspace.
+    /// The program's original paths. The copy is used through a workspace.
     Original,
 }
 
-/// Whether the commands of a machine depend on what is at `path`.
+/// Whether `path` is in a system directory, on which the machine's own commands depend.
 pub fn is_system_path(path: &Path) -> bool {
     let directories = ["/bin", "/etc", "/lib", "/lib64", "/sbin", "/usr/lib", "/usr/lib64"];
     directories.iter().any(|directory| path.starts_with(directory))

@@ -1,5 +1,4 @@
-//! What needs another process: mostly that is the test again. They are apart from the others, in whose files a process would
-//! have a share until it has begun.
+//! Tests that need a second process, usually this test executable again. They are separate from the other tests, whose open files a child process would share until it calls `exec`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::File;

@@ -365,7 +365,7 @@ impl Body {
         noted.map(|()| Some(file)).map_err(|source| self.read_error(source))
     }
 
-    /// Checks those of these chunks that need it. A damaged chunk becomes missing, which is not an error.
+    /// Verifies each chunk in the range that needs a check. A damaged chunk becomes missing, which is not an error.
     pub(super) fn scrub(&self, chunks: Range<u32>) -> Result<(), ReadError> {
         self.expire_verification(Instant::now());
         let state = self.lock();
@@ -458,7 +458,7 @@ impl Body {
             return Err((self.paths.bytes.clone(), io::ErrorKind::NotFound.into()));
         }
         if self.is_external {
-            // The caller of `adopt` is responsible for that.
+            // The caller of `adopt` is responsible for syncing an external blob.
             return Ok(());
         }
         let open = |path: &Path| {

@@ -32,7 +32,7 @@ impl<'b> HashedChunk<'b> {
     }
 }
 
-/// One for each chunk.
+/// The checksum of each chunk of a blob.
 #[derive(Debug)]
 pub(super) struct Checksums(Box<[AtomicU64]>);
 

@@ -1,4 +1,4 @@
-//! Room in the store's quota for files that lie elsewhere.
+//! Reserves part of the store's quota for files that are stored outside it.
 
 use super::Store;
 use super::error::{ReserveError, StoreFull};
@@ -11,7 +11,7 @@ pub struct Claim {
 }
 
 impl Store {
-    /// Claims room, and evicts for it. Waits for a limited time for room that others use.
+    /// Reserves `bytes` of the quota, and evicts blobs if necessary. Waits for a limited time for space that others use.
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.

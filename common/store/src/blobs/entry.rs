@@ -22,7 +22,7 @@ const CHUNK_ID_BYTES: usize = 32;
 /// The offset of the last use.
 pub(super) const LAST_USE_OFFSET: u64 = 16;
 
-/// An entry that was read.
+/// A decoded entry file.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) manifest: Manifest,

@@ -31,13 +31,13 @@ pub(super) fn disk_bytes(blob_bytes: u64) -> u64 {
 #[derive(Debug)]
 pub(super) struct Index {
     quota_bytes: u64,
-    /// Taken by the blobs.
+    /// The space that the blobs use.
     held_bytes: u64,
-    /// Taken by claims, and by streams that are being stored and have no id yet.
+    /// The space used by claims, and by streams that are being stored and have no id yet.
     incoming_bytes: u64,
-    /// Taken by removed blobs whose space is still being freed.
+    /// The space of removed blobs that is still being freed.
     freeing_bytes: u64,
-    /// Counts uses.
+    /// A logical clock that advances with each use of a blob.
     clock: u64,
     blobs: BTreeMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
@@ -193,18 +193,18 @@ impl Index {
         }
     }
 
-    /// Whether the pin is new; `None` for a blob that is not here.
+    /// Adds a pin. Returns whether it is new, or `None` if the blob is not in the store.
     pub(super) fn pin(&mut self, id: &BlobId, owner: Owner) -> Option<bool> {
         let held = self.blobs.get_mut(id)?;
         Some(held.owners.insert(owner))
     }
 
-    /// Whether there was such a pin.
+    /// Removes a pin. Returns whether it existed.
     pub(super) fn release(&mut self, id: &BlobId, owner: Owner) -> bool {
         self.blobs.get_mut(id).is_some_and(|held| held.owners.remove(&owner))
     }
 
-    /// A few blobs other than `but` whose manifests contain `chunk`, and its index in each.
+    /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's index in each.
     pub(super) fn locate_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(BlobId, u32)> {
         let all = self.by_chunk.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
         let places = all.map(|((_, id), at)| (*id, *at)).filter(|(id, _)| id != except);
@@ -225,8 +225,7 @@ impl Index {
     /// Chooses the victims to evict so that `needed_bytes` fit, the least valuable first.
     ///
     /// # Errors
-    /// Evicting everything possible would not be enough, or space that is being freed will be. Nothing should be
-    /// evicted then.
+    /// Evicting everything possible would not be enough, or the space that is already being freed will suffice. In both cases nothing should be evicted.
     pub(super) fn choose_victims(&self, needed_bytes: u64) -> Result<Vec<Victim>, StoreFull> {
         let taken = self.held_bytes + self.incoming_bytes + self.freeing_bytes;
         let mut excess = taken.saturating_add(needed_bytes).saturating_sub(self.quota_bytes);
@@ -249,7 +248,7 @@ impl Index {
         self.has(body) && self.blobs.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
     }
 
-    /// The victim that follows the first `others`.
+    /// The next victim in eviction order, after skipping `skipped` of them.
     pub(super) fn nth_victim(&self, skipped: usize) -> Option<Victim> {
         self.victims().nth(skipped).map(|(victim, _)| victim)
     }

@@ -13,7 +13,7 @@ pub enum Owner {
     /// The result cache. Its results can be recomputed, so a blob with no other pin is evicted when there is no other
     /// room. Not persistent.
     Cache,
-    /// A user in or beside this process, under a number that the process assigns. Not persistent.
+    /// A temporary pin by this process or one on the same machine, under a number that this process assigns. Not persistent.
     Lease(u64),
 }
 

@@ -22,7 +22,7 @@ use crate::buffer::Buffer;
 use crate::threads;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
-/// The longest blob.
+/// The size of the largest blob.
 pub(super) const BLOB_BYTES_MAX: u64 = CHUNKS_MAX as u64 * CHUNK;
 /// Most space that is allocated ahead for a stream of unknown length.
 const PREALLOCATE_BYTES_MAX: u64 = 256 << 20;
@@ -74,7 +74,7 @@ impl Store {
     /// # Errors
     /// There is no room, the disk fails, or the bytes map a file that is being written. A partial blob may be left behind.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Blob, PutError> {
-        // Checksum first: a change between the two is then detected when the chunk is copied.
+        // Compute each checksum before the hash. If the bytes change in between, copying the chunk detects it.
         let (manifest, checksums) = hash_chunks(bytes, Checksum::of)?;
         self.put_hashed(bytes, &manifest, &checksums)
     }
@@ -109,8 +109,7 @@ impl Store {
         Ok(blob)
     }
 
-    /// As [`Store::put_bytes`], for the map of a whole `file` that is no longer written. On the store's disk the file itself
-    /// becomes the blob's.
+    /// As [`Store::put_bytes`], for the map of a whole `file` that is no longer written. If the file is on the store's disk, it is hard-linked instead of copied.
     ///
     /// # Errors
     /// As [`Store::put_bytes`].
@@ -156,7 +155,7 @@ fn no_space(error: ReserveError) -> PutError {
     }
 }
 
-/// Computes the manifest of `bytes`, and what `first` makes of each chunk before it is hashed.
+/// Computes the manifest of `bytes`. Also calls `before_hash` on each chunk before hashing it, and returns those results.
 pub(super) fn hash_chunks<T: Clone + Send>(
     bytes: &[u8],
     before_hash: fn(&[u8]) -> T,

@@ -1,4 +1,4 @@
-//! Reserves space for blobs, and evicts others for it. A full quota or disk shows here, and never later.
+//! Reserves space for blobs, and evicts other blobs if necessary. A full quota or disk is detected at reservation, never during a later write.
 
 use std::io;
 use std::ops::Range;
@@ -23,7 +23,7 @@ const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Longest wait on a full disk. A removed blob takes space until it is unmapped, and the holders of maps are notified.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The pause between tries on a full disk. Long, because each try briefly takes all remaining space.
+/// The pause between tries on a full disk. It is long because each try briefly takes all remaining space.
 const DISK_PAUSE: Duration = Duration::from_millis(500);
 
 /// The first and the longest pause between tries.

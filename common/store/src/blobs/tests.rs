@@ -1,4 +1,4 @@
-//! The store through restarts, crashes at any point, a disk that fails, damage, and many threads.
+//! Tests the store under restarts, crashes at any point, disk failures, corruption and concurrency.
 
 mod basic;
 mod crash;

@@ -1,4 +1,4 @@
-//! Copies of arrays as plain files, to be used in place. Unlike a blob a copy is not hashed for tasks of this machine.
+//! Copies of arrays as plain files, to be used in place. Unlike a blob, a copy need not be hashed for tasks on this machine.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,18 +17,17 @@ use super::FileInPlace;
 use crate::scratch::{self, Directory};
 use crate::{map, threads};
 
-/// What a thread copies at a time: whole huge pages.
+/// The number of bytes that a thread copies at a time: a multiple of the huge page size.
 const PIECE_BYTES: usize = 8 << 20;
 
-/// Copies that a process has at once: each holds an open file, and most of those are for its program. `select()` takes
-/// only the first 1,024.
+/// Most copies that a process may have at once. Each holds a file descriptor, and most descriptors must be left to the program. `select()` accepts only the first 1,024.
 fn open_max() -> usize {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(1024) as usize / 4
 }
 
 static OPEN_COPIES: AtomicUsize = AtomicUsize::new(0);
 
-/// A directory of copies. It is removed when this and all of them are dropped, or the process ends.
+/// A directory of copies. It is removed when this value and all its copies are dropped, or when the process ends.
 #[derive(Debug)]
 pub struct Copies {
     directory: Arc<Directory>,
@@ -73,7 +72,7 @@ fn write(file: &File, bytes: &[u8]) -> io::Result<()> {
     threads::run(bytes.len().div_ceil(PIECE_BYTES), || {
         while let Some((number, piece)) = next() {
             let offset = (number * PIECE_BYTES) as u64;
-            // To write is quicker, but the kernel lets one thread at a time do it. The others go through maps.
+            // `pwrite` is faster, but the kernel lets only one thread at a time write to a file. The other threads copy through memory maps.
             let turn = writing.try_lock();
             if turn.is_ok() || !map::write_through_map(file.as_fd(), offset, piece) {
                 file.write_all_at(piece, offset)?;

@@ -46,7 +46,7 @@ pub enum InPlaceError {
         #[source]
         source: MapError,
     },
-    /// It is longer than a blob may be. Trying again cannot help.
+    /// The file exceeds the maximum size of a blob. Trying again cannot help.
     #[error("{path} is too large to transfer")]
     TooLarge {
         path: PathBuf,

@@ -1,4 +1,4 @@
-//! A file in place: what it is, that a change is noticed, and when its hash is remembered.
+//! Tests files used in place: their identity, the detection of changes, and the caching of their hashes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -17,10 +17,10 @@ use super::{read_chunk, offset_of, read_up_to};
 /// zstd's default. It keeps a line of some hundred Mbit/s busy on one core.
 const LEVEL: i32 = 3;
 
-/// How far code may have moved beyond what the difference of the lengths explains.
+/// How far code may have moved, in addition to the size difference between the program and the base.
 const MARGIN_BYTES: u64 = 1 << 20;
 
-/// The most that the difference of the lengths widens the search. Each chunk costs time in proportion.
+/// The limit on how much the size difference widens the searched part of the base. The time per chunk is proportional to that part.
 const SHIFT_BYTES_MAX: u64 = 12 << 20;
 
 /// zstd's window has to span the searched part of the base, and the chunk.
@@ -37,7 +37,7 @@ pub fn compress(program: &File, chunk: u32, base: Option<&File>) -> io::Result<B
     let mut context = CCtx::create();
     context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(zstd_error)?;
     if let Some(log) = searched.len().checked_ilog2() {
-        // The level's own tables remember too little of the base. zstd's long-distance matching leaves a sixth more.
+        // The default tables of this level index too little of the base, so enlarge them. zstd's long-distance matching would give output that is a sixth larger.
         let log = log.clamp(18, 23) - 1;
         let wide = [
             CParameter::WindowLog(WINDOW_LOG),

@@ -1,4 +1,4 @@
-//! Programs that come in chunks, most of which are here already.
+//! Tests the assembly of programs from chunks, most of which earlier programs already have.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! A digest of what the files of a tree contain, whenever they were written.
+//! A digest of the contents of a tree's files, independent of their modification times.
 
 use std::fs::File;
 use std::io;

@@ -1,5 +1,4 @@
-//! Finds the libraries that a file needs. Those of this executable are loaded, so the loader is asked. For the files of a Python
-//! environment, most of which are not, this follows the order in ld.so(8).
+//! Finds the shared libraries that a file needs. For this executable, the dynamic loader lists them, because they are loaded. Most files of a Python environment are not loaded, so for them this module follows the search order in ld.so(8).
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -35,7 +34,7 @@ const HOST_LIBRARY_PREFIXES: [&str; 18] = [
 /// The loader's search path on this machine.
 #[derive(Debug)]
 pub(super) struct Loader {
-    /// The `RPATH` of the interpreter, which serves all that it loads.
+    /// The `RPATH` of the interpreter, which applies to everything that the interpreter loads.
     interpreter_rpath: Vec<LibraryLocation>,
     library_path: Vec<LibraryLocation>,
     system_directories: Vec<LibraryLocation>,
@@ -45,7 +44,7 @@ pub(super) struct Loader {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LibraryLocation {
     pub(super) path: PathBuf,
-    /// Whether a file names it relative to itself, so that it is found in a tree as well.
+    /// Whether the path was given relative to `$ORIGIN`, so that it also resolves in a copy of the tree.
     pub(super) is_relative: bool,
 }
 
@@ -76,8 +75,7 @@ impl Loader {
         directories.sort_by_cached_key(|directory| all().position(|one| is(one, directory)));
     }
 
-    /// The libraries of the file at `path`. `rpath` is from [`handed_down`]. A library that is not found may be loaded by its
-    /// package first, or never be needed.
+    /// Finds the libraries of the file at `path`. `rpath` comes from [`rpath_for_dependencies`]. A library that is not found is skipped: its package may load it first, or never need it.
     pub(super) fn find(&self, path: &Path, needs: &Dependencies, rpath: &[LibraryLocation]) -> Vec<LibraryLocation> {
         let runpath = expand_origin(path, &needs.runpath);
         let rpath = rpath.iter().chain(&self.interpreter_rpath).filter(|_| needs.runpath.is_empty());
@@ -94,7 +92,7 @@ impl Loader {
     }
 }
 
-/// The `RPATH` that the libraries of the file at `path` inherit, if that file has `inherited` one.
+/// The `RPATH` that the file at `path` passes on to its libraries: its own entries, followed by the `inherited` ones.
 pub(super) fn rpath_for_dependencies(path: &Path, needs: &Dependencies, inherited: &[LibraryLocation]) -> Vec<LibraryLocation> {
     let mut all = if needs.runpath.is_empty() { expand_origin(path, &needs.rpath) } else { Vec::new() };
     all.retain(|directory| !inherited.contains(directory));
@@ -107,7 +105,7 @@ fn absolute(path: impl AsRef<Path>) -> Option<LibraryLocation> {
     path.is_absolute().then(|| LibraryLocation { path: path.into(), is_relative: false })
 }
 
-/// The places that the file at `path` names.
+/// Expands `$ORIGIN` in search paths of the file at `path`.
 fn expand_origin(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
     let expand = |name: &String| {
         let Some(rest) = name.strip_prefix("$ORIGIN").or_else(|| name.strip_prefix("${ORIGIN}"))
@@ -119,10 +117,9 @@ fn expand_origin(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
     names.iter().filter_map(expand).collect()
 }
 
-/// Those of the `loaded` libraries that `executable` needs, directly or not, and that workers have to get. Others were
-/// preloaded by the machine, or opened later.
+/// Returns the `loaded` libraries that `executable` needs, directly or indirectly, and that must be sent to workers. The others were preloaded by the machine, or opened later.
 pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
-    // Every Rust program needs it, and every machine has it.
+    // Every Rust program needs `libgcc_s`, and every machine has it.
     let must_send = |name: &String| !is_host_library(name) && !name.starts_with("libgcc_s.");
     let mut names = needs_of(executable).unwrap_or_default().libraries;
     names.retain(must_send);

@@ -27,23 +27,23 @@ use crate::blobs::{Claim, round_to_blocks};
 
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// The longest file that may change on its way: each thread that packs holds one in memory.
+/// The size of the largest file that may change between the scan and packing. Each packing thread holds one such file in memory.
 const MUTABLE_FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The longest listing, or list of a pack's files.
 const HEAD_BYTES_MAX: u64 = 256 << 20;
 
-/// The name of the list of files in an unpacked pack. The files are named by their places in it.
+/// The name of the file list in an unpacked pack. Each file is named by its position in that list.
 const INDEX: &str = "index";
 
-/// The blob of a pack. Reading it fails if a file has changed since the scan, unless it may. Blocks.
+/// Returns a reader of a pack's blob. Reading fails if a file without `may_change` has changed since the scan. Blocks.
 ///
 /// # Errors
 /// A file cannot be read.
 pub fn encode_files(entries: &[Entry]) -> io::Result<impl Read + Send> {
     let (changing, fixed): (Vec<&Entry>, Vec<&Entry>) =
         entries.iter().partition(|one| one.may_change && one.file.bytes <= MUTABLE_FILE_BYTES_MAX);
-    // The lengths come first, so these are read ahead.
+    // A pack starts with the lengths of its files, so files that may change are read in advance.
     let (mut files, mut ahead) = (Vec::new(), Vec::new());
     for Entry { file, .. } in changing {
         match File::open(&file.path).and_then(|mut open| open.read_to_end(&mut ahead)) {
@@ -57,7 +57,7 @@ pub fn encode_files(entries: &[Entry]) -> io::Result<impl Read + Send> {
     Ok(BlockReader::new(encode_head(&files).chain(Cursor::new(ahead)).chain(rest), compress))
 }
 
-/// The blob of a listing. `blobs` are those of its packs, or none.
+/// Returns a reader of a listing's blob. `blobs` lists the blobs of its packs, or is empty.
 pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
     BlockReader::new(encode_head(&(listing, blobs)), compress)
 }
@@ -166,7 +166,7 @@ impl Read for ConcatenatedFiles<'_> {
     }
 }
 
-/// A stream that `next` makes of another, block by block. An empty block is the end.
+/// A reader that transforms `source` block by block with `next`. An empty block marks the end.
 struct BlockReader<R> {
     source: R,
     next: fn(&mut dyn Read) -> io::Result<Vec<u8>>,

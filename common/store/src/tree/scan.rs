@@ -1,4 +1,4 @@
-//! Walks the files of a [`Selection`], and groups them into packs. It reads no file except for what it needs to link.
+//! Walks the files of a [`Selection`], and groups them into packs. It reads files only to find their libraries or to recognise secrets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -19,7 +19,7 @@ use super::{Kind, ListedPack, Listing, Selection, error_context, digest, secrets
 use crate::blobs::round_to_blocks;
 use crate::scratch;
 
-/// The longest pack, so that packing, sending and unpacking overlap. A longer file is a pack by itself.
+/// The size limit of a pack, which lets packing, sending and unpacking overlap. A larger file gets a pack of its own.
 const PACK_BYTES: u64 = 8 << 20;
 
 /// Most files of a tree. More are a mistake, such as a link to the root directory.
@@ -39,14 +39,14 @@ pub struct Scan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Entry {
     pub(super) file: PackedFile,
-    /// Nobody can set these, so they differ after any change.
+    /// The file's ctime. Users cannot set the ctime or the inode, so one of them differs after any change.
     changed: (i64, i64),
     inode: u64,
-    /// Whether a later version will do. So it is in editable packages, which the program may not even use.
+    /// Whether a later version of the file is acceptable. This is true in editable packages, which the program may not even use.
     pub(super) may_change: bool,
 }
 
-/// What a pack says of a file.
+/// The metadata of a file in a pack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PackedFile {
     pub(super) path: OsString,
@@ -74,7 +74,7 @@ impl Entry {
             == *self
     }
 
-    /// Some files end their pack wherever it began, so that a new file does not shift all later packs.
+    /// Whether a pack ends after this file. The boundary depends only on the file's path and size, so a new file does not shift all later packs.
     fn ends_pack(&self) -> bool {
         XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES / 2) < self.file.bytes
     }
@@ -97,7 +97,7 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
     let walk = Walk::run(selection)?;
     let unsettled = walk.groups.values().flatten().map(|entry| entry.time_until_settled(now)).max();
     if let Some(time) = unsettled.filter(|time| !time.is_zero()) {
-        // Files are read later than this, so what is read is what their times stand for.
+        // Wait until any further write would change the timestamps, so that they identify the contents that are read later.
         #[expect(clippy::disallowed_methods, reason = "it waits for the file system's clock")]
         std::thread::sleep(time);
     }
@@ -121,7 +121,7 @@ pub fn of_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
 
 #[derive(Debug, Default)]
 struct Walk {
-    /// Resolved roots, and those of them that are not walked yet.
+    /// The resolved roots. `unwalked` lists those that have not been walked yet.
     roots: BTreeMap<PathBuf, Kind>,
     unwalked: VecDeque<PathBuf>,
     /// Files, by the package or root that they belong to.
@@ -158,7 +158,7 @@ impl Walk {
         Ok(walk)
     }
 
-    /// It leaves out the system's libraries, which each machine updates by itself.
+    /// A digest of the files and links so far. It is taken before the system's libraries are added, since each machine updates those independently.
     fn digest(&self) -> [u8; 16] {
         let of_group =
             |entries: &Vec<Entry>| digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Which files stay with the program, unless it names them one by one.
+//! Recognises files that may hold secrets. They are not sent to workers unless the program names them explicitly.
 
 use std::fs::File;
 use std::io::Read;
@@ -25,7 +25,7 @@ const SECRET_NAMES: [&str; 17] = [
     ".svn",
 ];
 
-/// How much of a file is searched for a key. A longer file is no key.
+/// The largest file that is searched for a private key. A larger file is assumed not to be one.
 const KEY_BYTES_MAX: u64 = 16 << 10;
 
 /// Whether a file or directory with this name is excluded, wherever it is.
@@ -33,7 +33,7 @@ pub(super) fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
 }
 
-/// Whether a file of the user's own stays. Installed packages have such files as public test data.
+/// Whether one of the user's own files looks like a secret. Installed packages are not checked, because they have such files as public test data.
 pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = [".bak", ".old", "~"].iter().fold(&*name, |name, end| name.trim_end_matches(end));

@@ -7,9 +7,7 @@
 //! DIR/bytecode/USER/    what tasks have compiled, by the original paths of the sources
 //! ```
 //!
-//! Nothing is synced, and a task with the worker's user could make a file writable. So an item is compared with its seal before it
-//! is used again, and is replaced if it differs. Items count against the room of the chunk store. Unused ones go when the
-//! store needs that room, the least recently used first.
+//! Nothing is synced, and a task that runs as the worker's user could make a file writable. So an item is compared with its seal before it is reused, and is replaced if it differs. Items count against the quota of the chunk store. Unused ones are evicted when the store needs the space, least recently used first.
 
 mod assemble;
 
@@ -46,9 +44,9 @@ pub struct Shelf {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By the time of their last use.
+    /// All items, keyed by the logical time of their last use.
     items: BTreeMap<u64, Arc<Item>>,
-    /// The times of the items that are intact, as far as is known.
+    /// For each item that is believed to be intact, its key in `items`.
     intact: BTreeMap<Key, u64>,
     /// Counts uses, and numbers new items.
     clock: u64,
@@ -59,7 +57,7 @@ struct State {
 pub struct Item {
     directory: PathBuf,
     seal: Seal,
-    /// Of a tree. They share their files with it.
+    /// For a tree, the packs to which its files are hard-linked.
     _packs: Vec<Arc<Self>>,
     _quota_claim: Claim,
 }
@@ -68,7 +66,7 @@ pub struct Item {
 struct Seal {
     key: Key,
     bytes: u64,
-    /// Of a tree.
+    /// For a tree, the keys of its packs. `None` for a pack.
     packs: Option<Vec<Key>>,
     digest: u64,
 }
@@ -129,7 +127,7 @@ impl Shelf {
         None
     }
 
-    /// Unpacks a blob into room that was claimed for it, or into more of `store` if a file has grown. Blocks.
+    /// Unpacks a blob using the quota in `room`. Claims more from `store` if a file has grown. Blocks.
     ///
     /// # Errors
     /// The blob is damaged, or cannot be written.
@@ -148,7 +146,7 @@ impl Shelf {
         self.create_item(key, None, |directory| pack::unpack(blob, pack, &directory.join("root"), claim))
     }
 
-    /// Links the packs of a listing into a tree, for `user` if tasks do not run as this process does. Blocks.
+    /// Links the packs of a listing into a tree. `user` is set if tasks run as a different user than this process. Blocks.
     ///
     /// # Errors
     /// A path is invalid or cannot be made, or `store` has no room.
@@ -166,7 +164,7 @@ impl Shelf {
             if listing.selection.library_path.is_some() {
                 assemble::share_bytecode(directory, &self.directory.join("bytecode"), user)?;
             }
-            // By its group: an owner could replace the seal, and so pass for another's tree.
+            // Grant access through the group. As the owner, the user could replace the seal and pass the tree off as another user's.
             if let Some((_, group)) = user {
                 chown(directory, None, Some(group)).map_err(error_context("give away", directory))?;
                 make_directory(directory, 0o750)?;
@@ -202,7 +200,7 @@ impl Shelf {
         Ok(self.lock().add(Item { directory, seal, _packs: packs.unwrap_or_default(), _quota_claim }))
     }
 
-    /// Removes the unused item that was used longest ago, of those that `may_go`. Returns whether there was one.
+    /// Removes the least recently used idle item for which `is_evictable` holds. Returns whether there was one.
     fn evict(&self, is_evictable: impl Fn(&Item) -> bool) -> bool {
         let mut state = self.lock();
         let oldest = state.idle().find(|(_, item)| is_evictable(item)).map(|(used, _)| used);

@@ -1,5 +1,4 @@
-//! The value of the variable that names a tree. It also identifies the tree's roots, so that a worker can tell at once
-//! whether it sees the very same files.
+//! A *stamp* is the value of the environment variable that names a tree. It also identifies the tree's roots, so a worker can tell at once whether it sees the same files as the program.
 //!
 //! ```text
 //! TREE BOOT           the tree's id, and the boot id of the program's machine
@@ -18,7 +17,7 @@ use rustix::fs::Access;
 
 use super::Selection;
 
-/// Most roots in a stamp, which goes with each batch. A worker compares a tree with more by its listing.
+/// Most roots in a stamp, since a stamp is sent with each batch. For a tree with more roots, the worker compares the listing instead.
 const ROOTS_MAX: usize = 64;
 
 /// A user and a group.

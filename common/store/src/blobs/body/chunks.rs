@@ -37,12 +37,12 @@ pub(in super::super) enum ChunkState {
 }
 
 impl ChunkState {
-    /// Whether it counts as here but must be checked before it is handed out.
+    /// Whether the chunk is present but must be checked before it is handed out.
     pub(super) const fn needs_check(self) -> bool {
         self.is_present() && !matches!(self, Self::Proven)
     }
 
-    /// Whether it counts as here.
+    /// Whether the chunk is believed to be on disk, verified or not.
     pub(super) const fn is_present(self) -> bool {
         match self {
             Self::Claimed | Self::Proven | Self::Stale => true,

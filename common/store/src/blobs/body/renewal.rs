@@ -100,7 +100,7 @@ impl Body {
                 new.write_at(&bytes, range.start)?;
             }
         }
-        // The old file may have been durable, so the new one must be before it replaces it.
+        // The old file may have been durable, so sync the new file before it takes its place.
         new.sync()?;
         Ok((new, copied))
     }

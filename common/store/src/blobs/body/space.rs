@@ -51,8 +51,7 @@ impl Body {
         }
     }
 
-    /// Those of these chunks that have no space allocated. Called for each chunk that is written. Waits for chunks that
-    /// are being freed.
+    /// Returns the chunks in the range that have no space allocated. Called for each chunk that is written. Waits for chunks that are being freed.
     pub(in super::super) fn unallocated(&self, chunks: Range<u32>) -> Vec<Range<u32>> {
         let at = chunks.start as usize..chunks.end as usize;
         let mut state = self.lock();
@@ -68,7 +67,7 @@ impl Body {
         unallocated
     }
 
-    /// Allocates space for chunks that have none. The caller holds `taking`.
+    /// Allocates space for chunks that have none. The caller holds `allocating`.
     pub(in super::super) fn allocate_space(&self, unallocated: &[Range<u32>]) -> io::Result<()> {
         let state = self.lock();
         if state.removed {
@@ -135,7 +134,7 @@ impl Body {
         let mut idle: Vec<bool> = state.chunks.iter().map(takes).collect();
         let file = self.disk.open(&self.paths.bytes, Access::Read)?;
         if fstat(file.as_fd())?.st_nlink > 1 {
-            // The file is shared through a hard link (`external.rs`, `lent.rs`).
+            // The file is shared through a hard link (`external.rs`, `lending.rs`).
             return Ok(Vec::new());
         }
         let mapped = mapped::marked_ranges(file.as_fd(), 0..self.manifest.bytes())?;

@@ -1,4 +1,4 @@
-//! What is written is read, mapped and given away, before and after a restart.
+//! Written blobs can be read, mapped and passed to other processes, before and after a restart.
 
 use std::fs;
 

@@ -1,6 +1,4 @@
-//! The machine stops at any step of a workload. Whatever of the unsynced had reached the disk: no wrong byte
-//! is served, what was durable is there, and the store goes on. If only the process stopped, all that was
-//! acknowledged is there.
+//! Crashes the machine at each step of a workload. Whichever unsynced writes reached the disk, no wrong byte is served, durable blobs survive, and the store keeps working. If only the process crashed, all acknowledged writes survive.
 
 use std::collections::BTreeMap;
 use std::fs;

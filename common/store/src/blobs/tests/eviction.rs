@@ -1,4 +1,4 @@
-//! Quota, the order of evictions, and what a full store says.
+//! Tests the quota, the eviction order, and the errors of a full store.
 
 use allhands_common::id::JobId;
 

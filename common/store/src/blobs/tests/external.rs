@@ -1,4 +1,4 @@
-//! What is saved outlives its store, and comes back as an external blob.
+//! A saved blob outlives its store, and can be added to another as an external blob.
 
 use std::fs;
 

@@ -1,5 +1,4 @@
-//! A disk that fails at any step: what fails says so, what is handed out is right, nothing of a failure
-//! stays, and trying again does it.
+//! Fails the disk at each step. The failed operation returns an error and leaves nothing behind, no wrong byte is served, and a retry succeeds.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;

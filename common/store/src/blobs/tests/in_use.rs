@@ -1,4 +1,4 @@
-//! What is in use or mapped stays, and nothing else has to: the quota bounds the disk, and who fits in gets room.
+//! Only chunks that are in use or mapped are safe from eviction. The quota bounds the disk usage, and a reservation that can fit succeeds.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;

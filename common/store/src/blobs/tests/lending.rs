@@ -1,4 +1,4 @@
-//! One file in two stores: neither spoils it for the other.
+//! Two stores share one file, and neither damages it for the other.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;

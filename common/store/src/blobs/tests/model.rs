@@ -1,5 +1,4 @@
-//! Any row of operations, beside a model that has no files: what is here, who pins it, what goes when there is no
-//! room.
+//! Compares random sequences of operations with an in-memory model of which chunks are present, who pins them, and what is evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

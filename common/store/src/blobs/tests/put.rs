@@ -1,4 +1,4 @@
-//! Whole streams: any length, from anywhere, with whatever is there already.
+//! Stores whole streams of any length and from any source, whatever the store already contains.
 
 use std::io::{self, Read};
 

@@ -1,4 +1,4 @@
-//! A disk that is the real one, and tells a spy of each step before it is done. The spy may forbid it.
+//! A wrapper around the real disk that calls a hook before each operation. The hook can make the operation fail.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

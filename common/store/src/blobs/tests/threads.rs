@@ -1,4 +1,4 @@
-//! Many threads at one blob: each chunk is written once, and what is mapped is right.
+//! Many threads use one blob. Each chunk is written once, and maps show the right bytes.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;

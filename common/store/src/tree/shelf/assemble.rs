@@ -55,7 +55,7 @@ pub(super) fn link(
             Some(directory) if directory.ends_with("bin") => relocate_script(&text, directory, root),
             _ => relocate_paths(&text, root),
         })?;
-        // A time of its own, for the sake of bytecode: the text differs from tree to tree.
+        // The text differs between trees, so give the file a different mtime in each. Otherwise Python would reuse the wrong bytecode.
         let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(bytes(root)) >> 40);
         to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
         to.set_permissions(Permissions::from_mode(if file.is_executable { 0o555 } else { 0o444 }))?;
