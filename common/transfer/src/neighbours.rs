@@ -83,7 +83,7 @@ pub struct Neighbours {
     store: Store,
     directory: PathBuf,
     socket: String,
-    /// [`SILENCE`], except in tests.
+    /// [`RESPONSE_TIMEOUT`], except in tests.
     response_timeout: Duration,
     /// Neighbours that did not respond, and when each was tried.
     silent: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
@@ -221,7 +221,7 @@ fn request_blob(socket: &Path, response_timeout: Duration, blob: BlobRef) -> io:
     Ok(Some(LentBlob { manifest: Arc::new(manifest), file, stored: *stored != 0 }))
 }
 
-/// Connects with `silence` as the timeout of every operation, including the connect: a stopped process's backlog may be full.
+/// Connects with `response_timeout` as the timeout of every operation, including the connect: a stopped process's backlog may be full.
 fn connect(socket: &Path, response_timeout: Duration) -> io::Result<UnixStream> {
     let (family, kind, flags) = (AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC);
     let lender = rustix::net::socket_with(family, kind, flags, None)?;

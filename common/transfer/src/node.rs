@@ -150,13 +150,12 @@ fn network_threads() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2).min(BULK_SOCKETS_MAX)
 }
 
-/// Builds a daemon's runtime for a node. The many threads that read, hash and write chunks have a lower priority, so that
-/// transfers delay no heartbeat. The few that serve the network do not: on a busy machine, peers would take it for unreachable.
+/// Builds a daemon's runtime for a node. The many threads that read, hash and write chunks have a lower priority, so that transfers delay no heartbeat. The few network threads keep the normal priority, or peers would consider a busy machine unreachable.
 ///
 /// # Errors
 /// The system has no thread or no descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
-    // Tokio has one hook for both kinds of thread. It names those of the network first, while it builds the runtime.
+    // Tokio has one naming hook for both kinds of thread. It names the network threads first, while it builds the runtime.
     let (named, network) = (AtomicUsize::new(0), network_threads());
     let name = move || match named.fetch_add(1, Ordering::Relaxed) < network {
         true => NETWORK_THREAD.into(),
@@ -172,7 +171,7 @@ pub fn runtime() -> io::Result<Runtime> {
     let mut builder = runtime_builder();
     let runtime =
         builder.thread_name_fn(name).on_thread_start(start).on_thread_park(park).build()?;
-    // Until they have begun, a thread for the disk could take the job of one of them from tokio's queue.
+    // Wait until all network threads have started. Otherwise a disk thread could take one of their jobs from tokio's queue.
     let mut begun = Vec::new();
     while begun.len() < network
         && let Ok(thread) = parked.recv()
@@ -224,8 +223,7 @@ impl Transfer {
         self.want(fetch, false).await
     }
 
-    /// As [`Self::fetch`], from holders that may be trailing others themselves. All of them fetch from front to back, so a
-    /// chunk is passed on as soon as it arrives. No other node is asked.
+    /// As [`Self::fetch`], from holders that may still be fetching the blob themselves. All of them fetch from front to back, so a chunk is passed on as soon as it arrives. No other node is asked.
     ///
     /// # Errors
     /// As [`Self::fetch`].
@@ -268,7 +266,7 @@ impl Transfer {
         self.counter.traffic()
     }
 
-    /// The leader knows more holders of a blob that may be being fetched.
+    /// Adds holders that the leader has named, if the blob is being fetched.
     pub async fn add_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
         // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::Holders { blob, holders }).await;

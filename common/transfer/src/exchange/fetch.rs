@@ -1,9 +1,6 @@
 //! The fetching half of the exchange.
 //!
-//! *Sources* are the holders that the leader named as having the whole blob. Every other holder is a *fellow*: a node that is
-//! fetching the blob too, or has fetched it. A chunk that a fellow has is requested from a source only if the fellow failed, so
-//! a source sends about one copy, however many nodes want it. Each node starts at a different offset, so nodes get different
-//! chunks from the source and the rest from each other.
+//! *Sources* are the holders that the leader named as having the whole blob. Every other holder is a *secondary*: a node that is fetching the blob too, or has fetched it. A chunk that a secondary has is requested from a source only if the secondary failed, so a source sends about one copy, however many nodes want it. Each node starts at a different offset, so nodes get different chunks from the source and the rest from each other.
 
 mod responses;
 mod blob;
@@ -23,7 +20,7 @@ use self::blob::{BlobFetch, RetryState};
 use super::machine::Violation;
 use super::{Action, Config, Peer, FetchRequestId};
 
-/// The description of a want.
+/// The chunks that a local caller wants, and where and until when to fetch them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantSpec {
     pub blob: BlobId,
@@ -33,7 +30,7 @@ pub struct WantSpec {
     pub holders: Vec<(Peer, bool)>,
     /// What the store already has, if it has the manifest. In that case room for the rest is reserved.
     pub local: Option<LocalChunks>,
-    /// When the want fails as late.
+    /// When the want times out.
     pub deadline: Instant,
     /// Whether the want replaces a damaged chunk. Requests for that chunk are not parked, because it may have to come from their senders.
     pub repair: bool,
@@ -140,7 +137,7 @@ impl Fetcher {
             && !self.requests.values().any(hangs)
     }
 
-    /// As of the last [`Self::pump`].
+    /// The next deadline, as computed by the last [`Self::pump`].
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.wake_at
     }

@@ -27,7 +27,7 @@ struct Requester {
     reachable: bool,
     /// Queued requests, oldest first.
     queue: VecDeque<(u64, ChunkKey)>,
-    /// Being read or sent.
+    /// Requests whose chunk is being read or sent.
     sending: BTreeMap<u64, ActiveSend>,
     /// Requests for chunks that this node is still fetching.
     parked: BTreeMap<u64, ParkedRequest>,

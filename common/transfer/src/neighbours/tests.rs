@@ -1,4 +1,4 @@
-//! Stores of one machine that give each other files, and one that is stopped.
+//! Tests stores of one machine that lend each other files, including a store whose process is stopped.
 
 use std::os::unix::fs::FileExt as _;
 

@@ -67,7 +67,7 @@ pub(super) enum HolderLinkError {
     Lost(#[from] LinkError),
 }
 
-/// Sends the requests from `asks` until the link ends, then reports why it ended.
+/// Sends the queued `requests` until the link ends, then reports why it ended.
 pub(super) async fn run(
     peer: Peer,
     link: u64,

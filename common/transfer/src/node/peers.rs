@@ -1,9 +1,6 @@
 //! Maps the nodes that this node has heard of to the [`Peer`] numbers that the exchange uses.
 //!
-//! A worker or coordinator keeps its number for the life of this process, so there are as many as the cluster ever had
-//! machines. Once [`HEARD_OF_MAX`] are known, introductions by peers are ignored, because a peer can invent names freely.
-//! Clients cannot be dialled and may share a name. Each is tracked by its connection and forgotten with it, and a client's name
-//! stands for all clients of that name.
+//! A worker or coordinator keeps its number for the life of this process, so there are as many as the cluster ever had machines. Once [`KNOWN_PEERS_MAX`] are known, introductions by peers are ignored, because a peer can invent names freely. Clients cannot be dialled and may share a name. Each is tracked by its connection and forgotten with it, and a client's name stands for all clients of that name.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

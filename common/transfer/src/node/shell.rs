@@ -97,7 +97,7 @@ struct BlobWaiters {
     waiters: BTreeMap<WantId, Waiter>,
     /// Peers that report a length which no waiter expects, and that length.
     mismatched_lengths: BTreeMap<Peer, u64>,
-    /// Why the store cannot keep it.
+    /// The error, if the store has failed to keep the blob.
     failure: Option<Arc<StoreError>>,
     /// Clients that were named as holders, and may still connect.
     expected: ExpectedClients,

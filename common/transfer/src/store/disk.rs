@@ -11,7 +11,7 @@ use allhands_store::blobs::{Blob, GatherError, ReadError, Store, VerifiedChunk, 
 
 use super::{ChunkStore, ChunkLookup, BlobGuard, StoreError};
 
-/// The caller names the blob, and the source says what is wrong.
+/// The message of write errors. The caller adds the blob's id, and the error's source gives the cause.
 const NOT_STORED: &str = "cannot store the data";
 
 impl ChunkStore for Store {

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use super::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
 
-/// Has the chunks of programs, and passes on what concerns any other blob.
+/// A chunk store that holds the chunks of programs, and delegates all other blobs to the data store.
 pub struct ProgramOverlay {
     directory: Option<PathBuf>,
     arriving: watch::Sender<BTreeMap<BlobId, Arc<Assembly>>>,
@@ -46,7 +46,7 @@ impl ProgramOverlay {
         AssemblyGuard { store: Arc::clone(self), blob }
     }
 
-    /// Waits until fetched chunks of `blob` go to the store for data. A program's file may be used as data too.
+    /// Waits until `blob` is no longer being assembled as a program, so that its fetched chunks go to the data store. A program's file may be used as data too.
     pub async fn wait_until_not_assembling(&self, blob: BlobId) {
         // This cannot fail: `self` holds the sender.
         _ = self.arriving.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;
@@ -65,7 +65,7 @@ impl ProgramOverlay {
 }
 
 impl ChunkStore for ProgramOverlay {
-    /// A complete program has none here: workers get that from the leader.
+    /// Does not return the manifest of a complete program: workers get that from the leader.
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         match self.assembly(blob) {
             Some(assembly) => Ok(Some(Arc::clone(assembly.manifest()))),

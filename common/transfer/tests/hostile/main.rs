@@ -1,5 +1,4 @@
-//! Peers that send what they like on a link for chunks: no panic, no allocation that they can choose, the
-//! connection is closed with a reason, and nobody else notices.
+//! Tests peers that send arbitrary data on a chunk link. The node must not panic or allocate what the peer dictates. It closes the connection with a reason, and other peers are unaffected.
 //!
 //! This is a separate test executable, so that its memory use can be measured.
 

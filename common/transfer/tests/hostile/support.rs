@@ -1,4 +1,4 @@
-//! Honest nodes with real stores, and what a hostile one needs to get as far as a link.
+//! Well-behaved nodes with real stores, and the means for a hostile node to open a link to them.
 #![expect(clippy::unwrap_used, reason = "a test that cannot set up its cluster fails")]
 #![expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 

@@ -58,7 +58,7 @@ impl RetryState {
 /// What this node knows about a holder.
 #[derive(Debug, Default)]
 pub(super) struct HolderState {
-    /// The chunks that a fellow has advertised. A source has all.
+    /// The chunks that the holder has advertised. A source has all chunks, whatever this says.
     pub(super) advertised: ChunkSet,
     pub(super) is_source: bool,
     pub(super) followed: bool,
@@ -87,7 +87,7 @@ pub(super) struct BlobFetch {
     /// The retry state of the manifest.
     pub(super) manifest: RetryState,
     pub(super) holders: BTreeMap<Peer, HolderState>,
-    /// Chunks that fellows have. They are not requested from a source.
+    /// Chunks that secondaries have, that is, holders other than sources. They are not requested from a source.
     pub(super) at_secondaries: ChunkSet,
     /// When to redial each source whose link was lost.
     pub(super) redial_at: BTreeMap<Peer, Instant>,
@@ -97,7 +97,7 @@ pub(super) struct BlobFetch {
     pub(super) past_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
-    /// See [`Wanted::trails`](super::Wanted::trails). The first want decides.
+    /// Whether chunks are requested from front to back, and only from the named holders. The blob's first want decides.
     pub(super) is_pipelined: bool,
     pub(super) in_flight: u32,
     /// Since when no holder has had the missing chunks.
@@ -143,7 +143,7 @@ impl BlobFetch {
         self.is_missing(chunk) && (self.bytes.is_none() || self.waiters.values().any(promised))
     }
 
-    /// Adds a holder, or makes a fellow a source.
+    /// Adds a holder, or promotes an existing one to a source.
     pub(super) fn add_holder(&mut self, config: &Config, peer: Peer, source: bool) {
         if self.quarantined.contains(&peer) {
             return;
@@ -167,13 +167,13 @@ impl BlobFetch {
         Some(holder)
     }
 
-    /// Recomputes `elsewhere`, after a fellow has gone or turned out to lack a chunk.
+    /// Recomputes `at_secondaries`, after a secondary has gone or turned out to lack a chunk.
     pub(super) fn update_secondary_chunks(&mut self) {
         let secondaries = self.holders.values().filter(|holder| !holder.is_source);
         self.at_secondaries = secondaries.flat_map(|holder| holder.advertised.iter()).collect();
     }
 
-    /// Recomputes `wanted` and `open`, after the manifest has arrived or the wants have changed.
+    /// Recomputes `wanted` and `unrequested`, after the manifest has arrived or the wants have changed.
     pub(super) fn update_unrequested(&mut self, requested: &ChunkSet) {
         let wanted: ChunkSet = self.waiters.values().map(|waiter| waiter.chunks).collect();
         self.wanted = wanted;
@@ -193,7 +193,7 @@ impl BlobFetch {
         Some(ChunkRange::new(chunks.start, chunks.end))
     }
 
-    /// Whether `present` lacks a chunk of these bytes that counts as stored.
+    /// Whether the store's `present` set lacks a chunk in `bytes` that this fetch believes to be stored.
     pub(super) fn contradicts(&self, bytes: Option<Range<u64>>, present: &ChunkSet) -> bool {
         let chunks = self.chunks_for(bytes).unwrap_or_default();
         self.stored.intersection(chunks).any(|run| present.gaps(run).next().is_some())
@@ -210,7 +210,7 @@ impl BlobFetch {
         if let Some(waiter) = self.waiters.get_mut(&want) {
             waiter.reserved = true;
             waiter.chunks = chunks;
-            // Only another want keeps a chunk from eviction.
+            // A chunk that arrived meanwhile counts only if another want has protected it from eviction.
             let held = waiter.arrived.iter().flat_map(|run| self.wanted.intersection(run));
             held.flat_map(|run| before.intersection(run)).for_each(|run| self.stored.insert(run));
         }
@@ -232,7 +232,7 @@ impl BlobFetch {
         ranges.chain([ChunkRange::new(0, u32::MAX)]).collect()
     }
 
-    /// The open chunks of these [ranges](Self::priority_ranges). Each range starts at the cursor and wraps around.
+    /// The unrequested chunks of these [ranges](Self::priority_ranges). Each range starts at the cursor and wraps around.
     pub(super) fn unrequested_in<'a>(
         &'a self,
         ranges: &'a [ChunkRange],

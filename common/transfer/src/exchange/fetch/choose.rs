@@ -116,8 +116,7 @@ impl Fetcher {
         }
     }
 
-    /// Asks sources for chunks that no fellow has. Pending retries count against the limit, so a node that was redirected for
-    /// many chunks fetches some of those first.
+    /// Requests from sources the chunks that no other holder has. Pending retries count against the limit, so a node that was redirected for many chunks fetches some of those first.
     fn request_from_sources(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
         let ranges = self.blobs.get(&id).map(BlobFetch::priority_ranges).unwrap_or_default();
         loop {
@@ -234,7 +233,7 @@ impl Fetcher {
             || match blob.bytes {
                 None => !blob.holders.is_empty() && blob.manifest.rounds <= config.rounds_max,
                 Some(_) => {
-                    // While retries fill the limit, `ask_sources` asks for no further chunk.
+                    // While retries fill the limit, `request_from_sources` requests no further chunk.
                     let source = blob.holders.values().any(|holder| holder.is_source)
                         && blob.retries.len() < config.total_chunks_max as usize;
                     let open = blob
@@ -252,7 +251,7 @@ impl Fetcher {
             return;
         }
         let since = *blob.unavailable_since.get_or_insert(now);
-        // No advert can bring another holder to a node that trails.
+        // A pipelined fetch ignores adverts, so waiting cannot bring it another holder.
         if blob.is_pipelined || since + config.grace <= now {
             let holders = blob.past_holders.iter().copied().collect();
             self.fail_all(id, &WantFailure::Lost { holders }, out);

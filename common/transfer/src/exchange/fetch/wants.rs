@@ -25,7 +25,7 @@ impl Fetcher {
         });
         let (chunks, arrived) = Default::default();
         let WantSpec { bytes, deadline, repair, .. } = wanted;
-        // A listing may be older than the last chunks that were stored. Then the store is asked again.
+        // The store's list of chunks may predate the latest writes. In that case the store is queried again.
         let local = wanted.local.filter(|local| !blob.contradicts(bytes.clone(), &local.present));
         let reserved = local.is_some();
         let waiter = Waiter { bytes, deadline, reserved, arrived, chunks, missing_count: 0, repair };
@@ -135,7 +135,7 @@ impl Fetcher {
         }
     }
 
-    /// Removes wants, and with the last one the blob.
+    /// Removes wants, and stops fetching the blob if none is left.
     pub(super) fn remove_wants(&mut self, id: BlobId, wants: &[WantId], out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         for want in wants {

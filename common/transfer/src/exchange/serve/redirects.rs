@@ -26,7 +26,7 @@ struct RedirectTree {
 #[derive(Debug, Default)]
 pub(super) struct RecentSends {
     trees: BTreeMap<ChunkKey, RedirectTree>,
-    /// When each line may expire, oldest first.
+    /// When each tree may expire, oldest first.
     expiries: VecDeque<(Instant, ChunkKey)>,
 }
 
@@ -90,7 +90,7 @@ impl RecentSends {
         }
     }
 
-    /// Removes expired lines.
+    /// Removes expired trees.
     pub(super) fn remove_expired(&mut self, now: Instant) {
         while self.expiries.front().is_some_and(|(until, _)| *until <= now) {
             let Some((_, key)) = self.expiries.pop_front() else { return };

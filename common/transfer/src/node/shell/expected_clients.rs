@@ -27,7 +27,7 @@ impl ExpectedClients {
         }
     }
 
-    /// Adds those of another list.
+    /// Adds the clients of another list.
     pub(super) fn merge(&mut self, other: Self) {
         other.0.iter().for_each(|(name, whole)| self.expect(name, *whole));
     }

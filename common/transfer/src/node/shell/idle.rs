@@ -1,7 +1,6 @@
 //! Closes idle connections between workers.
 //!
-//! Each blob has other holders, so in time every worker would exchange keep-alives with every other. Workers can dial each other
-//! again. Connections with programs and relays stay: those may depend on one that they have not used yet.
+//! Different blobs have different holders, so in time every worker would exchange keep-alives with every other. Workers can redial each other when needed. Connections with programs and relays stay open, since these may rely on a connection that they have not used yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use crate::exchange::Peer;
 /// The interval between sweeps. A connection is closed after one to two intervals without a response. By then its keep-alives have cost as much as a handshake.
 const SWEEP_EVERY: Duration = Duration::from_millis(1500);
 
-/// Sweeps that spare a new connection. The first request of an overloaded dialler may be late.
+/// How many sweeps a new connection survives unused. The first request of an overloaded dialler may be late.
 const GRACE_SWEEPS: u32 = 20;
 
 /// A worker's connections with other workers.
@@ -29,11 +28,11 @@ pub(super) struct Sweeper {
 
 #[derive(Debug, Default)]
 struct PeerConnections {
-    /// Two, if both sides have dialled at once.
+    /// The connections with the peer. There are two if both sides have dialled at once.
     connections: Vec<Connection>,
-    /// How many more sweeps spare them.
+    /// How many more sweeps the connections survive unused.
     sweeps_left: u32,
-    /// What they had received at the last sweep. Direct links use them too, and this loop does not see those.
+    /// The number of frames received as of the last sweep. It reveals traffic on direct links, which this loop does not see.
     frames: u64,
 }
 

@@ -354,7 +354,7 @@ impl Shell {
             self.requesters.insert(peer, responses.clone());
             return self.handle_event(Event::RequesterConnected { peer, reachable });
         }
-        // Ignore a link that was replaced, or that did not start with `Here`.
+        // Ignore a link that was replaced, or that did not start with `Hello`.
         if self.requesters.get(&peer).is_none_or(|held| !held.same_channel(responses)) {
             return;
         }

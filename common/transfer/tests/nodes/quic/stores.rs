@@ -1,4 +1,4 @@
-//! What stores on real disks do to a transfer: damage, no room, a process that is killed, chunks under other names.
+//! Tests transfers with stores on real disks: corruption, a full store, a killed process, and chunks that other blobs already contain.
 #![expect(clippy::unwrap_used, reason = "a test that cannot start its processes fails")]
 
 use std::error::Error as _;
