@@ -82,7 +82,7 @@ enum Step {
     FoundCluster,
     /// A cluster exists, and this coordinator is not a member yet.
     AwaitOperator,
-    /// Copy the log of the leader of `term`, at least up to index `to`.
+    /// Copy the log of the leader of `term`, at least up to `last_index`.
     Copy {
         term: u64,
         last_index: u64,
@@ -142,7 +142,7 @@ pub(crate) struct AdmissionTask {
 }
 
 impl AdmissionTask {
-    /// Runs until this coordinator is fully admitted, and reports progress to `told`.
+    /// Runs until this coordinator is fully admitted, and reports each stage to `progress`.
     pub(crate) async fn run(
         mut self,
         progress: &watch::Sender<Admission>,
@@ -193,7 +193,7 @@ impl AdmissionTask {
                 }
             }
         }
-        // Also if the log was complete before: the first release wrote no mark.
+        // This also marks a log that was already complete, because the first release wrote no marker file.
         self.directory.set_log_status(LogStatus::Complete)?;
         progress.send_replace(Admission::Admitted);
         Ok(())

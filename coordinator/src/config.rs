@@ -12,7 +12,7 @@ use allhands_server::Durability;
 /// This coordinator's release, for the logs of its peers.
 pub(crate) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
-/// A coordinator of a cluster.
+/// The settings of one coordinator of a cluster.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub id: CoordinatorId,
@@ -24,7 +24,7 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The address of the relay, for nodes that cannot reach each other; port 0 is any.
     pub data_listen: SocketAddr,
-    /// Log, segments, snapshots, programs.
+    /// The data directory, which holds the log, segments, snapshots and programs.
     pub dir: PathBuf,
     /// Accept an empty `dir`, because the previous data directory is lost for good.
     pub data_lost: bool,

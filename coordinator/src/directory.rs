@@ -20,9 +20,9 @@ const MARKER_FILE: &str = "data";
 /// How far the log in a directory may be relied on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogStatus {
-    /// The coordinator has not acknowledged anything with it.
+    /// The coordinator has not acknowledged any vote or entry with this log.
     New,
-    /// It must be copied from the other coordinators, and founds no cluster.
+    /// The log must be copied from the other coordinators, and must not be used to found a cluster.
     Copying,
     /// It has everything that the coordinator has acknowledged.
     Complete,
@@ -66,12 +66,12 @@ pub enum DirectoryError {
         /// The directory that was used last.
         last: String,
     },
-    /// The incarnation file or the mark cannot be read or written.
+    /// The incarnation file or the marker file cannot be read or written.
     #[error("cannot use {path}")]
     Io { path: PathBuf, source: io::Error },
 }
 
-/// A coordinator's data directory, and the mark that names it.
+/// A coordinator's data directory, and the marker file that names it.
 #[derive(Debug)]
 pub(crate) struct Directory {
     dir: PathBuf,
@@ -127,7 +127,7 @@ impl Directory {
         if fs::read_to_string(&self.marker_path).is_ok_and(|text| text == marked) {
             return Ok(());
         }
-        // The mark is not essential: admission also asks the other coordinators.
+        // The marker file is not essential: admission also asks the other coordinators.
         if let Err(error) = RealDisk.replace(&self.marker_path, marked.as_bytes()) {
             tracing::warn!(
                 path = %self.marker_path.display(), %error,
@@ -143,8 +143,7 @@ impl Directory {
     }
 }
 
-/// Lets `dir` found a cluster only if it is this coordinator's first directory. This is for machines that keep nothing but `dir`,
-/// so no mark either. `first` gets the directory's incarnation, and returns the first one that it ever got.
+/// Lets `dir` found a cluster only if it is this coordinator's first directory. This is for machines that keep nothing but `dir`, not even the marker file. The callback `first` receives the directory's incarnation, and returns the first incarnation that it has ever received.
 ///
 /// # Errors
 /// `dir` cannot be used, or it is unused and `first` fails.

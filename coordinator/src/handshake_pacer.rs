@@ -1,4 +1,4 @@
-//! Spaces the handshakes of workers and programs, so that a thousand that dial at once leave time for those that are connected.
+//! Spaces out the handshakes of workers and programs, so that a thousand simultaneous dials do not starve the existing connections.
 //!
 //! Each pause counts from the real start of the handshake before, so an overloaded coordinator starts fewer. On a fixed schedule
 //! it would start them all, finish each after its peer has given up, and stay overloaded by their next dials.
@@ -13,11 +13,10 @@ use tokio::time::{Instant, sleep_until};
 /// The least time between the starts of two handshakes: about twice what one costs.
 const INTERVAL: Duration = Duration::from_millis(1);
 
-/// A newcomer that has waited longer is refused, which costs one packet. It gives up after 1.5 s.
+/// A connection that has waited longer for its handshake is refused, which costs one packet. The peer itself gives up after 1.5 s.
 const WAIT_MAX: Duration = Duration::from_millis(750);
 
-/// Newcomers that wait or shake hands. Further ones are refused and dial again. The rest of the endpoint's limit is left to other
-/// coordinators, which have three connections each.
+/// The limit on connections that wait for their handshake or are in it. Further ones are refused and dial again. The rest of the endpoint's limit is left to other coordinators, which have three connections each.
 const PENDING_CONNECTIONS_MAX: usize = HANDSHAKES_MAX - 32;
 
 #[derive(Debug)]

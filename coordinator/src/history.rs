@@ -36,7 +36,7 @@ impl Recorder for Writer {
     }
 }
 
-/// Copies for as long as the coordinator runs.
+/// Copies the other coordinators' history for as long as this coordinator runs.
 pub(crate) async fn replicate(history: History, node: Node, peers: Arc<QuicPeers>) {
     loop {
         sleep(POLL_INTERVAL).await;

@@ -82,7 +82,7 @@ impl Acceptor {
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(request)) = receiver.recv_message().await {
             let response = match (request, &requester) {
-                // Programs are told the members too: it is how anybody finds the leader.
+                // Programs may request the members too, because they need them to find the leader.
                 (AdminRequest::Members, _) => Some(AdminResponse::Members(observer.members())),
                 (AdminRequest::ChangeMembers(change), Requester::Operator(name)) => {
                     Some(self.changer.change(name, &change).await)
@@ -106,11 +106,11 @@ impl Acceptor {
             } else if let Some(turn) = pacer.try_enqueue(Instant::now().into()) {
                 threads.serve(self.clone().handshake_and_serve(arriving, Some(turn)));
             }
-            // Dropping a newcomer refuses it.
+            // Otherwise the incoming connection is dropped, which refuses it.
         }
     }
 
-    /// Shakes hands when it is the newcomer's turn, and serves its connection until that ends.
+    /// Does the handshake when it is the connection's turn, and then serves the connection until it ends.
     async fn handshake_and_serve(self, arriving: PendingConnection, turn: Option<Turn>) {
         if let Some(turn) = &turn
             && !turn.wait().await

@@ -26,10 +26,10 @@ use crate::raft::types::{Member, Membership, NodeId};
 /// Timeout of a step: shorter than the operator's wait for a response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long to wait for followers to be heard. A new leader has heard none yet, and a busy one hears them late.
+/// How long to wait for followers to respond. A new leader has had no response yet, and a busy one gets them late.
 const FOLLOWER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause between two checks of which followers are heard.
+/// The pause between two checks of which followers have responded.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Entries that a newcomer may lack when it becomes a voter. Under load it always lacks the last ones.
@@ -48,7 +48,7 @@ enum Step {
     SetVoters(BTreeSet<NodeId>),
     /// Stop sending the log to a coordinator that never had a vote.
     RemoveLearner(NodeId),
-    /// The membership is as ordered.
+    /// The requested change is complete.
     Done,
 }
 
@@ -83,7 +83,7 @@ fn format_ids(ids: &BTreeSet<NodeId>) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The next step of `change` for the leader `own`, which hears the coordinators in `heard`.
+/// The next step of `change` for the leader `own`, which can reach the coordinators in `reachable`.
 fn next_step(
     own: NodeId,
     change: &MemberChange,
@@ -224,7 +224,7 @@ impl MembershipChanger {
         }
     }
 
-    /// The coordinators heard recently, this one included. A newcomer counts only if it has the log.
+    /// The coordinators that have responded recently, and this one. A newcomer counts only if it has the log.
     async fn reachable(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
         let is_heard = |heard: Option<Duration>| heard.is_some_and(|heard| heard < FOLLOWER_TIMEOUT);

@@ -63,7 +63,7 @@ impl Observer {
         }
     }
 
-    /// Checks that this coordinator hears a leader and keeps up with the log.
+    /// Checks that this coordinator is in contact with a leader and keeps up with the log.
     ///
     /// # Errors
     /// A description of what is wrong.
@@ -188,7 +188,7 @@ impl Observer {
 
     /// A page of a job's history. For a job that `requester` may not see it is empty, as for one that does not exist.
     async fn excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<Excerpt> {
-        // The history learns a job's owner only at its end. In this order, a job that ends meanwhile is found there.
+        // The history learns a job's owner only when the job ends. The live job is checked first, so that a job that ends meanwhile is found in the history.
         let is_seen_live = match requester {
             Requester::Operator(_) => true,
             Requester::Owner(_) => {

@@ -28,7 +28,7 @@ pub(crate) struct PeerService {
     /// The core loop, which has the cached results.
     pub(crate) server: ServerHandle,
     pub(crate) observer: Observer,
-    /// Whether it takes part in the log.
+    /// How far this coordinator is admitted to the log.
     pub(crate) admission: watch::Receiver<Admission>,
 }
 

@@ -82,7 +82,7 @@ pub enum PeerFrame {
     Admin { name: String, request: AdminRequest },
 }
 
-/// The reply.
+/// The response to a [`PeerFrame`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PeerResponseFrame {
     Log(PeerReply),

@@ -1,4 +1,4 @@
-//! Founds a cluster again from one coordinator's data, when a majority is lost for good.
+//! Recovers a cluster from one coordinator's data, when a majority is permanently lost.
 //!
 //! Two entries are appended to its log, as if by an elected leader. One revokes the other coordinators, and one makes this one
 //! the only voter. It then leads as soon as it starts, and refuses any old coordinator that returns.
@@ -27,11 +27,10 @@ use crate::raft::types::{
     members_of,
 };
 
-/// More elections than the others can have held since. The new leader must not reuse the term of a lost one, which workers and
-/// programs may still know.
+/// How far the term is advanced: more than the other coordinators can have reached since. The new leader must not reuse the term of a lost one, which workers and programs may still know.
 const TERM_INCREMENT: u64 = 1 << 20;
 
-/// Why a cluster is not founded again.
+/// Why the recovery of a cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The directory has no log, or an empty one.

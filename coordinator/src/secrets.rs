@@ -17,7 +17,7 @@ pub struct Secrets(Mutex<VecDeque<IssuedSecret>>);
 
 #[derive(Debug)]
 struct IssuedSecret {
-    /// Hashes compare in constant time.
+    /// The secret's hash, which is compared in constant time.
     hash: blake3::Hash,
     holder: Requester,
     expires_at: Instant,

@@ -1,8 +1,6 @@
 //! Decides which of a coordinator's two threads serves a connection.
 //!
-//! Raft and the core loop share the first thread, because a call passes between them many times. A thread runs its tasks in turn,
-//! and each step of a heartbeat waits for a whole round. So only a few connections are served there, which spares a small
-//! cluster the hops between threads. The second thread shakes hands, encrypts and decodes for all others, and serves the pages.
+//! Raft and the core loop share the first thread, because a call passes between them many times. A thread runs its tasks in turn, and each step of a heartbeat waits for a whole round. So only a few connections are served there, which spares a small cluster the hops between threads. The second thread does the handshakes, encryption and decoding of all other connections, and serves the pages.
 
 use std::io;
 use std::sync::Arc;
@@ -10,8 +8,7 @@ use std::sync::Arc;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 
-/// Connections of workers, programs and commands on the first thread. A busy one takes up to a millisecond of each round, and
-/// a heartbeat may take 180.
+/// Most connections of workers, programs and commands on the first thread. A busy one takes up to 1 ms of each round, and a heartbeat times out after 180 ms.
 const FIRST_THREAD_CONNECTIONS_MAX: usize = 8;
 
 /// Owns the second thread, which ends on drop.

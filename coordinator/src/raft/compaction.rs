@@ -19,7 +19,7 @@ use super::types::TypeConfig;
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// How often sizes are checked. At 1 GiB/s of log, a snapshot is late by about a fifth of its distance.
+/// How often the log's size is checked. If the log grows by 1 GiB/s, a snapshot is late by about a fifth of the interval between snapshots.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Compactor {

@@ -14,8 +14,7 @@ pub const HEARTBEAT_MS: u64 = 100;
 const OPENRAFT_HEARTBEAT_MS: u64 = 240;
 /// The minimum and maximum election timeout. The maximum is also the leader's lease. Measured failover takes 1.2 s at p99 and 1.5 s at most; doubling the timeouts would come too close to the promised 2 s.
 pub const ELECTION_MS: (u64, u64) = (300, 600);
-/// A leader that hears no quorum for this long starts to probe: at least twice the lease. Without it a partition
-/// with a bridge, or a one-way loss, never heals.
+/// A leader that hears from no quorum for this long starts to probe. It must be at least twice the lease. Without probing, a partial partition or a one-way loss never heals.
 const QUORUM_LOSS_PROBE_MS: u64 = 1200;
 /// Timeout for one message of a snapshot transfer, including the receiver's disk time.
 const SNAPSHOT_MESSAGE_MS: u64 = 120_000;
@@ -42,7 +41,7 @@ pub struct Config {
     pub may_campaign: bool,
 }
 
-/// Bounds of the log.
+/// The thresholds at which a snapshot is taken.
 #[derive(Debug, Clone, Copy)]
 pub struct Compaction {
     /// A snapshot after this many bytes of log.

@@ -93,7 +93,7 @@ impl DirectoryLock {
                 let used = fs::read_dir(dir).map_err(io)?.any(|entry| {
                     !entry.is_ok_and(|entry| {
                         let name = entry.file_name();
-                        // An interrupted stamp has an extension.
+                        // An interrupted write of the stamp leaves a temporary file with an extension.
                         name == LOCK_FILE
                             || Path::new(&name).file_stem().is_some_and(|stem| stem == STAMP_FILE)
                     })

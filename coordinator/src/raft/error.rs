@@ -34,7 +34,7 @@ pub enum StartError {
     /// The snapshots cannot be read or made.
     #[error("cannot open the Raft snapshots in the data directory")]
     Snapshots(#[source] io::Error),
-    /// openraft refused: the settings, or a log and snapshots that do not connect.
+    /// openraft rejected the settings, or found a gap between the snapshots and the log.
     #[error("cannot start Raft: {cause}")]
     Raft { cause: String },
 }
@@ -42,7 +42,7 @@ pub enum StartError {
 /// Why a proposal did not get an index.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Certainly not appended: propose it to the leader, or again when there is one.
+    /// The proposal was certainly not appended. Send it to the leader, or retry once there is one.
     #[error("this coordinator is not the leader")]
     NotLeader {
         /// Who leads, if known. May be this node, under another term than the proposal's fence.
@@ -98,7 +98,7 @@ pub enum MembershipError {
     /// The last change, or the leader's first entry, is not committed yet. Ask again.
     #[error("the previous membership change is still being committed")]
     Busy,
-    /// An unknown node, no voter left. See the cause.
+    /// The change is invalid, for example because it names an unknown node or leaves no voter.
     #[error("refused: {cause}")]
     Refused { cause: String },
     /// This node has stopped.

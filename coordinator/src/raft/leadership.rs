@@ -61,8 +61,7 @@ pub(crate) async fn publish_changes(raft: Raft, leadership: watch::Sender<Leader
     leadership.send_replace(Leadership::NONE);
 }
 
-/// Sends heartbeats whenever this node leads, until openraft stops. They wait for no disk, so they would keep a leader whose disk
-/// hangs in office. A leader that cannot commit therefore falls silent, and loses its lease.
+/// Sends heartbeats whenever this node leads, until openraft stops. Heartbeats do not touch the disk, so they would let a leader with a hung disk keep its lease. A leader that cannot commit therefore stops sending them.
 pub(crate) async fn send_heartbeats(raft: Raft) {
     let (mut awaited, mut since, mut is_silent) = (None, Instant::now(), false);
     while is_silent || raft.trigger().heartbeat().await.is_ok() {

@@ -35,11 +35,11 @@ use sizes::Sizes;
 use super::config::Durability;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 
-/// One chunk file: what a purge can free at once, and what the open chunk holds in RAM.
+/// The size of a chunk file. A purge frees whole chunks, and the open chunk is held in RAM.
 const CHUNK_BYTES: usize = 4 << 20;
 /// Entries kept in RAM. Replication that lags more reads from the chunk files, which are in the kernel's cache.
 const CACHE_BYTES_MAX: usize = 4 << 20;
-/// Entries kept in RAM, by number: small entries cost their map node too.
+/// The limit on the number of cached entries, since even a small entry costs a map node.
 const CACHE_ENTRIES_MAX: usize = 100_000;
 /// Bytes handed to the writer thread and not yet written: 4 entries in flight and what replication sends.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
@@ -60,7 +60,7 @@ pub enum OpenLogError {
         #[source]
         source: io::Error,
     },
-    /// Something other than a torn tail. Trying again cannot help.
+    /// The log has damage other than a torn last record. Trying again cannot help.
     #[error(
         "the raft log in {dir} is damaged ({source}): move this coordinator's data \
          directory away, and start it with --data-lost. It then copies the other coordinators' \
@@ -149,7 +149,7 @@ impl LogStore {
         tokio::task::spawn_blocking(move || files.writer_failure()).await.ok()?
     }
 
-    /// `waiting` is notified when the flush is done, or an earlier write has failed.
+    /// Starts a flush. `listener` is notified when it is done, or when an earlier write has failed.
     fn start_flush(&self, listener: FlushListener) -> io::Result<()> {
         let synced = FlushCallback { listener: Some(listener), failure: self.files.failure().clone() };
         let syncs = self.durability.syncs();

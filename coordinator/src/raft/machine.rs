@@ -164,7 +164,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.apply_buffer(&mut buffer).await
     }
 
-    /// Takes the image and links its segments before the next entry is applied; the rest is the builder's.
+    /// Takes the image and links its segments before the next entry is applied. The builder does the rest in the background.
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta =
             SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
@@ -196,7 +196,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
         self.call_core(|done| CoreRequest::Install { image, leader, is_from_leader, done }).await?;
-        // Also at start, when discarded segments reappear. Replaying the log appends those after the snapshot again.
+        // This also runs at startup, when discarded segments reappear. Replaying the log appends the segments after the snapshot again.
         let segments = self.segments.clone();
         blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
         self.applied = meta.last_log_id;

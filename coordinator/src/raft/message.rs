@@ -15,7 +15,7 @@ use super::types::{
     ENTRY_BYTES_MAX, Entry, LogId, Membership, NodeId, Payload, Proposal, TypeConfig, Vote,
 };
 
-/// Bulk of one message: one entry, snapshot part or segment of the longest kind, or several smaller.
+/// The limit on a message's bulk. It fits the largest entry, snapshot part or segment, or several smaller ones.
 pub const BULK_BYTES_MAX: usize = ENTRY_BYTES_MAX + 4096;
 /// Missing segments named in one reply; the sender asks again until there are none.
 pub const MISSING_SEGMENTS_MAX: usize = 4096;
@@ -39,7 +39,7 @@ pub enum PeerCall {
     Append(Append),
     /// A candidate asks for a vote.
     Vote(Candidacy),
-    /// A node asks whether it would get one.
+    /// A node asks whether it would get a vote.
     PreVote(Candidacy),
     /// The leader asks its successor to stand for election.
     TransferLeader(TransferLeaderRequest<TypeConfig>),
@@ -72,7 +72,7 @@ pub enum PeerCall {
     },
 }
 
-/// A request for a vote. openraft's own type has another encoding than the released one.
+/// A request for a vote. openraft's own type is not used, because its encoding differs from the released one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidacy {
     pub vote: Vote,
@@ -167,7 +167,7 @@ pub enum Refusal {
     /// Bulk and heads do not fit together, or a part is out of place.
     #[error("the request is invalid: {what}")]
     Malformed { what: String },
-    /// A later pipeline or transfer has taken over, or an earlier turn never came.
+    /// A later pipeline or transfer has taken over, or an earlier append of the pipeline never arrived.
     #[error("the request was dropped: {what}")]
     Superseded { what: String },
     /// The node has stopped, or stops because of this.

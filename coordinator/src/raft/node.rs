@@ -104,8 +104,7 @@ pub struct Progress {
 }
 
 impl Node {
-    /// Claims the directory, restores the state through `core`, and takes part. A new directory waits to be
-    /// initialized, or added by a leader.
+    /// Locks the directory, restores the state through `core`, and starts Raft. A node with a new directory waits to be initialized, or to be added by a leader.
     pub async fn start<T: PeerTransport>(
         config: Config,
         segments: Segments,
@@ -245,7 +244,7 @@ impl Node {
         *self.raft.node_id()
     }
 
-    /// The leader that this node hears, or itself if it hears a majority.
+    /// The leader that this node has recently heard from, or this node itself if it leads and a majority responds.
     pub async fn live_leader(&self) -> Option<NodeId> {
         let Leadership { leader, am_leader } = *self.leadership.borrow();
         let leader = leader?.id.0;
@@ -266,8 +265,7 @@ impl Node {
         self.raft.runtime_config().elect(yes);
     }
 
-    /// This node's log status, for the node `asks`, whose log is empty. A leader then resends its log to `asks` from the
-    /// beginning, even if it has sent it before.
+    /// This node's log status, for the node `requester`, whose log is empty. A leader then resends its log to `requester` from the beginning, even if it has sent it before.
     pub(crate) async fn log_status_for(&self, requester: NodeId) -> Result<PeerLogStatus, StoppedError> {
         let seen = |state: &RaftState| {
             let last = state.log_ids.last();
@@ -279,8 +277,7 @@ impl Node {
         if !status.is_new && self.read_index().await.is_ok() {
             let allowed = self.raft.trigger().allow_next_revert(&requester, true).await;
             if allowed.map_err(stopped)?.is_ok() {
-                // The end of the log, not the commit index: `asks` may have acknowledged entries that are about to be
-                // committed.
+                // Report the end of the log, not the commit index: `requester` may have acknowledged entries that are about to be committed.
                 let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
                 status = PeerLogStatus { is_new: false, term, leader_last_index: Some(last) };
             }

@@ -22,7 +22,7 @@ use super::types::{NodeId, TypeConfig};
 type Raft = openraft::Raft<TypeConfig, Machine>;
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// A pipeline without an append for this long ends; the sender's gives up far earlier.
+/// A pipeline ends after this long without an append. The sender gives up much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The newest pipeline of each peer.
@@ -46,7 +46,7 @@ struct PendingAppend {
 }
 
 impl Pipelines {
-    /// Appends `request` when its turn has come.
+    /// Appends `request` once all earlier appends of its pipeline have arrived.
     pub(crate) async fn append(
         &self,
         raft: &Raft,
@@ -70,7 +70,7 @@ impl Pipelines {
     fn find(&self, raft: &Raft, from: NodeId, position: PipelinePosition) -> Option<mpsc::Sender<PendingAppend>> {
         // One map operation under the lock: a panic cannot leave it half done.
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
-        // A late append of a process that has ended takes over for a moment; its successor then begins again.
+        // A late append from a dead process briefly replaces its successor's pipeline. The successor then opens a new one.
         if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == position.boot) {
             if existing.pipeline == position.pipeline {
                 return Some(existing.queue.clone());
@@ -113,7 +113,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<PendingAppend>) {
             }
             waiting = tokio::time::timeout(IDLE_TIMEOUT, turns.recv()) => {
                 let Ok(Some(PendingAppend { number, request, response })) = waiting else { return };
-                // Refuse a repeated turn, and a faulty sender that has too many appends in flight.
+                // Refuse a duplicate append, and a faulty sender that has too many appends in flight.
                 if number < next || early.len() >= APPENDS_IN_FLIGHT_MAX {
                     drop(response.send(superseded("the request to append log entries is a duplicate, or too many are in flight")));
                     continue;

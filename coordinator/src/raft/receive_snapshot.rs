@@ -1,8 +1,6 @@
 //! The follower's side of a snapshot transfer. One at a time: a new one ends the one before.
 //!
-//! The state file goes to a scratch directory, segments straight into the live store, where they wait unknown to the
-//! state. Installing checks, syncs and publishes everything before openraft is told. A crash before that loses the
-//! transfer, not what the node had.
+//! The state file goes to a scratch directory. Segments go straight into the live store, although the state does not refer to them yet. Installing checks, syncs and publishes everything before openraft is told. A crash before that loses only the transfer.
 
 use std::fs::{self, File};
 use std::io;

@@ -22,7 +22,7 @@ use super::snapshot::{SnapshotFile, SnapshotHandle};
 use super::transport::{PeerTransport, TrafficClass};
 use super::types::{ENTRY_BYTES_MAX, TypeConfig, Vote};
 
-/// State file bytes in one message, and segment bytes unless a single one is longer.
+/// The most bytes of the state file, or of segments, in one message. A larger segment is sent alone.
 const PART_BYTES: usize = ENTRY_BYTES_MAX;
 
 type SendSnapshotError = StreamingError<TypeConfig>;

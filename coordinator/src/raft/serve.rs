@@ -68,7 +68,7 @@ impl Server {
         }
     }
 
-    /// openraft wants to know which leader has handed over. The message does not say, so it is taken for this node's.
+    /// openraft needs to know which leader has handed over. The message does not say, so this node's current leader is assumed.
     async fn vote_request(&self, candidacy: Candidacy) -> Result<VoteRequest<TypeConfig>, Refusal> {
         let mut request = VoteRequest::new(candidacy.vote, candidacy.last_log_id);
         if candidacy.is_transfer {

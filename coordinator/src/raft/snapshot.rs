@@ -175,7 +175,7 @@ impl Snapshots {
             && handle.dir.file_name().and_then(|name| name.to_str()).and_then(parse_name).is_some()
     }
 
-    /// Nothing is left half done under this lock, so a panic elsewhere does not spoil it.
+    /// Ignores poisoning, because the data under this lock is always consistent.
     fn lock_latest(&self) -> std::sync::MutexGuard<'_, Latest> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

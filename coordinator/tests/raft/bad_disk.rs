@@ -1,5 +1,4 @@
-//! A disk that takes no more: the log's open file is put into memory, behind a link, and sealed when it is to fail.
-//! Whoever has it open gets an error for each write from then on, as from a disk that fails.
+//! Simulates a failing disk. The log's open file is replaced by a link to a memory file, which is sealed when the disk should fail. From then on, every write to it returns an error.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Members of the replicated log through lost leaders, restarts and lag. No assertion depends on time.
+//! Tests the replicated log with lost leaders, restarts and lagging members. No assertion depends on time.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,4 @@
-//! The log on disk through crashes and damage: what was acknowledged is there, a torn tail goes, nothing else is
-//! forgotten silently.
+//! Tests the log on disk with crashes and damage. Acknowledged entries survive, a torn tail is cut off, and nothing else is lost silently.
 
 use std::fs;
 use std::path::Path;

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// Nothing here takes long; a test that waits this long hangs.
+/// Every step here is quick, so a test that waits this long has hung.
 const HANG: Duration = Duration::from_secs(60);
 /// Longer than any heartbeat, election or lease.
 const SLOW: Duration = Duration::from_secs(1);

@@ -1,7 +1,6 @@
 //! Tracks where the log has written large entries, so that the core loop [need not write them again](allhands_server::extent).
 //!
-//! Each chunk file gets a second name when it is created. That name stays while the file is open or an extent refers to it. Wherever
-//! an entry has no extent, the core loop copies its bytes. So nothing here can fail the log.
+//! Each chunk file gets a hard link when it is created. The link stays while the file is open or an extent refers to it. If an entry has no extent, the core loop copies its bytes, so a failure here never fails the log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,9 +16,9 @@ use tokio::time::{Instant, timeout_at};
 use super::record::{PROPOSAL_OFFSET, Records};
 use crate::raft::types::LogId;
 
-/// A shorter entry is not worth waiting for the disk.
+/// The size from which an entry counts as large. Copying a smaller one is cheaper than waiting for the disk.
 pub(super) const ENTRY_BYTES_MIN: u64 = 32 << 10;
-/// The other coordinators may commit an entry before this one has written it. Applying it waits at most so long after its append.
+/// The other coordinators may commit an entry before this one has written it. Applying the entry waits for the write until this long after its append.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The locations of large entries in the log's files. Clones share their state. The default value has no directory, and so no extents.
@@ -28,7 +27,7 @@ pub(crate) struct Extents {
     directory: Option<Arc<Path>>,
     /// Raft's thread takes this lock, so it is never held while the disk works.
     state: Arc<Mutex<ExtentState>>,
-    /// The second names, by number. This lock is held while they change.
+    /// The hard links, by chunk number. This lock is held while links are created or removed.
     links: Arc<Mutex<BTreeMap<u64, Arc<LogFile>>>>,
 }
 
@@ -56,7 +55,7 @@ impl Extents {
         Self { directory: made.is_ok().then(|| directory.into()), ..Self::default() }
     }
 
-    /// The second name of the chunk file `number`, which is also at `from`. Blocks on the disk.
+    /// Returns the hard link to the chunk file `number` at `from`, and creates it if necessary. Blocks on the disk.
     pub(crate) fn link(&self, number: u64, from: &Path) -> Option<Arc<LogFile>> {
         let mut links = lock(&self.links);
         if let Some(file) = links.get(&number) {
@@ -69,7 +68,7 @@ impl Extents {
         Some(file)
     }
 
-    /// Links the open chunk if it is new, and then removes the unused names. Blocks on the disk.
+    /// Links the open chunk if it is new, and then removes the unused links. Blocks on the disk.
     pub(super) fn link_open_chunk(&self, log: &RaftLog<Records>) {
         let chunk = log.stat().open_chunk.chunk_id;
         if lock(&self.state).open.as_ref().is_some_and(|open| open.number == chunk.offset()) {
@@ -113,7 +112,7 @@ fn warn(path: &Path, error: &io::Error) {
     tracing::warn!(?path, %error, "cannot link a file of the Raft log; its task data is written a second time");
 }
 
-/// Nothing is left half done under these locks.
+/// Ignores poisoning, because the data under these locks is always consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,7 +15,7 @@ use super::extents::Extents;
 use super::record::{FirstFailure, Records};
 use super::sizes::Sizes;
 
-/// More than a record takes beside an entry's body.
+/// An upper bound on the size of a record, not counting the entry's body.
 pub(super) const RECORD_OVERHEAD_BYTES: u64 = 128;
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(super) struct OpenLog {
     pub(super) log: RaftLog<Records>,
     pub(super) sizes: Sizes,
     pub(super) extents: Extents,
-    /// At least so much fits into the open chunk. The exact figure comes with those of all other chunks.
+    /// A lower bound on the free space in the open chunk. It is cached, because getting the exact figure collects the statistics of all chunks.
     room_bytes: u64,
 }
 

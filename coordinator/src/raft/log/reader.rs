@@ -13,7 +13,7 @@ use super::files::{OpenLog, Files};
 use super::record::Body;
 use crate::raft::types::{ENTRY_BYTES_MAX, Entry, TypeConfig, Vote};
 
-/// One append message, and one step of every longer read: an entry of the longest kind with its head still fits.
+/// The size limit of one append message, and of each step of a longer read. The largest entry fits, with its head.
 const READ_BYTES_MAX: u64 = ENTRY_BYTES_MAX as u64 + 4096;
 
 /// A reader of the log; clones share the log.
@@ -27,7 +27,7 @@ impl LogReader {
         Self { files }
     }
 
-    /// Those of the entries `start..end` that the log holds, as many as fit one read; at least one where there is one.
+    /// Reads as many of the entries `start..end` as fit into [`READ_BYTES_MAX`], but at least one if the log has any.
     async fn read_batch(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let content = self.files.read().await?;
         let OpenLog { log, sizes, .. } = &*content;

@@ -40,7 +40,7 @@ impl Eq for RecordVote {}
 #[derive(Debug, Clone)]
 pub(crate) struct Body(pub(crate) Payload);
 
-/// The user's part of a checkpoint, which we never write: one fixed byte, so that damage cannot give it a length.
+/// The user data of a `raft-log` checkpoint, which allhands does not use. It is encoded as one fixed byte, so there is no length field that could be corrupted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NoUserData;
 
@@ -242,7 +242,7 @@ impl Decode for NoUserData {
 
 const NO_USER_DATA: [u8; 1] = [0x4e];
 const BODY_HEAD_BYTES: usize = 9;
-/// Where a proposal begins in its record, which `raft-log` opens with a type of four bytes.
+/// The offset of a proposal in its record. `raft-log` starts each record with a four-byte type.
 pub(super) const PROPOSAL_OFFSET: u64 = (4 + LOG_ID_BYTES + BODY_HEAD_BYTES) as u64;
 
 fn body_head(kind: u8, length: u32) -> [u8; BODY_HEAD_BYTES] {
