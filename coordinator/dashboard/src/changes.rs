@@ -30,7 +30,7 @@ pub(crate) async fn stream(
             sleep(EVENT_INTERVAL * number.min(1)).await;
             let (applied, trouble) = match site.observer() {
                 Some(observer) => (observer.raft_status().applied, observer.health().await.err()),
-                // There is no log that says when a program has begun.
+                // Without a cluster there is no log index to signal a new program, so use the time, which always changes.
                 None => (allhands_history::now_ms(), None),
             };
             let data = json!({ "applied": applied, "trouble": trouble, "others": others });

@@ -1,4 +1,4 @@
-//! Loads the jobs that ran beside a job, to tell when they had the slots that it waited for.
+//! Loads the jobs that ran at the same time as a given job, to show when they occupied the slots that it waited for.
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
@@ -14,10 +14,10 @@ const FINISHED_MAX: usize = 1000;
 /// Limit on the running jobs that are read. Each is a request to the leader.
 const RUNNING_MAX: usize = 16;
 
-/// Limit on the details that are read, of all of them: a quarter of the longest job's.
+/// Limit on the details that are read for all these jobs together: a quarter of the most that one job may have.
 const BYTES_MAX: u64 = 8 << 20;
 
-/// Each job, and where its attempts are if they are to be read.
+/// The summary of each concurrent job, and the location of its attempts if they are to be read.
 #[derive(Debug, Default)]
 pub(crate) struct ConcurrentJobs(Vec<(Summary, Option<Attempts>)>);
 
@@ -60,7 +60,7 @@ impl ConcurrentJobs {
         Self(found)
     }
 
-    /// Reads the disk.
+    /// Reads the jobs' attempts from disk, and computes when each job occupied slots.
     pub(crate) fn read(self, run: &Run, viewer: &Viewer) -> Vec<ConcurrentJob> {
         let each = self.0.into_iter().map(|(summary, attempts)| {
             let mut neighbour = match attempts.and_then(|(stored, live)| stored.run(live)) {

@@ -15,7 +15,7 @@ use serde::Serialize;
 const SECTIONS: [(&str, &str); 4] =
     [("Jobs", "/"), ("Workers", "/workers"), ("Data", "/data"), ("Coordinators", "/coordinators")];
 
-/// A page in its frame.
+/// The content of a page, which is rendered inside the common layout.
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) title: String,
@@ -61,7 +61,7 @@ impl IntoResponse for Page {
                 }
             }
         };
-        // Users choose names, arguments and errors. A mark in one would turn the text around it.
+        // Names, arguments and errors come from users. A Unicode direction mark in one of them would reorder the surrounding text.
         Html(escaped(&page.into_string(), is_direction_mark).into_owned()).into_response()
     }
 }
@@ -128,7 +128,7 @@ pub(crate) fn wrapping_table(headings: &[&str], rows: Markup) -> Markup {
     html! { div.wrapping { (table(headings, rows)) } }
 }
 
-/// A cell of a [`wrapping_table`]. A phone leaves it out if it is zero.
+/// A numeric cell of a [`wrapping_table`]. It is hidden on phones if the number is zero.
 pub(crate) fn count_cell(number: u64, unit: &str) -> Markup {
     html! { td.number.zero[number == 0].bad[number > 0 && unit == "failed"] data-unit=(unit) { (count(number)) } }
 }
@@ -172,7 +172,7 @@ pub(crate) fn percent(share: f64) -> String {
     format!("{:.2}%", share * 100.0)
 }
 
-/// A bar of the tasks that have ended among `total`. Nothing if that is unknown.
+/// A progress bar of the ended tasks out of `total`. Renders nothing if the total is unknown.
 pub(crate) fn progress(counts: &Counts, total: Option<u64>) -> Markup {
     let Some(tasks) = total else { return html! {} };
     let Counts { done, failed, cancelled, .. } = *counts;
@@ -194,7 +194,7 @@ pub(crate) fn job_duration(job: &Summary) -> Markup {
     }
 }
 
-/// Whether a job has been over for so long that its last attempts and its report have come.
+/// Whether a job ended long enough ago that its last attempts and its report have arrived.
 pub(crate) fn is_settled(job: &Summary) -> bool {
     const SETTLED_MS: u64 = 3000;
     job.ended_ms.is_some_and(|ended_ms| ended_ms + SETTLED_MS < now_ms())

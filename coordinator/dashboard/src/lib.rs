@@ -42,7 +42,7 @@ use tokio_rustls::TlsAcceptor;
 use listener::Limits;
 use site::{Site, Source};
 
-/// How long the link to the pages of programs is valid.
+/// How long the login link to the dashboard of local programs is valid.
 const TICKET_LIFETIME: Duration = Duration::from_hours(1);
 
 /// How the pages are served.

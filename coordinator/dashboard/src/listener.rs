@@ -28,14 +28,14 @@ const HANDSHAKE: u8 = 0x16;
 /// Limit on the head of a request. A browser sends the cookies of all ports of a host, up to 4 KiB each.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// What a connection may take.
+/// Limits on the number and duration of connections.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
     /// Open connections. A further one closes the oldest: making it wait would let idle peers keep `/healthz` from answering.
     connections_max: usize,
-    /// For the first byte with the TLS handshake, and then for the head of each request. No route reads a body.
+    /// The time limit for the first byte and the TLS handshake, and then for the head of each request. No route reads a body.
     request_timeout: Duration,
-    /// After this time a connection takes no further request, and its last response has the same time again.
+    /// After this time a connection accepts no further request. Its last response may then take the same time again.
     lifetime: Duration,
 }
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::layout::Problem;
 
-/// Limit on runs loaded at once. The longest takes 200 MB, and a core for a second.
+/// Limit on runs loaded at once. Loading the largest takes 200 MB and a second of CPU time.
 const RUNS_MAX: usize = 2;
 
 /// How long a page waits for the history to catch up with the leader's.
@@ -48,7 +48,7 @@ pub(crate) struct Site {
 pub(crate) enum Viewer {
     /// Anybody on this machine: sees all, cancels nothing.
     Local,
-    /// With the identity of programs: sees and cancels the jobs of that name.
+    /// A client identity, which may see and cancel only the jobs that it owns.
     Owner(String),
     /// Sees and cancels all.
     Operator(String),
@@ -93,7 +93,7 @@ impl Site {
         }
     }
 
-    /// Who has asked for the link with this ticket. A ticket works once.
+    /// Redeems a login ticket, and returns the user who requested it. A ticket works once.
     pub(crate) fn redeem(&self, ticket: &str) -> Option<Requester> {
         match &self.source {
             Source::Cluster(observer, _) => observer.redeem(ticket),

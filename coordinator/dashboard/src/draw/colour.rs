@@ -9,7 +9,7 @@ const CLASSES: [&str; 8] = ["f0", "f1", "f2", "f3", "f4", "f5", "f6", "f7"];
 pub(crate) struct Colour(usize);
 
 impl Colour {
-    /// By the order of the functions' first calls, which never changes.
+    /// Chooses the colour by the order of the functions' first calls, which never changes.
     pub(crate) fn of(run: &Run, function: &str) -> Self {
         let place = run.summary.functions.iter().position(|(name, _)| name == function);
         Self(place.unwrap_or(CLASSES.len() - 1) % CLASSES.len())

@@ -16,7 +16,7 @@ use maud::{Markup, html};
 use super::colour::Colour;
 use crate::layout::{percent, task_link};
 
-/// Approximate limit on the shapes of a picture. `ROW_SHAPES` is that of a row.
+/// Approximate limit on the shapes in a picture. `ROW_SHAPES_MAX` is the limit for one row.
 const SHAPES_MAX: usize = 3000;
 const ROW_SHAPES_MAX: usize = 250;
 
@@ -42,7 +42,7 @@ struct Shape<'r, 'a> {
     failed: u64,
     /// The time of its bars, without the gaps between them.
     busy: u64,
-    /// The same for each function.
+    /// The busy time of each function.
     functions: BTreeMap<u32, u64>,
     is_single_bar: bool,
 }
@@ -105,7 +105,7 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
 }
 
 impl Shape<'_, '_> {
-    /// The function that runs for most of its time, if it is of tasks that run.
+    /// The function with the most run time in this shape. `None` unless the shape shows running tasks.
     fn function<'n>(&self, run: &'n Run) -> Option<&'n str> {
         let (most, _) = self.functions.iter().max_by_key(|(_, us)| **us)?;
         let name = run.functions.get(*most as usize).map_or("?", String::as_str);

@@ -10,13 +10,13 @@ use crate::layout::{pager, task_link, query_link};
 /// Groups, or errors of one group, on a page.
 const ROWS: usize = 50;
 
-/// Tasks that a group names before it is opened.
+/// How many tasks a collapsed group lists.
 const EXAMPLES: usize = 12;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
-    /// The group that is open. Its place in the list changes while a job runs.
+    /// The kind of the expanded group. It is not an index, because the order of groups changes while a job runs.
     kind: Option<String>,
     page: usize,
 }

@@ -46,7 +46,7 @@ pub(super) async fn page(
 fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Markup {
     let (job, tracks) = (&run.summary, Tracks::of(run));
     let rows = track_rows(run, &tracks);
-    // Of calls that the program has not sent, only the number is known.
+    // For calls that the program has not sent yet, only the total is known, not the function.
     let total_of = |tasks| {
         job.total()
             .filter(|total| job.functions.len() == 1 || *total == job.counts.tasks)

@@ -19,7 +19,7 @@ use crate::site::{Site, Viewer};
 /// Rows in the overview.
 const ROWS: usize = 12;
 
-/// Empty if the leader does not say. The caller checks that `viewer` may see the job.
+/// Fetches the running tasks of a job, or none if the leader does not respond. The caller checks that `viewer` may see the job.
 pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTasks {
     match site.ask(viewer, AdminRequest::Tasks { job, capture_stacks: false }).await {
         Ok(AdminResponse::Tasks(running)) => running,
@@ -43,7 +43,7 @@ pub(super) async fn stacks(
     Extension(viewer): Extension<Viewer>,
     Path(job): Path<JobId>,
 ) -> Result<Page, Problem> {
-    // Only who sees the job may disturb its tasks.
+    // Capturing stacks interrupts tasks, so first check that the viewer may see the job.
     site.with_run(viewer.clone(), job, |_, _| ()).await?;
     let running = fetch_stacks(job, |request| site.ask(&viewer, request)).await?;
     let body = html! {

@@ -106,7 +106,7 @@ pub(super) async fn cancel(
     Ok(Redirect::to(&task_link(job, task)))
 }
 
-/// The state of a span's tasks, in fewer distinct words than the command has.
+/// The state of a span's tasks. The dashboard distinguishes fewer states than the command line.
 pub(super) fn state(span: &Span) -> String {
     let stretch = &span.stretch;
     let word = match State::of(stretch) {
