@@ -16,7 +16,7 @@ use crate::run::Run;
 use crate::tracks::Tracks;
 use crate::formatting::duration;
 
-/// Attempts that run for less on average are short beside the time that it takes to hand them to a worker.
+/// Attempts count as short if their mean run time is below this, since handing them to a worker then takes a significant share.
 const SHORT_ATTEMPT_US: u64 = 10_000;
 
 /// What slots did, or why they were idle.
@@ -114,8 +114,7 @@ fn mean_attempt_us(run: &Run) -> Option<u64> {
     u64::checked_div(us, attempts)
 }
 
-/// For each slot, the time from its worker's first tasks until it began one. A slot that never did is covered until the last of
-/// its worker has.
+/// For each slot, the interval from its worker's first assignment until the slot started a task. For a slot that never ran a task, it ends when the last other slot of that worker started.
 fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64>)> {
     let mut given = BTreeMap::<WorkerId, u64>::new();
     for stretch in run.spans.iter().map(|span| &span.stretch) {

@@ -12,12 +12,12 @@ use crate::tracks::Tracks;
 pub struct ConcurrentJob {
     /// `None` if the viewer may not know it.
     pub name: Option<String>,
-    /// Each with its number of slots.
+    /// The intervals, each with the number of slots occupied.
     pub(crate) busy: Vec<(Range<u64>, u32)>,
 }
 
 impl ConcurrentJob {
-    /// The tasks of `other`, as `run` has seen them.
+    /// Computes the slot usage of `other` on the time axis of `run`.
     pub fn of(other: &Run, run: &Run) -> Self {
         let shift = |at| to_run_time(at, &other.summary, run);
         let tracks = Tracks::of(other);
@@ -38,7 +38,7 @@ impl ConcurrentJob {
         Self { name: Some(name(other)), busy: vec![(to_run_time(0, other, run)..end, run.slots)] }
     }
 
-    /// Microseconds of slots.
+    /// The total time for which the job occupied slots, in slot-microseconds.
     pub(crate) fn slot_us(&self) -> u64 {
         let each =
             self.busy.iter().map(|(during, slots)| (during.end - during.start) * u64::from(*slots));
@@ -52,7 +52,7 @@ pub fn overlap(one: &Summary, other: &Summary) -> bool {
     one.job != other.job && !is_before(one, other) && !is_before(other, one)
 }
 
-/// A moment of `other` in the time of `run`, or the nearest that is.
+/// Converts a time in `other` to the time axis of `run`, clamped to the duration of `run`.
 fn to_run_time(at: u64, other: &Summary, run: &Run) -> u64 {
     (at + other.started_ms * 1000).saturating_sub(run.summary.started_ms * 1000).min(run.end)
 }

@@ -46,7 +46,7 @@ pub const fn is_direction_mark(letter: char) -> bool {
     matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Spells out the letters that are `unwanted`, as `\n` or `\u{202e}`.
+/// Escapes the characters for which `unwanted` is true, as in `\n` or `\u{202e}`.
 pub fn escaped(text: &str, unwanted: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.chars().any(&unwanted) {
         return text.into();

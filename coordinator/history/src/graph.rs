@@ -1,4 +1,4 @@
-//! Which tasks of a run call, feed and return which.
+//! The edges between the tasks of a run: one task calls another, is its argument, or returns it.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::TaskId;
@@ -14,7 +14,7 @@ pub enum Relation {
     Returned,
 }
 
-/// An arrow from a task to each of `tasks` neighbours, of which `to` is the first.
+/// An edge from the task `from` to each of `tasks` consecutive tasks, starting at `to`.
 #[derive(Debug, Clone, Copy)]
 pub struct Edge {
     pub from: TaskId,

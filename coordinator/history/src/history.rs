@@ -113,8 +113,7 @@ impl History {
         .await
     }
 
-    /// Finds a batch by the first bytes of its id, or by all, and its job. The index has only batches with a job's first error. For others, jobs are read newest first,
-    /// for a few seconds.
+    /// Finds a batch and its job by a prefix of the batch's id. The index knows only the batch of each job's first error. For other batches, jobs are read from disk, newest first, for a few seconds.
     pub async fn find<const N: usize>(&self, prefix: [u8; N]) -> Option<(JobId, BatchId)> {
         let has_error = move |job: &Summary| {
             job.first_error.iter().any(|one| one.task.batch.0.starts_with(&prefix))

@@ -92,14 +92,14 @@ struct FrameLocation {
 #[derive(Debug, Default)]
 struct Job {
     brief: Option<Summary>,
-    /// With the time at which it was written.
+    /// The job's latest report, and the time at which it was written.
     report: Option<(u64, Report)>,
     frames: Vec<FrameLocation>,
     bytes: u64,
 }
 
 impl Job {
-    /// Keeps what lists show of a frame. The summary and the report have different writers, so they come in any order.
+    /// Updates the brief summary from a frame. The summary and the report have different writers, so they come in any order.
     fn apply_frame(&mut self, frame: &Frame<'_>) {
         match frame.kind {
             SUMMARY => self.brief = codec::decode(frame.payload).ok(),
@@ -133,7 +133,7 @@ impl Journal {
         Self { dir, own, retention, files, jobs, writing: None, evicted_ms: 0, now_ms: 0 }
     }
 
-    /// Indexes what the files have beyond the index.
+    /// Indexes the frames in the files that are not indexed yet.
     pub(crate) fn load(&mut self) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let names = fs::read_dir(&self.dir)?.flatten().map(|entry| entry.file_name());
@@ -166,7 +166,7 @@ impl Journal {
                     Frame::read(&bytes).and_then(|it| codec::decode::<String>(it.payload).ok());
                 running.extend(path.map(|path| (id, path.into())));
             } else {
-                // It may have ended in order a moment ago.
+                // The program may just have exited normally and written its summary.
                 _ = self.load();
                 self.take_interim_as_summary(id);
             }

@@ -1,6 +1,6 @@
 //! Responds to admin requests about the programs that this user has run without a cluster, as a cluster would.
 //!
-//! Each has a file, which `client/session/src/embedded/history.rs` writes. One that still runs is asked on its socket.
+//! Each program has a history file, which `client/session/src/embedded/history.rs` writes. A program that still runs is queried over its socket.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::journal::Retention;
 /// How long a program may take to respond. A suspended program never does.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number that its job has inside a program.
+/// The id that a program uses internally for its own job.
 const OWN_JOB: JobId = JobId(0);
 
 /// A handle on the history of programs.

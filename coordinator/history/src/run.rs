@@ -26,7 +26,7 @@ pub struct Run {
     pub workers: BTreeMap<WorkerId, Worker>,
     /// In the order in which they were recorded.
     pub spans: Vec<Span>,
-    /// In order, without observations.
+    /// The events in order of time, except for `Event::Observed`.
     pub events: Vec<(Moment, Event)>,
     /// For each leader after the first, the time of its first finished span.
     pub leader_changes: Vec<u64>,
@@ -35,7 +35,7 @@ pub struct Run {
     /// Whether parts of the record are missing.
     pub is_truncated: bool,
     calls: BTreeMap<TaskId, String>,
-    /// In the order of their tasks: each span's place, and the highest end of the ranges of its batch up to it.
+    /// An interval index, sorted by first task. Each entry has a span's position in `spans`, and the highest range end in its batch up to that span.
     index: Vec<(usize, u32)>,
 }
 
@@ -50,9 +50,9 @@ pub struct Worker {
 #[derive(Debug, Default)]
 pub struct ErrorGroup<'a> {
     pub kind: String,
-    /// Failed tries, also those that were only counted.
+    /// The number of failed tries, including those whose errors were not recorded.
     pub count: u64,
-    /// The last error of each task that has one kept, in the order of their first failures. At least one.
+    /// The last recorded error of each task, in the order of the tasks' first failures. Never empty.
     pub errors: Vec<&'a Error>,
 }
 
@@ -105,7 +105,7 @@ impl Run {
         Self::new(Summary { job, ..Summary::default() }, details, None)
     }
 
-    /// Whether more tasks have ended than its spans have.
+    /// Whether more tasks have ended than the recorded spans contain.
     pub fn has_unrecorded_tasks(&self) -> bool {
         let Counts { done, failed, cached, .. } = self.summary.counts;
         let recorded: u64 = self.spans.iter().map(|span| u64::from(span.stretch.range.len())).sum();

@@ -12,13 +12,13 @@ use crate::formatting::duration;
 /// How long stacks may take to arrive.
 const STACKS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stacks come with workers' heartbeats, and the leader tells nobody of them.
+/// Stacks arrive with workers' heartbeats, and the leader sends no notification, so they must be polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Stands for a stack that has not come.
+/// The text shown in place of a stack that has not arrived.
 pub const NO_STACK: &str = "no stack trace: the task may have just started, be blocking the signal that requests the trace, or use an older allhands";
 
-/// Has the stacks of a job's running tasks taken, and waits for them. `ask` asks the leader.
+/// Requests the stacks of a job's running tasks, and waits for them. `ask` sends a request to the leader.
 ///
 /// # Errors
 /// Those of `ask`.
@@ -34,7 +34,7 @@ pub async fn fetch_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
         };
         let waited = began.elapsed();
         running.drop_stacks_older_than(waited.as_millis() as u64);
-        // A task that has begun since was not asked.
+        // No stack will come for a task that started after the request.
         let is_awaited = |task: &RunningView| {
             task.running.stack.is_none() && u128::from(task.running.age_ms) > waited.as_millis()
         };
@@ -46,7 +46,7 @@ pub async fn fetch_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
     }
 }
 
-/// Why a task is marked, if it is.
+/// For a straggler, a note on how long its peers took.
 pub fn straggler_note(task: &RunningView) -> Option<String> {
     Some(format!("others took {}", duration(task.peers_us?)))
 }

@@ -18,7 +18,7 @@ pub enum State {
     Done,
     /// Some or all of them failed.
     Failed,
-    /// They ran, and have no result yet.
+    /// Recurring tasks have finished a round, and have no result yet.
     Round,
     Returned,
     Cancelled,

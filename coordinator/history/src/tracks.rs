@@ -19,7 +19,7 @@ const TRACKS_MAX: usize = 1024;
 #[derive(Debug)]
 pub struct Track<'a> {
     pub worker: WorkerId,
-    /// From 1.
+    /// The slot's number on its worker, starting at 1.
     pub number: usize,
     /// In order; none overlaps the next.
     pub bars: Vec<Bar<'a>>,

@@ -1,4 +1,4 @@
-//! The journal through damage, age and lack of room.
+//! Tests the journal with damaged files, expired files and a lack of space.
 
 use std::path::Path;
 
