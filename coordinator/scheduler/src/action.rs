@@ -43,7 +43,7 @@ pub enum Action {
         /// Each holder, and whether it has the whole blob.
         holders: Vec<(Holder, bool)>,
     },
-    /// Tell a worker that it waits for a blob in vain (`ToWorker::SourceChanged`).
+    /// Tell a worker that a blob will never arrive, because its source file has changed (`ToWorker::SourceChanged`).
     SourceChanged {
         worker: WorkerId,
         blob: BlobId,
@@ -62,8 +62,7 @@ pub enum Action {
     },
     /// Send a message to a client.
     SendToClient { session: SessionId, message: ToClient },
-    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads the bytes. It fills in a
-    /// `Run`'s `given` and an `Order::Give` in the same way.
+    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads the bytes. It fills in a `Run`'s `input_outcomes` and an `Order::AwaitedOutcome` in the same way.
     SendAwaited { session: SessionId, awaited: Vec<Awaited> },
     /// Look these tasks up in the result cache; their keys are stored beside their arguments. Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
     LookUp { batch: BatchId, range: TaskRange },
@@ -95,7 +94,7 @@ pub enum Action {
     WantValues { worker: WorkerId, ids: Vec<ValueId> },
     /// Send a reader the value that is stored in `segment`, or the response that it is lost (`ToReader::Value`).
     SendValue { to: Requester, id: ValueId, segment: Option<SegmentId> },
-    /// Let a drained worker go (`ToWorker::MayLeave`).
+    /// Tell a drained worker that it may exit (`ToWorker::MayLeave`).
     MayLeave { worker: WorkerId },
     /// Ask a worker for a whole heartbeat (`ToWorker::WantInventory`).
     WantInventory { worker: WorkerId },

@@ -88,7 +88,7 @@ pub struct Config {
     pub unplaceable_grace: Duration,
     /// A batch gets no new attempts while its client has more bytes of unread results than this.
     pub unread_bytes_max: u64,
-    /// In a cluster with a multiple of so many slots, that many slots of a worker share each range.
+    /// Roughly the most ranges that run at once. In a cluster with n times this many slots, n slots of a worker share each range.
     pub ranges_max: u32,
 }
 

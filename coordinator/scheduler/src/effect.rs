@@ -1,5 +1,4 @@
-//! Effects: what applying an entry changed. Every replica computes them and carries out those on storage, such as `Keep` and
-//! `Drop`. The others inform the leader's dispatcher.
+//! Effects: what applying an entry changed. Every replica computes them and carries out those on storage, such as `StoreSegment` and `DeleteSegment`. The others inform the leader's dispatcher.
 
 use crate::state::ValueLocation;
 
@@ -118,7 +117,7 @@ pub enum Effect {
     },
     /// A call that held handles on these arrays is over.
     CallsEnded {
-        /// As in [`Effect::CalledWith`].
+        /// As in [`Effect::CalledWithArrays`].
         holder: Option<SessionId>,
         arrays: Vec<BlobId>,
     },

@@ -96,7 +96,7 @@ pub struct State {
     pub protocol: u16,
     /// Task counts per job, for the history.
     summaries: Summaries,
-    /// `None` while the protocol is too old. It follows the other fields in a snapshot.
+    /// The large values of executions, or `None` while the protocol is too old for them. A snapshot stores them after the other fields.
     #[serde(skip)]
     values: Option<ValueTable>,
     /// Batches that may have become removable. Checked at the end of each command.

@@ -26,15 +26,15 @@ use super::place::shares::has_several_owners;
 use super::workers::classes::ClassId;
 use super::workers::{Worker, Workers};
 
-/// Greater than the number of any message.
+/// The message number of an attempt that has not been sent. It is greater than any real number.
 pub(super) const UNSENT: u64 = u64::MAX;
 
-/// All attempts that are not over. Only this module changes one.
+/// All unfinished attempts. Only this module modifies them.
 #[derive(Debug)]
 pub(super) struct Attempts {
-    /// Boxed, because the oldest is removed first, which moves the others of its node.
+    /// The attempts are boxed because the oldest is removed first, which shifts the other entries of its B-tree node.
     by_id: BTreeMap<AttemptId, Box<Attempt>>,
-    /// The id of the next one.
+    /// The id of the next attempt.
     next_id: AttemptId,
 }
 
@@ -48,7 +48,7 @@ impl Attempts {
         self.by_id.get(id).map(Box::as_ref)
     }
 
-    /// Oldest first.
+    /// All attempts, oldest first.
     pub(super) const fn all(&self) -> &BTreeMap<AttemptId, Box<Attempt>> {
         &self.by_id
     }
@@ -80,7 +80,7 @@ impl Attempts {
         workers.order(attempt.worker, Order::Retract { attempt: id, tasks });
     }
 
-    /// See [`Attempt::move_deferred`].
+    /// An attempt's batch and its [`Attempt::move_deferred_since`].
     pub(super) fn move_deferred_since_mut(
         &mut self,
         id: AttemptId,
@@ -165,7 +165,7 @@ pub(super) struct Attempt {
     pub(super) open: RangeSet,
     /// The open tasks that have started and wait for the outcomes of other tasks.
     pub(super) blocked: RangeSet,
-    /// Tasks that still run here, but have been given up for a copy elsewhere (`speculation`). They keep their slot.
+    /// Tasks that still run here, but have been replaced by a speculative copy on another worker. They keep their slot.
     pub(super) copied: RangeSet,
     /// The resources that the attempt currently holds on its worker.
     pub(super) hold: ResourceHold,
@@ -175,7 +175,7 @@ pub(super) struct Attempt {
     pub(super) committing: RangeSet,
     /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is committed.
     pub(super) sent_in_message: u64,
-    /// Whether the worker said that it runs.
+    /// Whether the worker has reported the attempt as running.
     pub(super) running: bool,
     /// When the unanswered `Order::Retract` was sent, if there is one.
     pub(super) retract_sent_at: Option<Instant>,
@@ -197,7 +197,7 @@ pub(super) struct Attempt {
     pub(super) need: Resources,
 }
 
-/// How much of its need an attempt holds on its worker.
+/// Which of the resources that an attempt needs it currently holds on its worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResourceHold {
     /// Everything.
@@ -235,7 +235,7 @@ impl Attempt {
         self.open.iter().chain(self.copied.iter())
     }
 
-    /// As how many long ranges it counts.
+    /// How many long-running ranges the attempt counts as: one for each of its slots, or none if it is short.
     pub(super) const fn long_range_count(&self) -> u32 {
         if self.is_short { 0 } else { self.width }
     }

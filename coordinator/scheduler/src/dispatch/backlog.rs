@@ -41,6 +41,7 @@ pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.
     active: HashMap<BatchId, Box<ActiveBatch>>,
     queues: Queues,
+    /// The fair-share accounting between the owners of jobs.
     pub(super) sharing: FairShare,
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
     capped_calls: SortedMap<CallId, CappedCall>,
@@ -138,8 +139,7 @@ impl ActiveBatch {
         self.assigned.insert(range);
     }
 
-    /// Makes a pending task wait for `others` dependencies; 0 means that it is about to be failed. Returns whether the task
-    /// was pending.
+    /// Makes a pending task wait for `unmet` dependencies; 0 means that it is about to be failed. Returns whether the task was pending.
     pub(super) fn wait_for_dependencies(&mut self, index: u32, unmet: u32, applied: LogIndex) -> bool {
         let waits = self.pending.contains(index);
         if waits {
@@ -176,7 +176,7 @@ impl ActiveBatch {
     /// Counts one dependency of a task as met. Returns whether it was the last.
     pub(super) fn dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
         let Some((unmet, counted)) = self.waiting.get_mut(&index) else { return false };
-        // The count has left this dependency out. Its watcher is from an earlier wait of the task.
+        // The count was taken after this dependency was met, so it does not include it. The notification comes from an earlier wait of the task.
         if *counted == applied {
             return false;
         }
@@ -195,7 +195,7 @@ impl ActiveBatch {
         self.awaiting_commit.insert(TaskRange::new(index, index + 1));
     }
 
-    /// Moves a pending, delayed or waiting task to `deciding`. Returns whether it was in one of those states.
+    /// Moves a pending, delayed or waiting task to `awaiting_commit`. Returns whether it was in one of those states.
     pub(super) fn take_unstarted(&mut self, index: u32) -> bool {
         let one = TaskRange::new(index, index + 1);
         let here = self.pending.contains(index)
@@ -241,6 +241,7 @@ impl ActiveBatch {
         self.running_ranges > 0
     }
 
+    /// Whether some tasks run while others still wait for a worker.
     pub(super) fn is_backed_up(&self) -> bool {
         self.is_running() && !self.pending.is_empty()
     }
@@ -260,7 +261,7 @@ impl Backlog {
         self.active.get_mut(id).map(Box::as_mut)
     }
 
-    /// In no order.
+    /// All active batches, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&BatchId, &ActiveBatch)> {
         self.active.iter().map(|(id, active)| (id, &**active))
     }
@@ -279,7 +280,7 @@ impl Backlog {
         self.get(&task.batch).is_some_and(|active| active.awaiting_cache.contains(task.index))
     }
 
-    /// The run time of a batch's tasks, as measured in it or else in others.
+    /// The run time of a batch's tasks, as measured in this batch or, failing that, in other batches of the same function.
     pub(super) fn cost(&self, state: &State, id: BatchId, batch: &Batch) -> Cost {
         let own = self.get(&id).map(|active| active.cost).unwrap_or_default();
         own.or(self.learned_cost(state, batch))
@@ -322,13 +323,13 @@ impl Backlog {
         self.get_mut(&id)
     }
 
-    /// Drops the [`ActiveBatch`] of a finished batch without attempts. A running task may have made a million such calls.
+    /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one running task may have called a million batches.
     pub(super) fn deactivate(&mut self, state: &State, id: BatchId) {
         let Some(active) = self.get(&id) else { return };
         if active.attempts.is_empty()
             && active.unfetched.is_empty()
             && state.batches.get(&id).is_some_and(Batch::is_over)
-            // The state is ahead of the effects of its last entry, which still have to record these tasks.
+            // The state already includes the last entry, whose effects may still have to record these tasks.
             && active.unassigned(FULL_RANGE).next().is_none()
         {
             self.active.remove(&id);
@@ -465,7 +466,7 @@ impl TaskHandler<'_> {
             return;
         };
         active.position = position;
-        // Insert first, so that the job's line is not freed and allocated again.
+        // Insert first, so that the job's queue is not freed and allocated again.
         if let Some(position) = position {
             self.backlog.queues.insert(position, id);
         }
@@ -477,8 +478,7 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Starts tracking a batch that is new to this leader, with its tasks `among`. The state may have more already, whose
-    /// effects follow.
+    /// Starts tracking a batch that is new to this leader, limited to the tasks in `among`. The state may already have further tasks, which later effects add.
     pub(super) fn track_batch(&mut self, id: BatchId, among: TaskRange) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         if batch.stopped().is_some() {

@@ -53,7 +53,7 @@ const CORRUPTION_REPORTS_MAX: usize = 2;
 /// Maximum number of clients in one answer. Each of them dials the worker.
 const CLIENT_HOLDERS_MAX: usize = 2;
 
-/// The directory.
+/// Which nodes hold, offer, want and must keep each blob.
 #[derive(Debug, Default)]
 pub(super) struct Blobs {
     directory: SortedMap<BlobId, BlobEntry>,
@@ -392,7 +392,7 @@ impl BlobHandler<'_> {
             self.blobs.recheck_replica(worker);
         }
         self.resend_keep_orders(worker);
-        // Earlier observations remain valid for the blobs that it still has.
+        // The recorded chunk locations remain valid for the blobs that the worker still has.
         let Blobs { stores, locations, .. } = &mut self.blobs;
         let there = stores.get(&worker).map(|store| &store.blobs);
         locations.retain(worker, |blob| there.is_some_and(|there| there.contains(blob)));
@@ -527,7 +527,7 @@ impl BlobHandler<'_> {
         let whole = rotate_after(last_whole, |range| entry.complete_holders.range(range)).filter(usable);
         let whole = whole.filter(|id| !replicas.contains(id)).chain(kept);
         let mut whole: Vec<WorkerId> = whole.take(COMPLETE_HOLDERS_MAX).collect();
-        // What a hanging disk has in memory can still be read, so it is the last resort.
+        // A worker whose disk hangs can still serve what it has in memory, so it remains as a last resort.
         if !whole.iter().all(|id| self.workers.disk_hangs(*id)) {
             whole.retain(|id| !self.workers.disk_hangs(*id));
         }

@@ -33,7 +33,7 @@ pub(super) struct Clients {
     lease: Duration,
     by_session: SortedMap<SessionId, ClientEntry>,
     deliveries: SortedMap<BatchId, Delivery>,
-    /// Clients with unsent [`Notices`].
+    /// Clients with unsent [`CommitNotices`].
     with_notices: SortedSet<SessionId>,
     /// Clients that get another message in this step, which their notices can travel with.
     messaged_this_step: SortedSet<SessionId>,
@@ -70,13 +70,13 @@ struct CommitNotices {
 /// How long a notice waits for another message to travel with.
 const NOTICE_DELAY: Duration = Duration::from_millis(5);
 
-/// Worker names per message. With at most 64 bytes each, that is about 400 KiB of a head that may have 6 MiB.
+/// Worker names per message. At up to 64 bytes each they take about 400 KiB, and a message's header may have 6 MiB.
 const WORKER_NAMES_PER_MESSAGE: usize = 4096;
 
 /// From this many committed bytes on, a notice is sent at once, because the client may run out of credit.
 const NOTICE_FLUSH_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
-/// Cancelled jobs that a leader remembers for programs that are asleep. People cancel them one by one.
+/// How many cancelled jobs a leader remembers for disconnected programs. Operators cancel jobs one at a time, so this is ample.
 const CANCELLED_JOBS_MAX: usize = 1024;
 
 impl ClientEntry {
@@ -190,7 +190,7 @@ impl Clients {
         }
     }
 
-    /// How long a client may be away.
+    /// How long a client may be silent before its session is closed.
     fn lease_of(&self, state: &State, session: &SessionId) -> Duration {
         let own = state.leases.get(session).map(|ms| Duration::from_millis((*ms).into()));
         own.unwrap_or(self.lease)
@@ -532,7 +532,7 @@ impl Dispatcher {
     /// Handles a client's report that it has fetched the results of `tasks`.
     fn on_results_fetched(&mut self, state: &State, batch: BatchId, tasks: Vec<TaskRange>) {
         if !state.batches.contains_key(&batch) {
-            // Its workers were told to forget it.
+            // The batch is gone, and its workers were already told to forget it.
             return;
         }
         if let Some(active) = self.backlog.get_mut(&batch) {

@@ -39,7 +39,7 @@ use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
 use unknown_tasks::UnknownTaskWaits;
 
-/// Weighted size of an `Order::Give` without its outcome.
+/// Weighted size of the order that sends an outcome to a worker, without the outcome itself.
 const OUTCOME_ORDER_BYTES: usize = 4 * 80;
 
 /// A waiter for an outcome.
@@ -121,7 +121,7 @@ impl Graph {
         }
     }
 
-    /// The task to wait at, and whether it is unknown. `None` if the waiter can be answered now.
+    /// The unfinished task on which a waiter must be registered, and whether that task is unknown. `None` if the waiter can be answered now.
     fn pending_target(
         &self,
         state: &State,
@@ -181,7 +181,7 @@ impl Graph {
 
     fn watch(&mut self, end: TaskId, watcher: Watcher, is_unknown: bool) {
         let is_new = self.watchers.entry(end).or_default().insert(watcher);
-        // A worker repeats its waits with each heartbeat. That must not prolong their grace.
+        // A worker repeats its waits with each heartbeat. That must not extend their grace period.
         if is_new || !matches!(watcher, Watcher::Worker(..)) {
             self.unknown_task_waits.end_grace_period(end, watcher);
         }
@@ -392,7 +392,7 @@ impl TaskHandler<'_> {
                 }
             }
             if waits == 0 && failure.is_none() {
-                // The dependencies were met at submission, or this leader does not know since when they are.
+                // The dependencies were already met at submission, or this leader is new and does not know when they were met.
                 if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
                     self.start_queue_timeout(id, *index);
                 }

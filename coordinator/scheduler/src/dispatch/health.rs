@@ -7,7 +7,7 @@
 //! neighbours that did. A block of bad inputs gives at most one. The worker is *excluded* when it has more strikes in a row than
 //! the function's other failures would give by chance.
 //!
-//! Nothing is kept of a function before its first failure. A new leader learns anew.
+//! Nothing is recorded about a function before its first failure. A new leader starts without records.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
@@ -32,16 +32,16 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The shortest pause between the probes of an excluded worker.
 const EXCLUDED_PAUSE_MIN: Duration = Duration::from_secs(10);
 
-/// Chance excludes a sound worker in one of so many jobs, at most.
+/// A healthy worker is excluded by chance in at most one of this many jobs.
 const JOBS_PER_FALSE_EXCLUSION: f64 = 1000.0;
 
-/// Successes elsewhere between two strikes, at most. The number varies, so that bad inputs at even distances cannot fit it.
+/// The maximum number of successes on other workers that are required between two strikes. The required number varies, so that evenly spaced bad inputs cannot match it.
 const SUCCESSES_BETWEEN_STRIKES_MAX: usize = 4;
 
-/// Functions of one job that are watched.
+/// Maximum number of tracked functions per job.
 const FUNCTIONS_MAX: usize = 256;
 
-/// How the functions of each job fare on the workers.
+/// The successes and failures of each job's functions on each worker.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     jobs: SortedMap<JobId, JobHealth>,
@@ -51,22 +51,23 @@ pub(super) struct Health {
 
 #[derive(Debug, Default)]
 struct JobHealth {
-    /// By label.
+    /// The job's functions that have failed, by label.
     functions: BTreeMap<String, FunctionHealth>,
-    /// The workers whose exclusion its program was told.
+    /// The workers whose exclusion has been announced to the job's program.
     announced: SortedSet<WorkerId>,
 }
 
-/// A function of a job, since its first failure.
+/// The record of one function of a job, kept since its first failure.
 #[derive(Debug, Default)]
 pub(super) struct FunctionHealth {
-    /// The workers whose last report of it had a value.
+    /// The workers whose last report of this function had a value.
     proven_workers: BTreeSet<WorkerId>,
     streaks: BTreeMap<WorkerId, Streak>,
-    /// How many of those workers are excluded.
+    /// How many of the workers with a streak are excluded.
     excluded_count: u32,
-    /// Its outcomes, without the failures of streaks that go on or have led to an exclusion.
+    /// The number of successful calls.
     success_count: u64,
+    /// The number of failed calls, without those of streaks that continue or have led to an exclusion.
     failure_count: u64,
     /// The newest attempts that had a value, newest first.
     recent_successes: [AttemptId; SUCCESSES_BETWEEN_STRIKES_MAX],
@@ -77,15 +78,15 @@ pub(super) struct FunctionHealth {
 struct Streak {
     number: u64,
     failed_tasks: u64,
-    /// Calls that were given out before a failure was known fail as one wave.
+    /// The number of failed waves. Calls that were assigned before a failure was known count as one wave.
     waves: u32,
     /// The first attempt of the next wave.
     next_wave_start: AttemptId,
     next_probe_at: Instant,
     strikes: u32,
-    /// The last probes that came after successes elsewhere, oldest first. The failure of one is a strike.
+    /// The latest probes that were sent after successes on other workers, oldest first. If one of them fails, that is a strike.
     witness_probes: VecDeque<AttemptId>,
-    /// Only later attempts count as such successes.
+    /// Only attempts after this one count as successes toward the next witness probe.
     successes_after: AttemptId,
     is_excluded: bool,
     /// The last failure, and its task.
@@ -175,7 +176,7 @@ impl FunctionHealth {
         let outcomes = (self.success_count + self.failure_count + 2) as f64;
         let rate = (self.failure_count + 1) as f64 / outcomes;
         let mistakes = (0..streak.strikes.min(1 << 10)).fold(outcomes, |all, _| all * rate);
-        // One wave may be an outage that all workers would have had.
+        // A single failed wave may be an outage that would have hit any worker.
         let excludes = !streak.is_excluded && streak.waves > 1 && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
         streak.is_excluded |= excludes;
         self.excluded_count += u32::from(excludes);
@@ -188,7 +189,7 @@ impl Health {
         self.jobs.is_empty()
     }
 
-    /// The function of a batch, if it has failed in its job.
+    /// The record of a batch's function, if the function has failed in that job.
     pub(super) fn get(&self, batch: &Batch) -> Option<&FunctionHealth> {
         self.jobs.get(&batch.job)?.functions.get(batch.spec.label())
     }
@@ -197,7 +198,7 @@ impl Health {
         self.jobs.get_mut(&batch.job)?.functions.get_mut(batch.spec.label())
     }
 
-    /// Begins to watch the function of a batch, unless its job has too many.
+    /// Starts tracking the function of a batch, unless its job already has [`FUNCTIONS_MAX`] tracked functions.
     pub(super) fn track(&mut self, batch: &Batch) -> Option<&mut FunctionHealth> {
         let (functions, label) =
             (&mut self.jobs.entry(batch.job).or_default().functions, batch.spec.label());
@@ -213,7 +214,7 @@ impl Health {
             let (label, function) =
                 job_health.functions.iter().find(|(_, it)| it.is_excluded(worker))?;
             let (error, _) = &function.streaks.get(&worker)?.last_error;
-            // A status cuts this text short, so the error comes before the label.
+            // The status output truncates this text, so the error comes before the label.
             Some(format!("job {job} has excluded it: {error} (in {label})"))
         })
     }
@@ -250,7 +251,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Notes that a report has only failures: so many, of which that of `task` was `error`.
+    /// Records a report in which all `tasks` tasks failed. `error` is the failure of `task`, one of them.
     pub(super) fn note_failures(
         &mut self,
         batch: &Batch,

@@ -11,7 +11,7 @@ impl Dispatcher {
     /// Checks every invariant.
     ///
     /// # Errors
-    /// The first that does not hold.
+    /// Returns the first invariant that does not hold.
     pub fn check(&self, state: &State) -> Result<(), Violation> {
         self.backlog.check_tasks(&self.attempts, state)?;
         self.workers.check_invariants(&self.attempts)?;

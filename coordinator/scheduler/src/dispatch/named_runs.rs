@@ -1,7 +1,6 @@
 //! A named run replaces the earlier runs of that name whose programs are gone.
 //!
-//! Their running calls go on, and the new run waits for those that it has too. The others are cancelled: the new run has
-//! submitted those that it still wants, and the two together would exceed its `n_jobs`.
+//! The earlier runs' running calls continue, and the new run waits for those that it has also submitted. Their other calls are cancelled: the new run has submitted those that it still wants, and both runs together would exceed its `n_jobs`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

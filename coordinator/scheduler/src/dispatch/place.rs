@@ -1,6 +1,6 @@
 //! Which worker gets the next range of a batch.
 //!
-//! [`pump`] takes batches in turn, and [`Dispatcher::place`] applies these rules to each. A rule is a file.
+//! [`assign`] takes batches in turn, and [`Dispatcher::place`] applies these rules to each. Each rule has its own file.
 //!
 //! | step | rule | what it says |
 //! |---|---|---|
@@ -60,20 +60,20 @@ pub(super) struct Candidate {
     pub(super) is_short: bool,
 }
 
-/// A rule's refusal. The rule is asked again after every event, and at this time, if there is one.
+/// A rule's decision that the range must wait. The rule is evaluated again after every event, and at the given time, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Wait(Option<Instant>);
 
 /// A worker, and the tasks from which its range is cut.
 type Choice = Result<(WorkerId, TaskRange), Wait>;
 
-/// Whether a worker may get the range. A filter is made once for a range, and asked about one worker after the other.
+/// Decides whether a worker may get the range. A filter is built once for a range, and then called for each worker in turn.
 trait Filter: Fn(WorkerId) -> Result<(), Wait> {}
 
 impl<F: Fn(WorkerId) -> Result<(), Wait>> Filter for F {}
 
 impl Dispatcher {
-    /// Places the next range of a batch. `roomy` is the least loaded worker with room for it.
+    /// Places the next range of a batch. `least_loaded` is the least loaded worker with room for it.
     fn place(
         &mut self,
         now: Instant,
@@ -97,8 +97,7 @@ impl Dispatcher {
 }
 
 impl Placer<'_> {
-    /// The first tasks `within` for which a worker passes all filters: `first`, or else the least loaded with room. Also returns
-    /// whether those tasks are new. If there are none, the shortest wait.
+    /// Finds the first tasks in `within` for which some worker passes all filters, trying `first` and then the workers with room by load. Also returns whether those tasks are on their first try. If no worker passes, returns the shortest wait.
     fn apply_filters(
         &self,
         candidate: Candidate,

@@ -59,7 +59,7 @@ pub(super) struct LookupResponse<'a> {
     pub(super) batch: BatchId,
     pub(super) range: TaskRange,
     pub(super) keys: &'a [Option<CacheKey>],
-    /// The hits.
+    /// The tasks whose results are in the cache.
     pub(super) hits: &'a RangeSet,
 }
 
@@ -225,7 +225,7 @@ impl TaskHandler<'_> {
         // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
             let caching = batch.spec.policy.caching.as_ref();
-            // Of a step, the look-up also tells the key.
+            // A cache step is always looked up, because the lookup also returns its key.
             let needs_lookup = caching.is_some_and(|caching| !caching.refresh)
                 || batch.spec.cache_step().is_some();
             needs_lookup && batch.stopped().is_none()
@@ -264,7 +264,7 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Lets the misses compute or wait. Returns those that are steps of their callers' computations.
+    /// Makes each task that missed the cache compute its result or wait for another task's. Returns the misses that are cache steps, whose callers do the computing.
     fn handle_misses(
         &mut self,
         LookupResponse { batch: id, range, keys, hits }: LookupResponse<'_>,
@@ -426,8 +426,7 @@ impl TaskHandler<'_> {
         stuck.into_iter().for_each(|(by, foreign_waiter)| self.hand_over(by, foreign_waiter));
     }
 
-    /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task
-    /// (`its_own`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
+    /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task (`is_task_specific`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
     pub(super) fn on_sharing_failed(&mut self, tasks: &[TaskId], is_task_specific: bool) {
         if is_task_specific {
             return self.single_flight.look_up_again(tasks);
@@ -436,7 +435,7 @@ impl TaskHandler<'_> {
     }
 }
 
-/// Whether `task` was called by `ancestor`, or by what that has called.
+/// Whether `task` was called by `ancestor`, directly or indirectly.
 fn was_called_by(state: &State, task: TaskId, ancestor: TaskId) -> bool {
     let callers = core::iter::successors(parent_of(state, task), |task| parent_of(state, *task));
     callers.into_iter().any(|caller| caller == ancestor)

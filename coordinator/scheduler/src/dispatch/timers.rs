@@ -15,7 +15,7 @@ use crate::{Action, State};
 /// If a timer fires later than this, the leader itself was stalled and may have unread messages.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// Like [`PUNCTUAL`], for the wait for the roster. It is larger because extending that wait holds up all work.
+/// Like [`STALL_THRESHOLD`], for a new leader's wait for workers to register. It is larger because extending that wait holds up all work.
 const RESUME_STALL_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The purpose of a timer.
@@ -37,7 +37,7 @@ pub(super) enum Timer {
     Balance,
     /// Blocked tasks may be in a resource deadlock.
     Deadlock,
-    /// A task that waiters name may still be unknown.
+    /// The grace period of a wait for an unknown task may be over.
     UnknownTask,
     /// The caller that has reserved a cache key may have ended.
     Reservations,

@@ -37,11 +37,11 @@ pub(super) struct LargeValues {
     storing: BTreeMap<TaskId, (Replica, u32)>,
     /// The replicas that have responded that they do not have a value.
     missing_at: BTreeSet<(TaskId, Replica)>,
-    /// Who waits for a value to be stored.
+    /// The readers that wait for each value to be stored in the log.
     readers: BTreeMap<ValueId, SortedSet<Requester>>,
     /// The workers that have fetched a large value for their tasks.
     fetched_by: BTreeMap<TaskId, SortedSet<WorkerId>>,
-    /// Whether [`Self::tend`] may find something to do.
+    /// Whether [`Self::finish_step`] may find something to do.
     is_due: bool,
     has_timer: bool,
 }
@@ -68,7 +68,7 @@ impl LargeValues {
         self.by_replicas.entry(resident.replicas).or_default().tasks.insert(resident.id.task);
     }
 
-    /// Has workers drop a value that is no longer needed at `place`.
+    /// Tells workers to drop a value that is no longer needed at `place`.
     pub(super) fn on_value_removed(
         &mut self,
         workers: &mut Workers,
@@ -87,7 +87,7 @@ impl LargeValues {
             self.is_due |= self.storing.remove(&task).is_some() || !self.readers.is_empty();
         }
         let others = self.fetched_by.remove(&task).unwrap_or_default();
-        // One order does it for all values of a forgotten batch.
+        // If the batch was forgotten, a single order has already dropped all its values.
         if state.batches.contains_key(&task.batch) {
             for worker in place.workers().chain(others) {
                 let tasks = alloc::vec![TaskRange::new(task.index, task.index + 1)];

@@ -1,4 +1,4 @@
-//! What an operator is shown.
+//! The views of the cluster and its jobs that operators see.
 
 pub(super) mod explain;
 pub(super) mod history;
@@ -25,7 +25,7 @@ use crate::State;
 use crate::state::{Batch, Job};
 
 impl Dispatcher {
-    /// Which paths the files of programs have on the workers that have said so.
+    /// The paths under which programs' files appear on each worker that has reported them.
     pub fn paths(&self) -> Vec<(WorkerId, PathMode)> {
         self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.paths.clone()?))).collect()
     }
@@ -148,7 +148,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tasks of a batch that are with a worker.
+    /// The number of a batch's tasks that are queued or running on workers.
     fn assigned_task_count(&self, id: BatchId) -> u32 {
         let theirs = self.backlog.get(&id).into_iter().flat_map(|active| &active.attempts);
         let held = theirs.filter_map(|attempt| self.attempts.get(attempt));
@@ -178,7 +178,7 @@ const fn count_shrunk(summary: &mut JobSummary) {
     summary.ended += 1;
 }
 
-/// A job whose batches are not counted yet.
+/// A job's summary with all counts at zero.
 fn empty_summary(id: JobId, job: &Job) -> JobSummary {
     JobSummary {
         job: id,

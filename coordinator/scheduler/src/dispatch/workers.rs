@@ -36,7 +36,7 @@ use classes::Classes;
 use disks::BadDisk;
 use losses::LostWorker;
 
-/// Load of a worker of which every slot is taken.
+/// The load of a worker whose slots are all occupied.
 pub(super) const FULL_LOAD: u32 = 1000;
 
 /// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
@@ -67,7 +67,7 @@ pub(super) struct Workers {
     /// Slots of all usable workers.
     slots: u32,
     idle_slots: u32,
-    /// Workers on which ranges wait for a start.
+    /// Workers on which ranges wait for their program to start. Those ranges lend their slots to other jobs meanwhile.
     slot_lenders: SortedSet<WorkerId>,
     /// Per job, the workers that have run one of its tasks.
     warm_by_job: SortedMap<JobId, BTreeSet<WorkerId>>,
@@ -83,7 +83,7 @@ pub(super) struct Workers {
     lost: SortedMap<WorkerId, LostWorker>,
     /// Idle workers whose blobs go to others, so that they can leave.
     leaving: BTreeSet<WorkerId>,
-    /// What the workers of each pool have, and until when the pool counts.
+    /// The resources and architecture of each pool's workers, and when the entry expires.
     pools: SortedMap<(Resources, Option<String>), Instant>,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct Worker {
     pub(super) total: Resources,
     /// The resources that its attempts occupy.
     pub(super) held: Resources,
-    /// For each job, the slots among `held` whose ranges wait for a start, as of the last heartbeat.
+    /// For each job, the slots among `held` whose ranges wait for their program to start, as of the last heartbeat.
     lent_slots: SortedMap<JobId, u32>,
     /// The attempts of those ranges.
     starting: SortedSet<AttemptId>,
@@ -111,17 +111,17 @@ pub(super) struct Worker {
     is_declared_lost: bool,
     /// Whether it takes nothing new.
     pub(super) draining: bool,
-    /// Which paths the files of programs have on it, once it has said so.
+    /// The paths under which programs' files appear on this worker, once it has reported them.
     pub(super) paths: Option<PathMode>,
     bad_disk: Option<BadDisk>,
-    /// Whether it gets nothing new because of that.
+    /// Whether the worker gets no new work because of its disk.
     is_quarantined: bool,
     last_seen: Instant,
     /// Number of the last message to it in this registration.
     last_message: u64,
     /// Number of its last heartbeat.
     last_heartbeat: u64,
-    /// The value of `sent` at its last heartbeat.
+    /// The value of `last_message` at the last heartbeat.
     last_message_at_heartbeat: u64,
     /// Batches of which it holds something, and whether it has their shared part.
     batches: HashMap<BatchId, bool>,
@@ -155,7 +155,7 @@ impl Worker {
             && program.platform.incompatibility(&self.platform).is_none()
     }
 
-    /// Slots occupied, in thousandths of those there are.
+    /// The occupied slots, in thousandths of the worker's total.
     pub(super) fn load(&self) -> u32 {
         let (held, total) = (u64::from(self.held.cpus), u64::from(self.total.cpus.max(1)));
         u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
@@ -171,15 +171,13 @@ impl Worker {
         if self.is_usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
     }
 
-    /// Whether it can take another range of `need`, to run or to queue. Short ranges may queue deeper, unless every slot has
-    /// a long one. With a `job`, the slots that others lend to it count as free.
+    /// Whether the worker can take another range of `need`, to run or to queue. Short ranges may queue deeper, unless every slot has a long-running one. With a `job`, the slots that other jobs lend to it count as free.
     pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
         let queues = short && self.long_ranges < self.total.cpus;
         self.has_room_at_depth(need, job, if queues { SHORT_PREFILL } else { PREFILL })
     }
 
-    /// Whether `need` fits, with the slots multiplied by `times`. Other resources are not multiplied, because a blocked task
-    /// keeps them.
+    /// Whether `need` fits if each slot may hold `depth` ranges. Other resources are not multiplied, because a blocked task keeps them.
     pub(super) fn has_room_at_depth(&self, need: &Resources, job: Option<JobId>, depth: u32) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
         let slots = u64::from(depth) * u64::from(self.total.cpus);
@@ -224,12 +222,12 @@ impl Workers {
         self.get(&id).is_some_and(|worker| worker.present)
     }
 
-    /// Whether the very process that keeps a value is present.
+    /// Whether a replica's worker is present and has not restarted.
     pub(super) fn is_replica_present(&self, replica: Replica) -> bool {
         self.get(&replica.worker).is_some_and(|it| it.present && it.boot == replica.boot)
     }
 
-    /// Whether that process is known to have ended.
+    /// Whether a replica's worker is known to have restarted.
     pub(super) fn has_restarted(&self, replica: Replica) -> bool {
         self.get(&replica.worker).is_some_and(|it| it.earlier_boots.contains(&replica.boot))
     }
@@ -263,7 +261,7 @@ impl Workers {
         self.awaiting_registration.is_some()
     }
 
-    /// For how many workers it waits, if it does.
+    /// The number of workers that a new leader still waits for. `None` once the wait is over.
     pub(super) fn awaited_count(&self) -> Option<usize> {
         self.awaiting_registration.as_ref().map(SortedSet::len)
     }
@@ -280,7 +278,7 @@ impl Workers {
         }
     }
 
-    /// Adds a new attempt that occupies `need`, and counts as `long` long ranges.
+    /// Adds a new attempt that occupies `need`, and counts as `long_ranges` long-running ranges.
     pub(super) fn assign(&mut self, id: WorkerId, attempt: AttemptId, need: &Resources, long_ranges: u32) {
         self.update(id, |worker| {
             worker.held.add(need);
@@ -289,7 +287,7 @@ impl Workers {
         });
     }
 
-    /// Changes what an attempt holds from `before` to `after`, and the number of long attempts by `long`.
+    /// Changes what an attempt holds from `before` to `after`, and adds `long_ranges` to the worker's number of long-running ranges.
     pub(super) fn update_held(
         &mut self,
         id: WorkerId,
@@ -304,7 +302,7 @@ impl Workers {
         });
     }
 
-    /// The boot ids of a worker's daemon before `boot`, and whether `boot` is another than the last.
+    /// The boot ids of a worker's daemon before `boot`, and whether `boot` differs from the last one.
     fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
         let (mut earlier_boots, has_restarted) = (worker.earlier_boots.clone(), worker.boot != boot);
@@ -325,7 +323,7 @@ impl Workers {
         self.get(&worker).is_some_and(|worker_state| worker_state.present && worker_state.draining)
     }
 
-    /// Replaces what is known of a worker, but for its attempts.
+    /// Replaces what is known of a worker, except its attempts.
     fn register(&mut self, now: Instant, new: &Registration, earlier_boots: Vec<BootId>) {
         let id = new.worker;
         // A worker that has lost its directory comes back with a new id and the same name.

@@ -20,13 +20,14 @@ use super::links::SurvivingChildren;
 use super::{ArgumentSegment, Batch, Detached, Job, Session, StartedRange, State};
 use crate::{RerunReason, Effect};
 
-/// Specifications that a job remembers: calls in a loop have equal ones.
+/// How many recent specifications a job interns. Calls that are made in a loop have equal ones.
 const INTERNED_SPECS_MAX: usize = 8;
 
 /// The fields of a `Command::OpenJob` that describe the job.
 pub(super) struct NewJob {
     pub(super) program: Program,
     pub(super) name: String,
+    /// The retention period in milliseconds, if the job is detached.
     pub(super) detached: Option<u64>,
 }
 
@@ -244,6 +245,7 @@ impl State {
         }
     }
 
+    /// Counts a try against a task, at most once per attempt, and sets the earliest time of its next try.
     pub(super) fn charge(
         &mut self,
         batch: BatchId,
@@ -278,7 +280,7 @@ impl State {
         exception.not_before = exception.not_before.max(not_before);
         batch_state.remove_from_started(index);
         if charge == RerunReason::NextRound && is_new {
-            // The calls of this round are not those of the next.
+            // The next round makes its own calls, so those of this round are released.
             let one = TaskRange::new(index, index + 1);
             self.release_children(batch, one, SurvivingChildren::FromAttempt(attempt));
         }
@@ -314,7 +316,7 @@ impl Job {
 }
 
 impl Batch {
-    /// Adds the tasks `range`, whose `bytes` bytes of arguments are `segment`.
+    /// Appends the tasks in `range`. Their arguments are in `segment`, which has `bytes` bytes.
     pub(super) fn append_tasks(
         &mut self,
         segment: SegmentId,

@@ -15,8 +15,7 @@ impl State {
         self.jobs.get(&job).filter(|job| job.detached.is_none()).map(|job| job.session)
     }
 
-    /// Records that a task on `worker` has called `batch` with handles on `arrays`. A repeated call is reported too, because
-    /// its caller may have recreated them. That holds even if it is over: it may have passed them on.
+    /// Records that a task on `worker` has called `batch` with handles on `arrays`. A repeated call is reported too, because its caller may have recreated the arrays. That applies even if the call is over, as it may have passed them on.
     pub(super) fn record_call_arrays(
         &mut self,
         batch: BatchId,

@@ -36,7 +36,7 @@ pub struct Batch {
     pub sealed: bool,
     /// Whether its outcomes stay until it is forgotten, because tasks or handles refer to its tasks.
     pub kept: bool,
-    /// Allocated when first needed.
+    /// The batch's outcomes, tries and links. Allocated when first needed.
     pub progress: Option<Box<Progress>>,
 }
 
@@ -112,7 +112,7 @@ pub struct OutcomeSegment {
 pub struct TryCounts {
     /// Times the function failed.
     pub failures: u32,
-    /// Executors it killed.
+    /// How many executors died while running the task.
     pub deaths: u8,
     /// Workers that were lost while it ran.
     pub losses: u8,

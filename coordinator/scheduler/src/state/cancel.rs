@@ -62,7 +62,7 @@ impl State {
         };
         let theirs: Vec<TaskId> = match wanted.contains(&task) {
             true => [task].into(),
-            // Not `task` itself but one of its calls is the same as `end`.
+            // It is one of the calls of `task`, not `task` itself, that was merged into `end`.
             false => wanted.iter().copied().filter(|one| self.is_descendant_of(*one, task)).collect(),
         };
         let left = self.batches.get_mut(&end.batch)?.links_mut().wanted_by.get_mut(&end.index)?;

@@ -91,7 +91,7 @@ impl State {
         theirs.into_iter().for_each(|job| self.release_inputs_if_over(job, out));
     }
 
-    /// A client attaches to a job.
+    /// Attaches a client to a detached job, or refuses the request.
     pub(super) fn attach_job(
         &mut self,
         session: SessionId,

@@ -125,7 +125,7 @@ impl State {
         }
     }
 
-    /// Ends `task` as the same as the task `as_`.
+    /// Ends `task` by merging it into the equal call `target`.
     fn merge_into(&mut self, task: TaskId, target: TaskId, out: &mut Vec<Effect>) {
         let target = self.merged_into(target);
         let TaskId { batch, index } = task;
@@ -135,7 +135,7 @@ impl State {
             let wanted = &mut batch_state.links_mut().wanted_by;
             wanted.entry(target.index).or_insert_with(|| [target].into()).insert(task);
         }
-        // Tasks that were merged into `task` are now merged into `as_`.
+        // Tasks that were merged into `task` are now merged into `target`.
         let theirs = self.batches.get_mut(&batch);
         let theirs = theirs.and_then(|batch_state| {
             batch_state.links_mut().wanted_by.update(|wanted| wanted.remove(&index))
@@ -169,7 +169,7 @@ impl State {
         end
     }
 
-    /// For ended tasks that were forwarded: moves the interest of the calls merged into them on to the target.
+    /// For each task in `ended` that was forwarded, registers the calls that were merged into it as interested in the target.
     pub(super) fn forward_interest(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let wanted = links.wanted_by.range(ended.start..ended.end);

@@ -19,7 +19,7 @@ impl State {
     /// Checks every invariant that holds between two entries.
     ///
     /// # Errors
-    /// The first that does not hold.
+    /// Returns the first invariant that does not hold.
     pub fn check(&self) -> Result<(), Violation> {
         if !self.removal_candidates.is_empty() || !self.orphaned.is_empty() {
             let what = format!("{:?}, {:?}", self.removal_candidates, self.orphaned);
@@ -70,7 +70,7 @@ impl State {
         Ok(())
     }
 
-    /// A batch's links belong to its unfinished tasks or, if it is kept, to its outcomes.
+    /// Checks that a batch's links belong to its unfinished tasks or, if it is kept, to its outcomes.
     fn check_links(&self, id: BatchId, batch: &Batch, links: &Links) -> Result<(), Violation> {
         let named = links.dependencies.keys().chain(links.children.keys());
         let waits = |index: &&u32| {
@@ -127,7 +127,7 @@ impl State {
         Ok(())
     }
 
-    /// Each batch's pin count equals the references to it, whether the batch exists or not.
+    /// Checks that each batch's pin count equals the references to it, whether the batch exists or not.
     fn check_pins(&self) -> Result<(), Violation> {
         let mut pins: BTreeMap<BatchId, u32> = BTreeMap::new();
         for links in self.batches.values().filter_map(Batch::links) {

@@ -1,7 +1,6 @@
 //! The large values of executions: where each is, and who still uses it.
 //!
-//! A batch stays as long as any of its tasks is named, but a long value goes with its own last user: the program's handle, or an
-//! unfinished task. So a pipeline needs room only for the values that are under way.
+//! A batch stays as long as anything refers to one of its tasks, but a large value is removed with its own last user: the program's handle, or an unfinished task. So a pipeline needs room only for the values that are in use.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -24,12 +23,12 @@ use crate::Effect;
 /// The part of the state that exists from [`RESIDENT_VERSION`](allhands_common::frame::RESIDENT_VERSION) on.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct ValueTable {
-    /// When it began. Outcomes may name the tasks of older batches without its knowledge.
+    /// When tracking began. Outcomes may refer to tasks of older batches without being recorded here.
     tracked_since: ClusterTime,
     by_task: BTreeMap<TaskId, LargeValue>,
     /// The number of references to each task, from unfinished tasks and from [`LargeValue::inputs`].
     user_counts: BTreeMap<TaskId, u32>,
-    /// The tasks that outcomes name. Their values stay as long as their batch.
+    /// The tasks that outcomes refer to. Their values stay as long as their batch.
     returned: BTreeSet<TaskId>,
 }
 
@@ -40,7 +39,7 @@ pub struct LargeValue {
     pub place: ValueLocation,
     /// Whether the program has dropped its handles.
     is_dropped: bool,
-    /// Until then it may have to compute lost blobs again, from the values of these tasks.
+    /// The tasks from whose values the program may have to recompute lost blobs, until it drops its handles.
     inputs: Vec<TaskId>,
 }
 
@@ -117,7 +116,7 @@ impl ValueTable {
         }
     }
 
-    /// Recurses only once, because a dropped value has no inputs.
+    /// Removes a value and releases its inputs. This recurses only once, because a dropped value has no inputs.
     fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let Some(LargeValue { place, inputs, .. }) = self.by_task.remove(&task) else { return };
         if let ValueLocation::Stored(_, segment) = place {
@@ -177,7 +176,7 @@ impl State {
             .map(|(_, value)| value)
     }
 
-    /// The bytes for which the `RESIDENT` outcomes of these tasks stand.
+    /// The total size of the values that the `RESIDENT` outcomes of these tasks refer to.
     pub fn resident_bytes(&self, batch: BatchId, tasks: TaskRange) -> usize {
         let residents =
             self.large_values_of(batch, tasks).filter(|it| !matches!(it.place, ValueLocation::Blobs(_)));

@@ -7,12 +7,11 @@ use core::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A collection that takes 8 bytes while it is empty. An empty map takes 24, and a task may call a million batches. Mutable
-/// access allocates; remove items through `Rare::change`, which frees the memory again.
+/// A collection that takes 8 bytes while it is empty. An empty map takes 24, and a task may call a million batches. Mutable access allocates; remove items through `LazyBox::update`, which frees the memory again.
 #[derive(Debug, Clone)]
 pub struct LazyBox<T>(Option<Box<T>>);
 
-/// A collection that may be [`Rare`].
+/// A collection that a [`LazyBox`] can hold.
 pub trait Collection: Default + 'static {
     const EMPTY: &'static Self;
 

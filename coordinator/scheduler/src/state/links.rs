@@ -4,8 +4,7 @@
 //! is forgotten), and the unfinished parent that called it. A kept batch is removed once its client is done with it and nothing
 //! pins it. A batch called by a task has no client.
 //!
-//! Chains of such batches may be long, so nothing here recurses. Unpinned and unwanted batches go on lists, which are processed
-//! at the end of the command.
+//! Chains of such batches may be long, so nothing here recurses. Unpinned and orphaned batches go on lists, which are processed at the end of the command.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -32,7 +31,7 @@ const MESSAGE_BYTES_MAX: usize = 400;
 /// The references between a batch's tasks and other tasks.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Links {
-    /// The task that has called it.
+    /// The task that called this batch.
     pub parent: Option<Parent>,
     /// Arrays that the call's arguments hold handles on, sorted. They are needed until the call is over.
     pub arrays: LazyBox<Vec<BlobRef>>,
@@ -48,9 +47,9 @@ pub struct Links {
     pub outcome_positions: LazyBox<BTreeMap<u32, u32>>,
     /// Runs of tasks that ended without a value or with the function's own error, by the first task of each run.
     pub faults: LazyBox<BTreeMap<u32, Fault>>,
-    /// Tasks that ended by returning an execution, or as the same as another.
+    /// The target of each task that ended by returning an execution, or by being merged into an equal call.
     pub forwards: LazyBox<BTreeMap<u32, TaskId>>,
-    /// The tasks in `forwards` that ended as the same as another.
+    /// The tasks in `forwards` that were merged into an equal call.
     pub merged: LazyBox<BTreeSet<u32>>,
     /// The keys by which its tasks are compared, if the policy merges equal calls.
     pub keys: LazyBox<BTreeMap<u32, CallKey>>,
@@ -74,7 +73,7 @@ pub struct Parent {
 /// How a run of kept tasks ended without a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// The task after the last one.
+    /// The exclusive end of the run.
     pub end: u32,
     pub kind: FaultKind,
 }
@@ -106,7 +105,7 @@ pub enum TaskStatus<'a> {
     Unfinished,
     /// It has a value.
     Value,
-    /// It ended without one.
+    /// It ended without a value.
     Fault(&'a FaultKind),
     /// Its batch was stopped before it ended.
     Stopped(&'a Failed),

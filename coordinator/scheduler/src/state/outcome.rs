@@ -225,7 +225,7 @@ impl State {
             }
             progress.try_counts = LazyBox::default();
             progress.started = LazyBox::default();
-            // The batch may stay for long.
+            // The batch may stay in the state for a long time, so its spare capacity is freed.
             progress.outcomes.shrink_to_fit();
         }
         let tasks = TaskRange::new(0, batch_state.tasks);

@@ -21,8 +21,7 @@ pub(super) struct RunInfo {
 }
 
 impl State {
-    /// Emits `Publish` for cacheable outcomes of tasks that have no outcome yet. Must be called before the outcomes are
-    /// accepted, because that drops the arguments, which hold the keys.
+    /// Emits `PublishToCache` for cacheable outcomes of tasks that have no outcome yet. Must be called before the outcomes are accepted, because that drops the arguments, which hold the keys.
     pub(super) fn publish_to_cache(
         &self,
         batch: BatchId,

@@ -17,19 +17,19 @@ const FIRST_VERSION: u8 = 10;
 const MISSING_FIELDS: [u8; 7] = [0; 7];
 const DIGEST_BYTES: usize = 32;
 
-/// Bytes that are not a state.
+/// Why a snapshot cannot be loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// The digest does not fit the bytes.
+    /// The digest does not match the bytes.
     #[error("a snapshot is damaged (checksum mismatch)")]
     Damaged,
-    /// Another version made it.
+    /// The snapshot has a format version that this release cannot read.
     #[error(
         "the snapshot has format version {0}, but this release uses version {VERSION}: run the \
          release that wrote the snapshot"
     )]
     Version(u8),
-    /// The digest fits, but the bytes do not decode.
+    /// The digest matches, but the bytes do not decode.
     #[error("the snapshot has a valid checksum, but this release cannot decode it")]
     Decode(#[source] DecodeError),
 }
@@ -55,7 +55,7 @@ impl State {
     /// The state that `bytes` hold.
     ///
     /// # Errors
-    /// When they were damaged or made by another version.
+    /// Fails if the bytes are damaged, or have an unknown format version.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let Some((head, body)) = bytes.split_at_checked(1 + DIGEST_BYTES) else {
             return Err(SnapshotError::Damaged);

@@ -202,7 +202,7 @@ pub(crate) fn describe_error(task: TaskId, function: &str, outcomes: &Segment, r
     let cause: String = match cause(outcomes, row) {
         Some(cause) => cause.to_string(),
         None if returned.is_empty() => "returned an error, whose text was not kept".into(),
-        // The words of a language with exceptions.
+        // Languages with exceptions send a text that already says what happened.
         None if returned.starts_with("raised ") => returned.into(),
         None => format!("returned an error: {returned}"),
     };

@@ -32,7 +32,7 @@ impl Trust {
     /// Whether a change can be made.
     ///
     /// # Errors
-    /// The reason why it cannot.
+    /// Returns the reason why the change is refused.
     pub fn check(&self, change: &TrustChange) -> Result<(), TrustError> {
         let room = |taken: usize, max: usize, what: &str| {
             let full = || TrustError::Full { count: max as u32, what: what.into() };

@@ -35,13 +35,13 @@ const RANGE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum bytes of arguments in a range whose length the user has fixed: the capacity of one message.
 const FIXED_RANGE_BYTES_MAX: u64 = BUNDLE_BYTES_MAX as u64;
 
-/// Weighted size of an `Order::Run` without its arguments: about 120 bytes of head.
+/// Weighted size of an `Order::Run` without its arguments. Its header takes about 120 bytes.
 const RUN_BYTES: usize = 4 * 120;
 
 /// Weighted overhead of an outcome that is sent with a range.
 const INPUT_OVERHEAD_BYTES: usize = 4 * 30;
 
-/// Maximum bytes of the outcomes that a range is given, unless its first task takes more.
+/// Maximum bytes of the outcomes that are sent with a range as its inputs, unless its first task alone needs more.
 const INPUT_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 
 /// Maximum number of earlier failed calls that are listed with a retried range. Further ones keep their outcome and are not made again.
@@ -197,7 +197,7 @@ impl AttemptHandler<'_> {
             attempt,
             batch: id,
             range,
-            // The shell puts them in.
+            // The shell fills in the segments.
             segments: Vec::new(),
             threads,
             is_isolated: batch.try_counts(range.start).suspect,
@@ -249,7 +249,7 @@ fn earlier_calls(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, 
     callers.flat_map(|(index, called)| called.iter().map(|id| (*index, *id)))
 }
 
-/// What the tasks `range` have to know of their earlier tries.
+/// The round and the failed calls of each task in `range` that has run before.
 fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierTries> {
     let Some(progress) = batch.progress() else { return Vec::new() };
 
@@ -275,8 +275,7 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
     retried.collect()
 }
 
-/// The outcomes that go with the tasks of `range`: those that they take, and the values of executions whose end they have
-/// waited for. A task would otherwise block to read such a value.
+/// The outcomes that are sent with the tasks of `range`: their inputs, and the values of executions whose end they have waited for. A task would otherwise block to read such a value.
 fn input_outcomes<'a>(
     state: &'a State,
     batch: &'a Batch,
@@ -296,7 +295,7 @@ fn input_outcomes<'a>(
     })
 }
 
-/// The end of `range` that keeps the outcomes that go with it within their limit.
+/// The index at which `range` must end so that its input outcomes stay within [`INPUT_BYTES_MAX`].
 fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32 {
     let (mut bytes, mut large) = (0, SortedSet::new());
     for index in range.start..range.end {
@@ -320,8 +319,7 @@ fn spec_bytes(spec: &BatchSpec) -> usize {
     512 + spec.name.len() + spec.options.bytes_max() + functions.chain(custom).sum::<usize>()
 }
 
-/// What a range occupies on a worker with `total`. A process occupies what one task needs. Threads occupy all slots, because
-/// they are the worker's one executor.
+/// The resources that a range occupies on a worker that has `total`. With processes, it occupies what one task needs. With threads, it occupies all slots, because the threads run in the worker's only executor.
 pub(super) fn occupied_resources(policy: &Policy, total: &Resources) -> Resources {
     match policy.prefer {
         Prefer::Processes => policy.resources.clone(),

@@ -19,7 +19,7 @@ use crate::dispatch::workers::Workers;
 use crate::{Action, Command, State};
 
 impl Attempts {
-    /// Asks workers to return the unstarted tasks among `late`. Returns when to ask again.
+    /// Asks workers to return the unstarted tasks among `overdue`. Returns when to ask again.
     pub(in crate::dispatch) fn retract_overdue(
         &mut self,
         workers: &mut Workers,

@@ -140,8 +140,7 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// How many of the workers on which a task has failed, now included, are excluded. Those tries do not count, unless no other
-    /// worker could have had them.
+    /// Counts the excluded workers on which a task has failed, including this failure. These tries do not count against its retries. Returns 0 if no other worker could run the task.
     pub(super) fn excluded_tries(&self, batch: &Batch, origin: ReportOrigin, index: u32) -> u32 {
         let Some(function) = self.health.get(batch) else { return 0 };
         let tried = self.backlog.get(&origin.batch).and_then(|active| active.tries.get(index));
@@ -239,9 +238,7 @@ fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, Ran
     (Segment::parse(builder.finish()).unwrap_or(segment), non_retryable)
 }
 
-/// The tasks of a segment that are run again. Own failures are retried as the policy says, and `Unlent` at least
-/// [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit. `spoiled` counts a task's tries on
-/// excluded workers, if there are any such workers.
+/// The tasks of a segment that are run again. A task's own failures are retried as the policy says, and `Cause::Unlent` at least [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit. `excluded_tries` counts a task's tries on excluded workers, if there are any such workers.
 fn tasks_to_retry(
     batch: &Batch,
     origin: ReportOrigin,

@@ -157,8 +157,7 @@ impl AttemptHandler<'_> {
             return;
         };
         let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
-        // A worker that was given up may hold an unnoticed range and a later one that needs the same GPU. The running one
-        // stays, unless the other is not idempotent.
+        // A worker that was declared lost may hold both a range that the leader has forgotten and a later one that needs the same GPU. The running one stays, unless the other is not idempotent.
         let mut inventory: Vec<&InventoryEntry> = inventory.iter().collect();
         inventory.sort_by_key(|held| {
             let batch = self.state.batches.get(&held.batch);
@@ -185,7 +184,7 @@ impl AttemptHandler<'_> {
             let Some(active) = self.backlog.activate(self.workers, self.state, held.batch) else {
                 continue;
             };
-            // A task that must not run twice belongs to the attempt that the log names. Another one is an earlier round.
+            // A task that must not run twice belongs to the attempt that the log names. Any other attempt that lists it is from an earlier round.
             let started = batch.progress().into_iter().flat_map(|progress| &progress.started);
             let others = started.filter(|started| started.attempt != held.attempt);
             let others: Vec<TaskRange> = others.map(|started| started.range).collect();

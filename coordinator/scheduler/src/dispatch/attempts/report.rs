@@ -28,7 +28,7 @@ use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
 use crate::state::{Batch, large_values};
 use crate::{Action, RerunReason, Command};
 
-/// The most deaths that do not count. The log counts a task's deaths in a byte.
+/// The maximum number of deaths on excluded workers that are not held against a task. The log stores a task's death count in one byte.
 const EXCUSED_DEATHS_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
@@ -91,7 +91,7 @@ impl AttemptHandler<'_> {
             let late: Vec<TaskRange> = duplicates.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
             late.into_iter().for_each(|part| self.handle_late_outcomes(origin, report, part, out));
-            // A worker remembers only so many forgotten batches.
+            // The order is repeated, because a worker keeps only a limited list of the batches that it was told to forget.
             if !self.state.batches.contains_key(&batch) {
                 self.workers.order(worker, Order::Forget { batch });
             }
@@ -144,7 +144,7 @@ impl AttemptHandler<'_> {
                 let info = RunInfo::new(&dependencies, run_us, range);
                 self.handle_outcomes(batch_state, origin, range, segment.bytes, info, out);
             }
-            // `report` has handled these.
+            // `handle_report` has handled these.
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => {}
             RangeEnd::Returned => {
                 self.blobs.note_chunks_unassigned(worker, batch, range);
@@ -173,7 +173,7 @@ impl AttemptHandler<'_> {
                 self.charge(origin, index, RerunReason::SuspectedOfCrash, 0, out);
             }),
             RangeEnd::Killed { cause } => {
-                // That a task is too large is recorded only if it fails.
+                // An unplaceable task is recorded only if it finally fails, since it may fit on a larger worker.
                 if !matches!(cause, Cause::Unplaceable { .. }) {
                     self.records.note_failure(self.state, batch, range, &cause);
                     let task = TaskId { batch, index: range.start };
@@ -188,7 +188,7 @@ impl AttemptHandler<'_> {
                     self.on_killed(batch_state, origin, index, cause.clone(), out);
                 }
             }
-            // The program cannot send their files, to any worker.
+            // The program cannot send the files of these tasks to any worker.
             RangeEnd::Refused { cause: cause @ Cause::Unlent { .. } } => {
                 self.fail(origin, range, cause, out);
             }
@@ -289,7 +289,7 @@ impl AttemptHandler<'_> {
         self.update_hold(attempt);
     }
 
-    /// An attempt with nothing left is forgotten.
+    /// Removes an attempt if it has no tasks left.
     pub(super) fn remove_if_finished(&mut self, id: AttemptId) {
         if !self.attempts.get(&id).is_some_and(Attempt::is_finished) {
             return;

@@ -1,5 +1,4 @@
-//! A straggler starts again on an idle worker, if its batch speculates or its worker's disk hangs. Otherwise its program is
-//! told of that option.
+//! Speculative execution: a straggler starts again on an idle worker, if its batch speculates or its worker's disk hangs. Otherwise its program is told about the option `speculate`.
 //!
 //! The task leaves its attempt and is pending again, as if its worker were lost. But the original goes on, and keeps its slot.
 //! Its value is accepted like any late one, and whichever of the two has not ended the task is cancelled.
@@ -22,7 +21,7 @@ use crate::dispatch::place::affinity::affinity;
 use crate::dispatch::view::usage::{STRAGGLER_MS_MIN, Straggler};
 use crate::state::Batch;
 
-/// Each further copy waits this many times as long as the one before. A copy may hang as well, but more likely the task is long.
+/// Each further copy waits this many times as long as the one before. A copy may hang as well, but more likely the task is just slow.
 const COPY_BACKOFF_FACTOR: u64 = 8;
 
 impl Dispatcher {
@@ -47,7 +46,7 @@ impl Dispatcher {
             {
                 continue;
             }
-            // Balancing misses the tasks behind it whose slots another range has taken.
+            // Balancing would miss the tasks that are queued behind the straggler if another range has taken their slots.
             self.retract_from(now, state, worker, Some(job));
             let speculates = batch.spec.options.speculates || self.workers.disk_hangs(worker);
             if !speculates || !batch.spec.policy.idempotent {
@@ -80,7 +79,7 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a worker is idle that has not had the task.
+    /// Whether there is an idle worker that has not run the task yet.
     fn has_idle_worker_for(&self, attempt: AttemptId, task: TaskId) -> bool {
         let Some(attempt) = self.attempts.get(&attempt) else { return false };
         let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
@@ -153,7 +152,7 @@ impl AttemptHandler<'_> {
         self.backlog.deactivate(self.state, batch);
     }
 
-    /// Likewise for those that a worker's inventory does not show as running.
+    /// Forgets the original runs of copied tasks that a worker's inventory does not show as running.
     pub(super) fn reconcile_originals(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let attempts = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let originals =

@@ -21,7 +21,7 @@ pub(in crate::dispatch) struct CappedCall {
     batches: SortedSet<BatchId>,
     /// The batches that prefer threads.
     threaded: SortedSet<BatchId>,
-    /// Number of assigned ranges of the other batches.
+    /// Number of assigned ranges of the batches that prefer processes.
     ranges: u32,
 }
 
@@ -39,7 +39,7 @@ const fn call_of(batch: &Batch) -> CallId {
 }
 
 impl Backlog {
-    /// Notes a batch that has a cap.
+    /// Registers a batch with its call, if it has a cap.
     pub(in crate::dispatch) fn register_cap(&mut self, id: BatchId, batch: &Batch) {
         let policy = &batch.spec.policy;
         if policy.n_jobs != -1 {
@@ -115,8 +115,7 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Counts one range of a batch more or fewer, and requeues the batch. Requeues its whole call if the cap may have been
-    /// crossed.
+    /// Increments or decrements a batch's number of running ranges, and requeues the batch. Requeues its whole call if the cap may have been crossed.
     pub(in crate::dispatch) fn adjust_range_count(
         &mut self,
         job: JobId,

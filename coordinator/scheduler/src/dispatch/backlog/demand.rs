@@ -1,4 +1,4 @@
-//! How many more workers of one kind the waiting tasks can use. Tasks that wait for anything but room do not count.
+//! How many more workers of one kind the waiting tasks can use. Only tasks that wait for free resources count.
 
 use alloc::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::state::Batch;
 
-/// The parts in which a task's share of a worker is counted.
+/// The fixed-point scale in which a task's share of a worker is counted.
 const PARTS_PER_WORKER: u128 = 1 << 32;
 
 /// The tasks of a batch that could run now.
@@ -22,8 +22,7 @@ struct RunnableTasks {
 }
 
 impl Dispatcher {
-    /// The demand for a pool's workers, each of which has `offer`, and the processor `arch` if that is known. Notes
-    /// that such workers can come.
+    /// The demand for the workers of a pool, each of which has the resources `offer` and, if known, the architecture `arch`. Also records that the pool can provide such workers.
     pub fn demand(
         &mut self,
         now: Instant,
@@ -55,7 +54,7 @@ impl Dispatcher {
                 }
                 continue;
             }
-            // Beside an idle worker they wait for a certain other one.
+            // If a suitable worker is idle, the tasks wait for a specific other worker, so more workers would not help.
             if class.workers_below_load(1).next().is_some() {
                 continue;
             }
@@ -72,7 +71,7 @@ impl Dispatcher {
     }
 
     fn runnable(&self, state: &State) -> BTreeMap<BatchId, RunnableTasks> {
-        // The tasks of a `batch_size` run one after the other.
+        // With a `batch_size`, the tasks of each range run one after the other.
         let concurrency = |batch: &Batch, tasks: u32| {
             u64::from(tasks.div_ceil(batch.spec.policy.batch_size.unwrap_or(1).max(1)))
         };
@@ -110,7 +109,7 @@ impl Dispatcher {
     }
 }
 
-/// How many tasks of `need`, which fits, a worker with `offer` runs at once.
+/// How many tasks that each have `need` a worker with `offer` runs at once. `need` must fit into `offer`.
 fn tasks_per_worker(need: &Resources, offer: &Resources) -> u64 {
     let counted = need
         .custom

@@ -13,7 +13,7 @@ use crate::dispatch::attempts::Attempts;
 use crate::dispatch::workers::Workers;
 
 impl Backlog {
-    /// Each unfinished task of a running batch is in exactly one place.
+    /// Checks that each unfinished task of a running batch is in exactly one state.
     pub(in crate::dispatch) fn check_tasks(
         &self,
         attempts: &Attempts,

@@ -1,5 +1,4 @@
-//! The queue of batches: the identity whose turn it is (`place::shares`), then the highest priority, then the job with the
-//! fewest assigned ranges, then the batch with the fewest.
+//! The queue of batches. It is ordered by whose turn it is under fair sharing, then by highest priority, then by the job with the fewest assigned ranges, and then by the batch with the fewest.
 //!
 //! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource needs and program) has its
 //! own queue, so that a class without a free worker is skipped as a whole.
@@ -77,8 +76,7 @@ impl Queues {
             })
     }
 
-    /// The next batch that is not among those `passed`, and not among `full`: a whole class, or one job of it. `rank` orders the
-    /// identities of jobs, if there are several.
+    /// The next batch to place. It ignores the batches in `skipped`, and whatever `full` lists: a whole class, or one job of a class. `rank` orders the owners of jobs, if there are several.
     pub(in crate::dispatch) fn next<R: Ord>(
         &self,
         rank: Option<impl Fn(JobId) -> R>,
@@ -90,7 +88,7 @@ impl Queues {
             batches.iter().map(|(.., batch)| *batch).find(|batch| !skipped.contains(batch))
         };
         let lines = self.class_queues.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
-        // The first batch of each job in each line, by priority.
+        // The first batch of each job in each class's queue, by priority.
         let mut all = lines.flat_map(|(&(priority, class), line)| {
             let jobs = line.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
             jobs.filter_map(move |(job, all)| Some((priority, held(job), class, *job, first(all)?)))
@@ -126,7 +124,7 @@ impl Queues {
         });
     }
 
-    /// Counts one range of a job more or fewer, once for each slot that it is spread over.
+    /// Increments or decrements a job's number of running ranges. A range counts once for each slot that it is spread over.
     pub(in crate::dispatch) fn adjust_running_ranges(&mut self, job: JobId, width: u32, increment: bool) {
         let running = self.running_ranges.entry(job).or_insert(0);
         *running = if increment { *running + width } else { running.saturating_sub(width) };
@@ -150,7 +148,7 @@ impl Queues {
         self.class_queues.values().flat_map(|line| line.values().flatten()).map(|(.., batch)| *batch)
     }
 
-    /// The batches that wait of one class.
+    /// The queued batches of one class.
     pub(in crate::dispatch) fn batches_of(
         &self,
         class: ClassId,

@@ -1,8 +1,6 @@
 //! Claims on arrays that tasks pass to the tasks they call. The arrays are kept until those calls are over.
 //!
-//! If the program has put an array, its session is told to hold it, even after dropping its own handles. An array made by a
-//! task is kept by a worker, like one that a session claims. It is copied only if its only holder leaves. The claims are in
-//! the log, so a new leader knows them. It learns the holders as for [jobs](super::jobs).
+//! If the program has put an array, its session is told to hold it, even after dropping its own handles. An array made by a task is kept by a worker, like one that a session claims. It is copied only if its only holder leaves. The claims are in the log, so a new leader knows them. It learns the holders as for [jobs](super::job_claims).
 
 use alloc::vec::Vec;
 

@@ -1,6 +1,6 @@
 //! Claims: which owners want a blob kept, and on how many workers.
 //!
-//! An owner has at most one claim per blob. [`keeps`](super::keeps) chooses the workers from all claims.
+//! An owner has at most one claim per blob. [`replication`](super::replication) chooses the workers from all claims.
 
 use alloc::vec::Vec;
 

@@ -1,8 +1,6 @@
 //! Which chunks partial holders have, inferred from the tasks that they were assigned.
 //!
-//! A worker reports only whether it has all of a blob, not which chunks. The chunks of assigned tasks count as *coming*, and
-//! those of finished tasks as *here*. Chunks of tasks returned unstarted no longer count. This knowledge is bounded and lost
-//! with the leader. A missing entry only causes an extra transfer.
+//! A worker reports only whether it has all of a blob, not which chunks. The chunks of assigned tasks count as *incoming*, and those of finished tasks as *present*. Chunks of tasks returned unstarted no longer count. This knowledge is bounded and lost with the leader. A missing entry only causes an extra transfer.
 
 use alloc::format;
 use alloc::string::String;
@@ -19,7 +17,7 @@ pub(super) const TRACKED_BLOBS_MAX: usize = 256;
 /// Maximum number of chunk runs per worker and blob. At both limits a worker takes 2 MiB.
 pub(super) const TRACKED_RUNS_MAX: usize = 1024;
 
-/// Maximum number of entries in `ChunkLocations::last`: about 5 MiB.
+/// Maximum number of entries in `ChunkLocations::last_assigned`: about 5 MiB.
 pub(super) const LAST_ASSIGNED_RUNS_MAX: usize = 1 << 16;
 
 /// Which worker has which chunks, as far as the leader has seen.

@@ -22,7 +22,7 @@ use crate::dispatch::Dispatcher;
 /// mapped nothing.
 const SESSION_RUNS_MAX: usize = 1 << 16;
 
-/// What tasks map.
+/// The chunks of blobs that the tasks of each batch will map.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkNeeds {
     batches: SortedMap<BatchId, BatchNeeds>,
@@ -34,13 +34,13 @@ pub(in crate::dispatch) struct ChunkNeeds {
 #[derive(Debug)]
 struct BatchNeeds {
     session: SessionId,
-    /// By their first task; they do not overlap.
+    /// The runs, keyed by their first task. They do not overlap.
     runs: SortedMap<u32, TaskRun>,
     /// The task at which the next scan starts, if the last one was cut short.
     scan_from: u32,
 }
 
-/// Consecutive tasks that map the same.
+/// Consecutive tasks that map the same chunks.
 #[derive(Debug)]
 struct TaskRun {
     end: u32,
@@ -55,7 +55,7 @@ pub(in crate::dispatch) struct MappedChunks {
 }
 
 impl ChunkNeeds {
-    /// Whether anything is known of a batch.
+    /// Whether any task of a batch is known to map chunks.
     pub(in crate::dispatch) fn contains(&self, batch: BatchId) -> bool {
         self.batches.contains_key(&batch)
     }

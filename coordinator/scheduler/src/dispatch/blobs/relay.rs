@@ -1,7 +1,6 @@
 //! Relaying: the leader forwards chunks to nodes that cannot reach a blob's holders.
 //!
-//! A node asks for this after it has tried. For a minute all its blobs are then relayed, which saves a failed try per blob.
-//! After that it tries direct transfers again.
+//! A node asks for relaying after a direct transfer has failed. For a minute all its blobs are then relayed, which saves a failed try per blob. After that it tries direct transfers again.
 
 use alloc::vec::Vec;
 use core::time::Duration;

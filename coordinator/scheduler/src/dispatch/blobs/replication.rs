@@ -5,9 +5,7 @@
 //! wanted. A lost replica is replaced as long as a complete copy exists. A draining or leaving replica is released once another
 //! has the blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
 //!
-//! The result cache acts like a session that never ends. Its blobs are kept by two workers if two have room. A worker that
-//! is out of room evicts blobs that only the cache needs. No third worker is asked then, because it might evict another blob
-//! in turn. Claims of detached [jobs](super::jobs) and of [calls](super::calls) work like those of sessions.
+//! The result cache acts like a session that never ends. Its blobs are kept by two workers if two have room. A worker that is out of room evicts blobs that only the cache needs. No third worker is asked then, because it might evict another blob in turn. Claims of detached [jobs](super::job_claims) and of [calls](super::call_claims) work like those of sessions.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -204,7 +202,7 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Adds the cache's claims on `blobs`, and ends those on `no_more`.
+    /// Adds the cache's claims on `blobs`, and ends those on `released`.
     pub(in crate::dispatch) fn update_cache_claims(&mut self, blobs: Vec<BlobRef>, released: &[BlobId]) {
         let mut orders = KeepOrders::default();
         for blob in released {
@@ -221,7 +219,7 @@ impl BlobHandler<'_> {
             let kept = self.blobs.claims_on(blob);
             let is_new = kept.claims.insert(Owner::Cache, Claim::with_replicas(0)).is_none();
             if kept.replicas.is_empty() {
-                // It was computed again.
+                // The blob has been recomputed, so earlier refusals no longer apply.
                 kept.refused_by.clear();
             }
             self.blobs.cache_claim_count += usize::from(is_new);
@@ -316,7 +314,7 @@ impl BlobHandler<'_> {
         if let Some(replica_state) = kept.replicas.get_mut(&worker) {
             *replica_state = ReplicaState::Complete;
         } else if kept.needed_by() != NeededBy::Cache {
-            // It could not fetch the blob, but has it now. A blob of the cache would only be evicted again.
+            // The worker failed to fetch the blob earlier, but has it now. For a blob of the cache the refusal stays, as it would only be evicted again.
             kept.refused_by.remove(&worker);
         }
         let mut orders = KeepOrders::default();
@@ -372,7 +370,7 @@ impl BlobHandler<'_> {
         if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
             spare.extend(kept.replicas.keys().filter(|id| self.workers.is_draining(**id)));
         }
-        // Leaving ones are released once all that were asked have it, but never with the last copy.
+        // Leaving replicas are released once all the chosen replacements have the blob, but never if they hold the last copy.
         if have.len() >= wanted.min(keeping.max(1)) {
             let is_leaving = |id: WorkerId| self.workers.is_usable(id) && !self.workers.is_staying(id);
             spare.extend(kept.replicas.keys().filter(|id| is_leaving(**id)));

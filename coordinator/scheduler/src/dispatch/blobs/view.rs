@@ -1,4 +1,4 @@
-//! What an operator is shown of the blobs.
+//! The list of blobs that operators see.
 
 use alloc::string::String;
 

@@ -123,7 +123,7 @@ impl Clients {
         self.deliver(state, id, out);
     }
 
-    /// Like [`Self::deliver`], but only with a cursor. Without one, the client got everything from an earlier leader.
+    /// Like [`Self::deliver`], but does nothing if the batch has no cursor: the client then got everything from an earlier leader.
     pub(in crate::dispatch) fn deliver_more(
         &mut self,
         state: &State,

@@ -13,7 +13,7 @@ use crate::dispatch::{Dispatcher, Timer};
 use crate::state::Batch;
 use crate::{Action, Command, State};
 
-/// Batches per message. Each has a name of about 60 bytes, and a head may have 6 MiB.
+/// Batches per message. Each has a name of about 60 bytes, and a message's header may have 6 MiB.
 const BATCHES_PER_MESSAGE: usize = 4096;
 
 /// Names are truncated to this many bytes.

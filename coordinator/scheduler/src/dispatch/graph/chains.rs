@@ -13,7 +13,7 @@ use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::place::size::Cost;
 use crate::state::Batch;
 
-/// Maximum length of a chain. Each task is listed in the head of its report, and a head holds 200 reports in 1 MiB.
+/// Maximum length of a chain. Each task is listed in its report, and a message's header must hold 200 reports in 1 MiB.
 const CHAIN_TASKS_MAX: u32 = 128;
 
 impl ActiveBatch {

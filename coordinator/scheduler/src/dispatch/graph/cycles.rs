@@ -88,7 +88,7 @@ impl WaitSearch<'_> {
         waits
     }
 
-    /// The waits of a batch's next segment: any one of the remaining tasks, provided that all of them wait too.
+    /// What a batch's next outcome segment waits for: any one of the remaining tasks, provided that all of them are waiting too.
     fn waits_of_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
         let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
         let all = batch.unfinished(TaskRange::new(0, batch.tasks));
@@ -129,7 +129,7 @@ impl WaitSearch<'_> {
                 Some(BlockedTask { on, is_in_cycle }) => {
                     // An outcome that exists is still on its way to the task.
                     let there = |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
-                    // A full list may be truncated. The task watches the other outcomes.
+                    // A list of the maximum length may be truncated, so the task may also wait for outcomes that are not in it.
                     let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
                     let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
                     if *is_in_cycle || on.is_empty() || !is_all || on.iter().any(there) {

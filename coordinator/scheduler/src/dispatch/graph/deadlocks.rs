@@ -58,7 +58,7 @@ struct Deadlock {
     attempts: Vec<AttemptId>,
     /// The resources that they hold on each worker.
     held_resources: SortedMap<WorkerId, Resources>,
-    /// Classes that do not fit beside `kept`, even if all other work ends.
+    /// Classes that do not fit beside `held_resources`, even if all other work ends.
     starved_classes: SortedSet<ClassId>,
     /// The result of [`WaitSearch::unmet_waits`] for their tasks.
     unmet_waits: SortedMap<TaskId, usize>,
@@ -228,7 +228,7 @@ impl TaskHandler<'_> {
 }
 
 impl Placer<'_> {
-    /// Assigns a batch to one of the workers `able` that has room for `need`, which leaves memory out.
+    /// Assigns a batch to one of the `candidates` that has room for `need`. `need` excludes memory, which is overcommitted.
     fn overcommit(
         &self,
         class: ClassId,

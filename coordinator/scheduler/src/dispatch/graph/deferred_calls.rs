@@ -79,7 +79,7 @@ impl AttemptHandler<'_> {
     }
 }
 
-/// Whether a task was deferred, and there is a newer one.
+/// Whether a task is a deferred call for which a newer equal call exists.
 fn is_superseded(state: &State, task: TaskId) -> bool {
     let batch = state.batches.get(&task.batch);
     let policy = batch.map(|batch| &batch.spec.policy.equal_calls);

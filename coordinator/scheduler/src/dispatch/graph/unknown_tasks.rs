@@ -1,4 +1,4 @@
-//! Waiters that name an unknown task. The entry that opens its batch may be on its way, so each waiter has a grace of its own.
+//! Waiters for a task that the state does not know. The entry that opens its batch may be on its way, so each waiter has its own grace period.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -13,19 +13,19 @@ use crate::dispatch::handlers::TaskHandler;
 use crate::dispatch::timers::{Timer, Timers};
 use crate::state::TaskStatus;
 
-/// How long a waiter may name an unknown task.
+/// How long a waiter may wait for an unknown task.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// A waiter, with the task that it waits at.
+/// An awaited task and its waiter.
 type Wait = (TaskId, Watcher);
 
-/// The graces that run.
+/// The waits for unknown tasks, with the ends of their grace periods.
 #[derive(Debug, Default)]
 pub(super) struct UnknownTaskWaits {
-    /// Waits of this step.
+    /// The waits that were added in this step.
     added: Vec<Wait>,
     deadlines: SortedMap<Wait, Instant>,
-    /// Earliest first. An entry counts only if `ends` has the same time.
+    /// The deadlines, earliest first. An entry is valid only if `deadlines` has the same time.
     queue: VecDeque<(Instant, Wait)>,
 }
 
@@ -42,7 +42,7 @@ impl UnknownTaskWaits {
         self.deadlines.remove(&(task, watcher));
     }
 
-    /// Gives a grace to the waits of this step that have none.
+    /// Starts a grace period for each wait of this step that has none yet.
     pub(super) fn start_grace_periods(&mut self, timers: &mut Timers, now: Instant) {
         for wait in core::mem::take(&mut self.added) {
             if !self.deadlines.contains_key(&wait) {
@@ -78,7 +78,7 @@ impl TaskHandler<'_> {
             }
             match watcher {
                 Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired_cause(named)),
-                // The shell finds nothing, and says so.
+                // The shell will find no outcome, and send an error instead.
                 Watcher::Worker(worker, awaited) => self.workers.send_outcome(self.state, worker, awaited),
                 Watcher::Session(session, awaited) => {
                     self.graph.adjust_awaited_count(session, false);

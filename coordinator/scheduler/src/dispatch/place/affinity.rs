@@ -1,5 +1,4 @@
-//! Keeps calls with the same [affinity](allhands_common::options::BatchOptions::affinity) on one worker, for as long as that can
-//! run them. A new leader chooses anew.
+//! Keeps calls with the same [affinity](allhands_common::options::BatchOptions::affinity) on one worker, for as long as that worker can run them. A new leader chooses again.
 
 use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
@@ -9,7 +8,7 @@ use super::{Candidate, Wait, is_eligible};
 use crate::State;
 use crate::dispatch::workers::Workers;
 
-/// The worker that each affinity has.
+/// The worker to which each affinity of each job is pinned.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Affinities(SortedMap<(JobId, u64), WorkerId>);
 
@@ -25,7 +24,7 @@ impl Affinities {
     ) -> Result<WorkerId, Wait> {
         let Some(key) = affinity(state, candidate.batch) else { return Ok(chosen) };
         let own = self.0.entry(key).or_insert_with(|| chosen);
-        // No other worker has what the earlier calls have left.
+        // Only this worker has the state that the earlier calls left behind, so it is reinstated if it is quarantined.
         workers.reinstate(now, *own);
         let class = workers.class(candidate.class).ok_or(Wait(None))?;
         if !workers.get(own).is_some_and(|worker| is_eligible(class, worker)) {
@@ -41,7 +40,7 @@ impl Affinities {
     }
 }
 
-/// Calls of tasks inherit the option, but are placed freely.
+/// The job and affinity of a batch. Batches that tasks call inherit the option, but are placed freely.
 pub(in crate::dispatch) fn affinity(state: &State, batch: BatchId) -> Option<(JobId, u64)> {
     let batch = state.batches.get(&batch).filter(|batch| batch.depth() == 0)?;
     Some((batch.job, batch.spec.options.affinity?))

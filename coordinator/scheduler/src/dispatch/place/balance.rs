@@ -18,7 +18,7 @@ use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::{FULL_LOAD, Worker, Workers};
 use crate::dispatch::{Dispatcher, Timer};
 
-/// How long an idle worker waits before others are asked to give back.
+/// How long a worker stays idle before others are asked to return queued tasks.
 const BALANCE_AFTER: Duration = Duration::from_millis(5);
 
 /// Attempts visited per pass: about 20 µs every 5 ms. The next pass continues from there.
@@ -134,7 +134,7 @@ impl Placer<'_> {
             }
             let mut warm = None;
             if attempt.occupies_slots() && self.workers.is_cold_starting(*id, attempt) {
-                // Each warm worker takes one range. A task whose data is only at the cold one would be placed there again.
+                // Each warm worker takes one range. Skip tasks whose data is only on the cold worker, as they would be placed there again.
                 let all = || self.workers.idle_warm_workers(class, job).peekable();
                 let has_data = |warm: &WorkerId| self.extra_transfer_time(attempt, *warm).is_zero();
                 warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);

@@ -45,7 +45,7 @@ impl Workers {
             |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
         let able = self.lenders().filter(|(_, worker)| worker.can_run(&class.need, &class.program));
         let idle = least_loaded.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
-        // Several slots are seldom idle at once, unless a worker has the range to save them for.
+        // A range that needs several slots may always queue: they are seldom idle at once unless the worker saves them for that range.
         if !may_queue && class.need.cpus == 1 {
             return idle;
         }

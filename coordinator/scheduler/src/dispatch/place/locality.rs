@@ -1,7 +1,6 @@
 //! Ranks by data: tasks that map blobs or use large values go to a worker that has the bytes, unless waiting for it costs more than moving them.
 //!
-//! The least loaded worker with room (`roomy`) gets a task unless another worker, the *holder*, has more of its data. In
-//! that case the task goes to:
+//! The least loaded worker with room (`fallback`) gets a task unless another worker, the *holder*, has more of its data. In that case the task goes to:
 //!
 //! | the holder | `roomy` is idle | `roomy` is busy |
 //! |---|---|---|
@@ -9,8 +8,7 @@
 //! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
 //! | finishes later, or at an unknown time | `roomy` | the holder, or waits |
 //!
-//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle worker no longer than the
-//! transfer would take. Links are not measured: all are assumed to carry [`MOVED_BYTES_PER_S`].
+//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle worker no longer than the transfer would take. Links are not measured: all are assumed to carry [`TRANSFER_BYTES_PER_S`].
 //!
 //! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go there (`blobs::locations`).
 //! A partial holder without observations, as after a change of leader, is assumed to have half.
@@ -41,7 +39,7 @@ const TRANSFER_BYTES_PER_S: u64 = 256 << 20;
 /// Maximum number of pending pieces examined for one range. Each takes some microseconds.
 const PIECES_EXAMINED_MAX: usize = 64;
 
-/// Pieces that one range may be made of.
+/// Maximum number of pieces in one range. A piece is a run of tasks that need the same data.
 const PIECES_PER_RANGE_MAX: usize = 64;
 
 /// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
@@ -60,7 +58,7 @@ struct InputData<'a> {
 }
 
 impl Dispatcher {
-    /// `roomy`, or a worker that has more of the data of the batch's next tasks.
+    /// Chooses `fallback`, or a worker that has more of the data of the batch's next tasks.
     pub(super) fn choose_by_locality(
         &mut self,
         now: Instant,
@@ -176,7 +174,7 @@ impl Placer<'_> {
         }
     }
 
-    /// The worker with most of a task's data. `roomy` wins ties.
+    /// The worker with most of a task's data. `fallback` wins ties.
     fn best_holder(&self, class: &Class, fallback: WorkerId, data: &InputData<'_>) -> WorkerId {
         let (mut best, mut lacking) = (fallback, self.missing_bytes(fallback, data));
         let least_loaded = class.workers_below_load(u32::MAX).take(HOLDERS_EXAMINED_MAX);

@@ -1,6 +1,6 @@
 //! Places tasks where the memory that they were measured to need fits.
 //!
-//! Workers protect themselves, so this only saves evictions and waiting. A new leader learns anew.
+//! Workers enforce their own memory limits, so this only avoids evictions and waiting. A new leader starts without measurements.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -16,13 +16,13 @@ use crate::dispatch::handlers::{AttemptHandler, Placer};
 use crate::dispatch::workers::PREFILL;
 use crate::dispatch::workers::classes::ClassId;
 
-/// How long a measured need holds. Workers repeat it with each heartbeat, unless it has become small.
+/// How long a measured need stays valid. Workers repeat it with each heartbeat, unless it has become small.
 const MEASUREMENT_TTL: Duration = Duration::from_secs(10);
 
 /// The memory that the tasks of a batch need.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct MemoryNeed {
-    /// What a worker has last said, and when.
+    /// The latest need that a worker has reported, in bytes, and when.
     measured: Option<(u64, Instant)>,
     /// Tasks that were too large for a worker, each with the memory of that worker.
     exceeded_limits: BTreeMap<u32, u64>,
@@ -59,7 +59,7 @@ impl AttemptHandler<'_> {
         let (had, policy) = (worker.total.memory_bytes, &batch.spec.policy);
         let larger = policy.resources.clone().memory(had.saturating_add(1));
         let Some(active) = self.backlog.get_mut(&origin.batch) else { return false };
-        // An affinity may have led it back to the same worker.
+        // An affinity may have placed the task on the same worker again.
         let is_news = active.memory.exceeded_limits.get(&index).is_none_or(|before| *before < had);
         let moves = policy.idempotent && is_news && self.workers.any_can_run(&larger, &job.program);
         if moves {
@@ -76,7 +76,7 @@ impl Placer<'_> {
         move |worker| self.has_memory(worker, batch, need).then_some(()).ok_or(Wait(None))
     }
 
-    /// What the next task of a batch needs: at most what the largest worker has, which gets to try it.
+    /// The memory that the next task of a batch needs, capped at that of the largest worker so that this worker can still try it.
     pub(super) fn memory_need(&self, class: ClassId, batch: BatchId) -> u64 {
         let Some(active) = self.backlog.get(&batch) else { return 0 };
         let MemoryNeed { measured, exceeded_limits } = &active.memory;

@@ -1,7 +1,6 @@
 //! A task that runs again goes to a worker on which it has not failed, and waits for one if the cluster has one.
 //!
-//! Bad workers may be several, and not known yet. So at first the task takes only a worker on which its function has succeeded,
-//! if there is one or may soon be.
+//! Several workers may be faulty without being known as such. So at first the task accepts only a *proven* worker, one on which its function has succeeded, if there is one or may soon be.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -17,25 +16,25 @@ use crate::dispatch::handlers::Placer;
 use crate::dispatch::health::FunctionHealth;
 use crate::dispatch::workers::Worker;
 
-/// How long after its failure a task waits for a worker on which its function has succeeded. Processes start in less.
+/// How long after its failure a task waits for a worker on which its function has succeeded. This is longer than a process takes to start.
 pub(in crate::dispatch) const PROVEN_WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs of pending tasks that are examined for one range.
 const RUNS_EXAMINED_MAX: usize = 16;
 
-/// The longest range of tasks that run again. Each of them is examined.
+/// Maximum length of a range of retried tasks. It is limited because each task is examined.
 const RANGE_TASKS_MAX: usize = 256;
 
 /// The unfinished tasks of a batch that have been tried.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TriedTasks(BTreeMap<u32, TryHistory>);
 
-/// Where a task has been tried. A new leader knows only that it has.
+/// The workers on which a task has been tried. A new leader knows that the task was tried, but not where.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TryHistory {
-    /// The workers, last one last, each with the streak that its failure was part of.
+    /// The workers, most recent last, each with the number of the streak that its failure was part of.
     failed_on: SmallVec<[(WorkerId, Option<u64>); 1]>,
-    /// Until when it waits for a proof. `None`: counted from this leader's start.
+    /// Until when the task waits for a proven worker. If `None`, the wait counts from this leader's start.
     wait_until: Option<Instant>,
 }
 
@@ -51,7 +50,7 @@ impl TriedTasks {
         self.0.get(&index)
     }
 
-    /// Notes that a task was tried, wherever.
+    /// Marks a task as tried, and returns its history.
     pub(in crate::dispatch) fn mark_tried(&mut self, index: u32) -> &mut TryHistory {
         self.0.entry(index).or_default()
     }
@@ -62,7 +61,7 @@ impl TriedTasks {
 }
 
 impl TryHistory {
-    /// Notes a try on `worker`, after which the task waits for a proof `until` then.
+    /// Records a try on `worker`. The task then waits for a proven worker up to the time `until`.
     pub(in crate::dispatch) fn record_try(
         &mut self,
         worker: WorkerId,
@@ -86,7 +85,9 @@ impl TryHistory {
 /// How well a worker suits a task that runs again, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Suitability {
+    /// The function's last report from this worker had a value.
     Proven,
+    /// The function has neither succeeded nor failed there lately.
     Unproven,
     /// The function has a streak of failures there.
     Failing,
@@ -109,8 +110,7 @@ impl Suitability {
 }
 
 impl Placer<'_> {
-    /// The first pending tasks `within`, in parts that have been tried alike or not at all. Tasks that run again come first, and
-    /// hold up no others.
+    /// Splits the first pending tasks in `within` into parts that were tried on the same workers, or never. Retried tasks come first, but do not hold up the others.
     pub(super) fn split_by_tries(
         &self,
         candidate: Candidate,
@@ -151,7 +151,7 @@ impl Placer<'_> {
         let function = self.function_health(candidate);
         let fit = move |worker| Suitability::of(tried, function, worker);
         let until = tried.wait_until.unwrap_or(self.leader_since + PROVEN_WORKER_TIMEOUT);
-        // Calls that have not run yet go to idle workers, and so tell the sound from the bad.
+        // Calls that have not run yet go to idle workers, which will show whether those workers are healthy.
         let has_fresh = self.backlog.get(&candidate.batch).is_some_and(|active| {
             let last = active.pending.iter().next_back();
             last.is_some_and(|run| active.tries.get(run.end - 1).is_none())

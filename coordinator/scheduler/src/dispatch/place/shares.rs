@@ -1,7 +1,6 @@
 //! Slots are shared between identities first: the next free one goes to the identity that holds the fewest ranges.
 //!
-//! A worker usually has a range queued behind each running one, and that would take the free slot. So while identities compete,
-//! ranges go only to idle slots, and unstarted tasks are taken back from those that hold more than one who waits.
+//! A worker usually has a range queued behind each running one, and that range would take the free slot. So while identities compete, ranges go only to idle slots, and unstarted tasks are retracted from identities that hold more ranges than a waiting identity does.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -23,10 +22,10 @@ const RETRACT_INTERVAL: Duration = Duration::from_millis(100);
 /// The most that an identity's past use counts, so that a newcomer does not win all ties for hours.
 const EXCESS_USE_MAX: Duration = Duration::from_secs(60);
 
-/// What the leader remembers between two decisions.
+/// The fair-share state that persists between placements.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct FairShare {
-    /// How much longer each identity has lately held slots than the others. It breaks ties, as on a single slot.
+    /// How much longer each identity has recently held slots than the others. It breaks ties, for example in a cluster with a single slot.
     excess_use: BTreeMap<String, Duration>,
     next_retract_at: Option<Instant>,
 }
@@ -80,7 +79,7 @@ impl<'a> Shares<'a> {
         self.ranges.get(owner(self.state, job)).copied().unwrap_or(0)
     }
 
-    /// The lowest rank is served first.
+    /// The sort key of a job's identity. The lowest is served first.
     pub(super) fn rank(&self, sharing: &FairShare, job: JobId) -> (u32, Duration) {
         let lead = sharing.excess_use.get(owner(self.state, job));
         (self.ranges_held(job), lead.copied().unwrap_or_default())
@@ -94,7 +93,7 @@ impl<'a> Shares<'a> {
 }
 
 impl Dispatcher {
-    /// Takes unstarted tasks back from the identities that hold more than that of `job`, which waits for a slot.
+    /// Retracts unstarted tasks from the identities that hold more ranges than the owner of `job`, which waits for a slot.
     pub(super) fn retract_for_fairness(&mut self, now: Instant, shares: &Shares<'_>, job: JobId) {
         let held = shares.ranges_held(job);
         if shares.ranges.values().all(|ranges| *ranges <= held) {
@@ -110,7 +109,7 @@ impl Dispatcher {
         let asked = self.attempts.all().iter().filter_map(|(id, attempt)| {
             let is_old = now.since(attempt.assigned_at) >= RETRACT_INTERVAL && attempt.may_retract(now);
             let worker = self.workers.get(&attempt.worker).filter(|_| is_old)?;
-            // Without a queue at its worker, one of its tasks has the slot already.
+            // If the worker has no queue, one of the attempt's tasks is already running and cannot be retracted.
             let has_slot = worker.slots_held(Some(attempt.job)) <= worker.total.cpus;
             let tasks =
                 (attempt.open.len() - attempt.blocked.len()).saturating_sub(has_slot.into());

@@ -1,16 +1,12 @@
 //! How long the next range of a batch is.
 //!
-//! A range should be long enough to amortise its overhead ([`range_ms`]), and short enough that all executors
-//! finish together. So it is at most a fair share of the pending tasks, but at least about a millisecond of run time. Ranges
-//! that turn out too long are split later, by `balance` and by the agent. A range of long results is shorter, because its
-//! worker holds them in memory until they are committed.
+//! A range should be long enough to amortise its overhead ([`range_ms`]), and short enough that all executors finish together. So it is at most a fair share of the pending tasks, but at least about a millisecond of run time. Ranges that turn out too long are split later, by `balance` and by the agent. A range with large results is shorter, because its worker holds them in memory until they are committed.
 
 use allhands_common::limit::{RANGE_MS, range_ms};
 
 /// Run time below which a range is not worth cutting.
 const RANGE_NS_MIN: u64 = 1_000_000;
-/// Tasks shorter than `TINY_NS` are written about as slowly as they run. While more follow, an idle slot costs nothing, and
-/// their ranges have at least `STREAMED_LEAST_NS`.
+/// Tasks shorter than `TINY_TASK_NS` take about as long to submit as to run. While more of them follow, an idle slot costs nothing, so their ranges run for at least `STREAMED_RANGE_NS_MIN`.
 const TINY_TASK_NS: u64 = 10_000;
 const STREAMED_RANGE_NS_MIN: u64 = 5_000_000;
 /// Length of a range without measurements. It is small because each task may take seconds, and fast tasks report back within
@@ -28,14 +24,14 @@ const HISTORY_WEIGHT_MAX: u32 = 3;
 pub(in crate::dispatch) struct Cost {
     /// Nanoseconds a task; `None` until something was measured.
     pub(in crate::dispatch) task_ns: Option<u64>,
-    /// Number of tasks behind the mean. A single task may have waited for a page or a lock.
+    /// Number of tasks that the mean is based on. A single task says little, as it may have waited for a page or a lock.
     weight: u32,
     /// Bytes of an outcome: the recent maximum.
     outcome_bytes: u32,
 }
 
 impl Cost {
-    /// `tasks` tasks ran for `run_us` microseconds.
+    /// Records that `tasks` tasks ran for `run_us` microseconds in total.
     pub(in crate::dispatch) fn record_run_time(&mut self, tasks: u32, run_us: u64) {
         if tasks == 0 {
             return;
@@ -47,7 +43,7 @@ impl Cost {
         self.task_ns = Some((sum_ns / u64::from(self.weight)).max(1));
     }
 
-    /// `tasks` tasks returned `bytes` together.
+    /// Records that `tasks` tasks returned `bytes` in total.
     pub(in crate::dispatch) fn record_outcome_bytes(&mut self, tasks: u32, bytes: usize) {
         let each = u32::try_from(bytes / tasks.max(1) as usize).unwrap_or(u32::MAX);
         self.outcome_bytes = each.max(self.outcome_bytes / 2);

@@ -53,7 +53,7 @@ impl Placer<'_> {
         Some((probe, TaskRange::new(run.start + further, run.start + further + 1)))
     }
 
-    /// The batch's function, if it has failed and its calls may go anywhere.
+    /// The record of the batch's function, if the function has failed and the batch has no affinity.
     pub(super) fn function_health(&self, Candidate { batch, .. }: Candidate) -> Option<&FunctionHealth> {
         if self.health.is_empty() {
             return None;
@@ -67,7 +67,7 @@ impl Placer<'_> {
             return Allowance::Unlimited;
         }
         let is_excluded = function.is_excluded(worker);
-        // For a mere streak, nobody waits for a worker that other jobs keep busy.
+        // Unless this worker is excluded, tasks do not wait for another one that is busy with other jobs.
         let is_available = |other: &Worker| {
             let mut attempts = other.attempts.iter().filter_map(|id| self.attempts.get(id));
             attempts.any(|attempt| attempt.job == candidate.job) || self.has_room(candidate, other)
@@ -79,7 +79,7 @@ impl Placer<'_> {
         if !self.eligible_workers(candidate).any(can_substitute) {
             return Allowance::Unlimited;
         }
-        // A call that must not run twice would be lost.
+        // An excluded worker gets no call that must not run twice, because it would probably fail and could not be retried.
         let batch = self.state.batches.get(&candidate.batch);
         let may_probe = !is_excluded || batch.is_some_and(|batch| batch.spec.policy.idempotent);
         function.due_probe(self.now, worker).filter(|_| may_probe).map_or(Allowance::Nothing, Allowance::OneProbe)

@@ -14,13 +14,13 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::place::Candidate;
 use crate::state::{Batch, TaskStatus, FaultKind};
 
-/// Jobs that are named as the holders of slots: a line of a terminal.
+/// Maximum number of jobs that are listed as holding slots, so that they fit on one line.
 const HOLDERS_MAX: usize = 3;
 
-/// Workers that are named as avoided.
+/// Maximum number of avoided workers that are listed.
 const AVOIDED_MAX: usize = 8;
 
-/// Where a task stands.
+/// The status of a task, and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Explanation {
     /// The cluster has no such batch (any more).
@@ -37,7 +37,7 @@ pub enum Explanation {
     },
     /// Its batch was stopped before it ran.
     Stopped { reason: String },
-    /// It is with a worker.
+    /// The task is queued or running on a worker.
     Assigned {
         worker: WorkerId,
         /// The worker's name, see [`State::worker_name`].
@@ -75,7 +75,7 @@ pub enum Explanation {
     SharesComputation { with: TaskId },
     /// A new leader waits for workers to say what they hold.
     Resuming {
-        /// How many workers.
+        /// The number of workers that have not registered yet.
         workers: usize,
     },
     /// Its client does not read its results.
@@ -160,7 +160,7 @@ impl Dispatcher {
         Explanation::Ended { ending, attempts, name: last.map(|worker| state.worker_name(worker)) }
     }
 
-    /// Where a task stands, and why.
+    /// Explains the status of a task.
     pub fn explain(&self, now: Instant, state: &State, task: TaskId) -> Explanation {
         let Some(batch) = state.batches.get(&task.batch) else {
             return match state.shrunk_job(task) {

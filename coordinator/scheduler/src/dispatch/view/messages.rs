@@ -134,7 +134,7 @@ impl TaskMessages {
 }
 
 impl Dispatcher {
-    /// Stores and forwards messages from a worker's tasks. Of tasks that are not open on that worker, it takes only findings.
+    /// Stores and forwards messages from a worker's tasks. From tasks that are not open on that worker, only findings are accepted.
     pub(in crate::dispatch) fn handle_notes(
         &mut self,
         now: Instant,
@@ -226,7 +226,7 @@ impl Dispatcher {
     }
 }
 
-/// How many lines are lost with a note.
+/// The number of lines that are lost if a note is dropped.
 const fn line_count(note: &Note) -> u32 {
     match note.said {
         TaskMessage::Progress { .. } => 0,

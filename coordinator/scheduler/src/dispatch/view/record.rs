@@ -247,7 +247,7 @@ impl Records {
             }
             (stretch.finished, stretch.end) = (Some(now), Some(end));
         });
-        // The usual attempt ends whole, and has nothing to follow or to join.
+        // Usually an attempt ends as a whole, so there is no other stretch to update or merge.
         if end != EndReason::Ran || self.open_attempts.get(&attempt).is_none_or(|live| live.stretch_numbers.len() == 1) {
             return;
         }

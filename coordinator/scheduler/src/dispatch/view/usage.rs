@@ -1,4 +1,4 @@
-//! What runs now and what it uses, as workers have last said. A new leader starts from nothing.
+//! The running tasks and their resource usage, as workers have last reported them. A new leader starts empty.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -17,7 +17,7 @@ use allhands_common::wire::usage::{
 use crate::State;
 use crate::dispatch::Dispatcher;
 
-/// How long a worker's list holds. One that runs tasks sends a new one every second.
+/// How long a worker's report stays valid. A worker that runs tasks sends a new one every second.
 const REPORT_TTL: Duration = Duration::from_secs(3);
 
 /// A straggler has run this many times as long as its peers did, and at least [`STRAGGLER_MS_MIN`].
@@ -26,6 +26,7 @@ pub(in crate::dispatch) const STRAGGLER_MS_MIN: u64 = 3000;
 
 /// Maximum number of functions whose usage is tracked for one job.
 const FUNCTIONS_PER_JOB_MAX: usize = 64;
+/// Maximum number of functions in a response about all jobs.
 const FUNCTIONS_SHOWN_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
@@ -91,16 +92,18 @@ pub(in crate::dispatch) struct Straggler {
     pub(in crate::dispatch) attempt: AttemptId,
     pub(in crate::dispatch) call: String,
     pub(in crate::dispatch) age_ms: u64,
+    /// The mean run time of the task's peers.
     pub(in crate::dispatch) peers_us: u64,
 }
 
-/// A listed task that has not ended since.
+/// A task that a worker has reported as running, and that has not ended since.
 struct OpenTask<'a> {
     job: JobId,
     worker: WorkerId,
     running: &'a TaskSample,
-    /// The age of its list.
+    /// The age of the report that lists the task.
     report_age_ms: u64,
+    /// The mean run time of the task's peers, if the task is a straggler.
     peers_us: Option<u64>,
 }
 
@@ -154,7 +157,7 @@ impl Dispatcher {
         oldest
     }
 
-    /// The stragglers in a worker's list.
+    /// The stragglers in a worker's latest report.
     pub(in crate::dispatch) fn stragglers_on<'a>(
         &'a self,
         now: Instant,
@@ -176,7 +179,7 @@ impl Dispatcher {
         })
     }
 
-    /// How many attempts of a job run a straggler. `None` if one of its running tasks is none.
+    /// How many attempts of a job run a straggler. `None` if any of the job's running tasks is not a straggler.
     pub(in crate::dispatch) fn straggling_ranges(
         &self,
         now: Instant,
@@ -216,7 +219,7 @@ impl Dispatcher {
             let may_have_peers = batch.ended_count() > 0 || is_inherited_single_call;
             let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);
             let peers_us = measured.or(unmeasured).map(|ns| ns / 1000);
-            // The list's own age does not count: the task may have ended, with its outcome on the way.
+            // The report's own age does not count: the task may have ended, with its outcome on the way.
             let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_FACTOR);
             let peers_us = peers_us.filter(|us| running.age_ms >= least_ms(*us));
             let report_age_ms = now.since(list.at).as_millis() as u64;

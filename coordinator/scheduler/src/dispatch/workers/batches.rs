@@ -38,7 +38,7 @@ impl Workers {
         }
     }
 
-    /// Returns whether the worker has the batch's shared part.
+    /// Lists a worker as a holder of a batch. Returns the flag that says whether it has the batch's shared part.
     fn add_holder(&mut self, id: WorkerId, batch: BatchId) -> Option<&mut bool> {
         Some(self.by_id.get_mut(&id)?.batches.entry(batch).or_insert_with(|| {
             self.batch_holders.entry(batch).or_default().push(id);

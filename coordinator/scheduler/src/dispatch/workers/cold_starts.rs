@@ -20,7 +20,7 @@ impl Worker {
 }
 
 impl Workers {
-    /// Notes which attempts of a worker wait for a start.
+    /// Records which attempts of a worker wait for their program to start.
     pub(super) fn note_starting(&mut self, attempts: &Attempts, id: WorkerId, all: &[AttemptId]) {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
         let mut lent = SortedMap::<JobId, u32>::new();

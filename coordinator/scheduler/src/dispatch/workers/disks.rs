@@ -89,7 +89,7 @@ impl Dispatcher {
         }
     }
 
-    /// Forgets a fault that the worker has stopped to report.
+    /// Forgets a fault that the worker has stopped reporting.
     pub(super) fn expire_disk_fault(&mut self, id: WorkerId) {
         let is_over = |worker: &Worker| {
             let last = worker.bad_disk.as_ref().map(|disk| disk.heartbeat);

@@ -20,7 +20,7 @@ impl Dispatcher {
         self.workers.is_draining(worker)
     }
 
-    /// Handles the wish that a worker repeats with each heartbeat.
+    /// Records whether a worker wants to leave, which it repeats with each heartbeat.
     pub(super) fn note_leaving(&mut self, id: WorkerId, wants_to_leave: bool) {
         let workers = &mut self.workers;
         let may_leave =

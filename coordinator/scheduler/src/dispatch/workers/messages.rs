@@ -143,7 +143,7 @@ impl Dispatcher {
         }
     }
 
-    /// Does what every heartbeat needs. Returns `false` for one that was overtaken.
+    /// Handles the part that all heartbeats have in common. Returns `false` if a newer heartbeat has already arrived.
     fn accept_heartbeat(&mut self, now: Instant, id: WorkerId, number: u64, processed: u64) -> bool {
         let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat)
         else {

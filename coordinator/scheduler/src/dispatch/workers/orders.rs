@@ -19,10 +19,10 @@ const ORDER_DELAY: Duration = Duration::from_millis(5);
 /// Number of non-urgent orders that are sent without further waiting.
 const DELAYED_ORDERS_MAX: usize = 64;
 
-/// Weighted size of a short order: about 60 bytes of head.
+/// Weighted size of a short order, whose header takes about 60 bytes. See [`Workers::order_sized`].
 const ORDER_BYTES: usize = 4 * 60;
 
-/// Whether an order waits for a silent worker. Nothing repeats a release, and it must not overtake an order to keep.
+/// Whether an order stays queued while its worker is absent. Orders that release data are never repeated, and must not overtake an order to keep it.
 const fn is_kept_for_absent_worker(order: &Order) -> bool {
     matches!(
         order,
@@ -55,7 +55,7 @@ impl Workers {
         }
     }
 
-    /// Has the end of this step check whether a worker is due a message.
+    /// Marks a worker so that its orders are flushed at the end of this step.
     pub(super) fn mark_for_flush(&mut self, id: WorkerId) {
         if let Some(worker) = self.by_id.get_mut(&id)
             && !core::mem::replace(&mut worker.to_flush, true)
@@ -126,7 +126,7 @@ impl Workers {
         }
     }
 
-    /// Has a worker's delayed orders sent. They may have been sent already: avoid an empty message.
+    /// Marks a worker for flushing if it still has delayed orders. Otherwise it would get an empty message.
     pub(in crate::dispatch) fn flush_delayed_orders(&mut self, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| !worker.orders.is_empty()) {
             self.mark_for_flush(id);

@@ -1,4 +1,4 @@
-//! The invariants of [`Needs`].
+//! The invariants of [`ChunkNeeds`].
 
 use alloc::format;
 
@@ -9,7 +9,7 @@ use super::{ChunkNeeds, SESSION_RUNS_MAX};
 use crate::dispatch::clients::Clients;
 
 impl ChunkNeeds {
-    /// Runs do not overlap, are counted, and belong to sessions that are known.
+    /// Checks that runs do not overlap, are counted correctly, and belong to known sessions.
     pub(in crate::dispatch) fn check_invariants(&self, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what| violated("what tasks map is of one piece", what);
         let mut counts = SortedMap::new();

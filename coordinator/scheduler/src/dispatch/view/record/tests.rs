@@ -1,4 +1,4 @@
-//! What the record forgets, and what the history gets all the same.
+//! Tests that the history still gets the stretches that the record drops.
 
 use allhands_common::id::{Term, WorkerId};
 use allhands_common::policy::Policy;
