@@ -192,10 +192,9 @@ pub(crate) enum Request {
         at_ms: u64,
         task_us: u32,
     },
-    /// Remove these keys, and reject results of calls with arguments before segment `made`. Replaces a dropped `Publish`.
+    /// Remove these keys, and reject the results of calls whose arguments precede `argument_segment`. Replaces a dropped `Publish`.
     Invalidate { keys: Vec<CacheKey>, argument_segment: SegmentId, pending_refresh: Option<Arc<PendingRefresh>> },
-    /// Remove results until the rest fits `room`, and report how many were removed. Calls made after this request have their
-    /// arguments in segment `since` or later.
+    /// Remove results until the rest fits `limits`, and report how many were removed. Calls made after this request have their arguments in segment `since` or later.
     Reduce {
         owner: Option<String>,
         selection: CacheSelection,
@@ -246,7 +245,7 @@ impl std::fmt::Debug for Responder {
 pub(crate) enum ServiceEvent {
     /// The response to a [`Request::LookUp`].
     LookedUp(LookupResult),
-    /// Results need `blobs`, and no longer need `no_more`.
+    /// Cached results now need `blobs`, and no longer need `released`.
     BlobsChanged { blobs: Vec<BlobRef>, released: Vec<BlobId> },
     /// Results after this key remain to be copied from other coordinators.
     CatchUpFrom(Bound<CacheKey>),
@@ -324,7 +323,7 @@ impl Cache {
         }
     }
 
-    /// Queues a range for lookup. The rest of a partly answered lookup goes `first`.
+    /// Queues a range for lookup. `first` puts it at the front, which is for the rest of a partly answered lookup.
     pub(crate) fn queue_lookup(&mut self, batch: BatchId, range: TaskRange, first: bool) {
         match first {
             true => self.queued_lookups.push_front((batch, range)),
@@ -442,8 +441,7 @@ impl Cache {
         }
     }
 
-    /// Turns a `Publish` into an `Outdate` if too much waits to be published. The results are then not stored, and a refresh
-    /// removes the old ones.
+    /// Turns a `Publish` into an `Invalidate` if too much waits to be published. The results are then not stored, and a refresh removes the old ones.
     fn shed_if_overloaded(&self, request: Request) -> Request {
         let Request::Publish { outcomes, arguments, owner, caching, argument_segment, .. } = &request else {
             return request;
@@ -514,7 +512,7 @@ pub fn query_directory(directory: &Path, request: CacheRequest) -> Result<CacheR
             let (since, responder) = (SegmentId(0), Some(responder));
             cache.send(Request::Reduce { owner: None, selection, limits, now_ms, since, responder });
         }
-        // Keys need an owner.
+        // A key cannot be looked up without an owner, so nothing is found.
         CacheRequest::Find(_) => {}
     }
     drop(cache);

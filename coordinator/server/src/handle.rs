@@ -28,7 +28,7 @@ use crate::shell::links::LinkId;
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_server::entrance";
 
-/// The server's end of the way to a client or a worker.
+/// The server's end of a connection to a client or a worker.
 #[derive(Debug)]
 pub enum Transport<Out, In> {
     /// To another process.

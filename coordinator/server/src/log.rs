@@ -119,7 +119,7 @@ pub enum CoreRequest {
 
 /// Maximum bytes in one `Apply`. It bounds how much the core decodes before it handles its other events.
 pub const APPLY_BYTES_MAX: usize = 8 << 20;
-/// Entries of one `Apply`.
+/// Maximum number of entries in one `Apply`.
 pub const APPLY_ENTRIES_MAX: usize = 256;
 /// Capacity of the request channel: one for the log's current request, and one for a snapshot's.
 pub const CORE_REQUESTS_MAX: usize = 2;

@@ -19,7 +19,7 @@ pub trait Peers: Debug + Send + Sync {
     /// Fetches a piece of a program.
     fn fetch_program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> PeerResponse<'_, Bytes>;
 
-    /// Fetches cached results after a key, from the other's [`ServerHandle::results`](crate::ServerHandle::results).
+    /// Fetches the cached results after a key, from the peer's [`ServerHandle::cache_page`](crate::ServerHandle::cache_page).
     fn fetch_cache_page(&self, of: CoordinatorId, from: Bound<CacheKey>) -> PeerResponse<'_, (LogIndex, Bytes)>;
 }
 

@@ -3,9 +3,9 @@
 /// The identity behind a request, by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Requester {
-    /// An admin, or a coordinator that has checked the rights itself: may ask everything.
+    /// An admin, or a coordinator that has checked the rights itself. It may make any request.
     Operator(String),
-    /// The identity of programs: sees and cancels only the jobs of this name.
+    /// An identity that runs programs. It may see and cancel only its own jobs.
     Owner(String),
 }
 

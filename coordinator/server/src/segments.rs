@@ -43,10 +43,10 @@ use unwritten::UnwrittenSegments;
 pub const FILE_BYTES: u64 = 64 << 20;
 /// Default budget for segment bytes in RAM.
 pub const CACHE_BYTES: usize = 256 << 20;
-/// Longest segment: it arrives in one entry of the log. Above 1 MiB the core makes it a blob.
+/// The maximum size of a segment, which must fit into one entry of the log.
 pub const SEGMENT_BYTES_MAX: usize = allhands_common::limit::ENTRY_BYTES_MAX;
 
-/// The store of segments; clones share it. All calls block on the disk at most, never on each other's I/O when reading.
+/// The store of segments; clones share it. Calls may block on the disk, but reads do not wait for each other's I/O.
 #[derive(Debug, Clone)]
 pub struct Segments {
     shared: Arc<Shared>,
@@ -171,7 +171,7 @@ impl Segments {
         match written {
             Ok(()) => {
                 if Cache::is_worth_caching(length) {
-                    // The copy keeps the cache's budget honest: `bytes` is part of a whole entry.
+                    // `bytes` is a slice of a whole entry, so it is copied. Otherwise the cache would hold more than its budget counts.
                     state.cache.insert(id, Bytes::copy_from_slice(bytes));
                 }
                 Ok(())
@@ -183,7 +183,7 @@ impl Segments {
         }
     }
 
-    /// Stores a segment without writing it: its bytes are at `extent`. Any other copy goes.
+    /// Stores a segment without writing it, as its bytes are already at `extent`. Any other copy is discarded.
     pub fn adopt(&self, head: SegmentHead, extent: Extent) -> Result<(), AppendError> {
         let mut state = self.lock().filter(|state| !state.is_poisoned).ok_or(AppendError::Poisoned)?;
         self.remove(&mut state, head.id);

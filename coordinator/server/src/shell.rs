@@ -62,7 +62,7 @@ pub(crate) const LINK_EVENTS_MAX: usize = 1024;
 /// Messages handled in one step. They share a log entry, and one message to each worker.
 const LINK_EVENTS_PER_STEP_MAX: usize = 256;
 
-/// After this much work the loop lets Raft run. Links on another thread can keep it from ever having to wait.
+/// After working this long, the loop yields to Raft. Links on another thread could otherwise keep it busy indefinitely.
 const BUSY_MAX: Duration = Duration::from_millis(2);
 
 /// Capacity of the action buffer that is kept between steps.
@@ -111,9 +111,9 @@ pub(crate) struct Shell {
     pub(crate) programs: Programs,
     pub(crate) cache: Cache,
     pub(crate) recording: Recording,
-    /// `None` in an embedded cluster.
+    /// Forwards data between peers that cannot reach each other. `None` in an embedded cluster.
     pub(crate) relay: Option<Relay>,
-    /// `None` in an embedded cluster.
+    /// Copies missed cached results from other coordinators. `None` in an embedded cluster.
     pub(crate) catch_up: Option<CatchUp>,
     /// `None` in an embedded cluster.
     pub(crate) credentials: Option<Credentials>,
@@ -468,7 +468,7 @@ impl Shell {
         if self.dispatcher.is_some() || self.applied_leader != Some(leader) {
             return;
         }
-        // After a lapsed lease the term goes on, and a new dispatcher would not expect the entries of the one before it.
+        // A node that has lost its quorum briefly leads again in the same term. It first waits for its entries in flight, which a new dispatcher would not expect.
         if self.next_attempt.0 == term_of(leader) && !self.in_flight.is_empty() {
             return;
         }
@@ -606,7 +606,7 @@ impl Shell {
     ) -> Result<(), AppendError> {
         let Some(extent) = extent else { return self.segments.append(id, bytes) };
         self.segments.adopt(SegmentHead::of(id, bytes), extent)?;
-        // Only a leader is about to send it.
+        // Only a leader will send the segment soon, so only it keeps a copy in RAM.
         if self.is_leader() {
             self.segments.cache_in_ram(id, &Bytes::copy_from_slice(bytes));
         }

@@ -23,7 +23,7 @@ use crate::shell::relay::Relay;
 use crate::shell::trust::Credentials;
 use crate::shell::{Channels, LINK_EVENTS_MAX, Log, Shell};
 
-/// Why the loop does not start, or does not go on.
+/// Why the core loop cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Its segment files cannot be opened.
@@ -84,14 +84,13 @@ pub struct ClusteredConfig {
     pub data_listen: SocketAddr,
     /// Where others reach this machine.
     pub advertised_ip: watch::Receiver<IpAddr>,
-    /// Its cached results.
+    /// The settings of the result cache.
     pub cache: cache::Config,
-    /// Its history.
+    /// Writes the history of jobs.
     pub recorder: Box<dyn Recorder>,
 }
 
-/// Builds the loop of a coordinator. The returned future is the loop. It serves only `core`, over which the log restores the
-/// state, until the log is `up`.
+/// Builds the core loop of a coordinator, and returns it as a future. Until the log arrives on `log_ready`, the loop serves only `core`, over which the log restores the state.
 ///
 /// # Errors
 /// The directory of programs cannot be read.

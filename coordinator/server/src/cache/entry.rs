@@ -6,7 +6,7 @@
 //! Integers are little-endian. `names` is the length of the names. `checksum` is the start of a blake3 over the key and all that
 //! follows `checksum`, so a corrupted result counts as a miss.
 //!
-//! If `logged` is 1, the value is a [`Place`] in the log's files. `check` is still that of the whole result.
+//! If `logged` is 1, the value is a [`LogLocation`] in the log's files. `checksum` is still that of the whole result.
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
@@ -77,7 +77,7 @@ pub(super) struct LogLocation {
 
 #[expect(clippy::big_endian_bytes, reason = "as keys, places must sort by file and offset")]
 impl LogLocation {
-    /// How the bytes of all places in a file begin.
+    /// The prefix that all encoded locations in a file share.
     pub(super) const fn prefix(file: u64) -> [u8; 8] {
         file.to_be_bytes()
     }
@@ -134,12 +134,12 @@ fn encode_with(key: &CacheKey, head: &Head, outcome: Outcome<'_>, tail: &[u8]) -
     bytes
 }
 
-/// Where the value of an encoded result is, unless it is in the result.
+/// Where the value of an encoded result is in the log's files. `None` if it is stored inline.
 pub(super) fn log_location(bytes: &[u8]) -> Option<LogLocation> {
     LogLocation::from_bytes(decode_outcome(bytes).filter(|_| bytes[LOGGED_FLAG_OFFSET] == 1)?.value)
 }
 
-/// Copies a result that has a [`place`] into `whole`. Returns the room for its value.
+/// Copies a result that has a [`log_location`] into `whole`. Returns the slice into which its value must be read.
 pub(super) fn expand<'a>(bytes: &[u8], place: LogLocation, whole: &'a mut Vec<u8>) -> &'a mut [u8] {
     let start = bytes.len() - place.to_bytes().len();
     whole.resize(start + place.length as usize, 0);

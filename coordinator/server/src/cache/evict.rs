@@ -16,7 +16,7 @@ use super::table::Table;
 /// Eviction goes down to this percentage of the limit. Otherwise every new result would cause a full scan.
 const EVICTION_TARGET_PERCENT: u64 = 90;
 
-/// Size limit for one result. A longer one would be evicted at once, along with all others.
+/// Size limit for one result. A larger one would be evicted at once, along with all others.
 pub(super) fn result_bytes_max(config: &Config) -> u64 {
     config.bytes_max.min(config.namespace_bytes_max) / 100 * EVICTION_TARGET_PERCENT
 }
@@ -64,7 +64,7 @@ pub(super) struct EvictionPlan {
     oldest_ms: u64,
     /// Results last used after this hour stay. Those used before it are evicted.
     cutoff_hour: u32,
-    /// Remaining budget for results last used in `hour`, in results and in bytes.
+    /// Remaining budget for results last used in `cutoff_hour`, in results and in bytes.
     results: u64,
     bytes: u64,
 }

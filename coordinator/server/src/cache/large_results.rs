@@ -1,5 +1,4 @@
-//! The thread that imports long results of an embedded cluster into its cache. Writing them would block the service for too
-//! long. Until they are written, lookups find them in the worker's store.
+//! The thread that imports large results of an embedded cluster into its cache. Writing them would block the service for too long. Until they are written, lookups find them in the worker's store.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{self, Sender};

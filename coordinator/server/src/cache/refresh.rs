@@ -22,7 +22,7 @@ impl UnwrittenKeys {
     }
 }
 
-/// Keeps keys in [`Unwritten`]. The writer holds this guard until the results are written or given up.
+/// Keeps keys in [`UnwrittenKeys`]. The writer holds this guard until the results are written or given up.
 #[derive(Debug)]
 pub(crate) struct PendingRefresh {
     keys: Vec<CacheKey>,

@@ -42,14 +42,14 @@ use crate::extent::Extent;
 const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
 /// Published results are written after this long at the latest.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
-/// Published results are written once there are this many, or `BYTES_MAX` of them. That blocks requests for some 10 ms.
+/// Published results are written once there are this many, or `FLUSH_BYTES` of them. That blocks requests for about 10 ms.
 const FLUSH_RESULTS: usize = 2048;
 const FLUSH_BYTES: usize = 4 << 20;
 
 /// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they are in the log.
 const HIT_BYTES_MAX: usize = 1 << 20;
 
-/// Statistics alone are written this rarely, so that a hit costs no write.
+/// How long statistics stay unwritten if nothing else changes, so that a hit costs no write.
 const STATISTICS_FLUSH_DELAY: Duration = Duration::from_mins(1);
 
 /// The state of the service thread.
@@ -64,11 +64,11 @@ pub(super) struct Service {
     /// Changes that are not written yet.
     buffered: Changes,
     buffered_bytes: usize,
-    /// Guards held until `fresh` is written.
+    /// Guards held until `buffered` is written.
     pending_refresh: Vec<Arc<PendingRefresh>>,
-    /// When the oldest result in `fresh` was added.
+    /// When the oldest result in `buffered` was added.
     oldest_result_at: Option<Instant>,
-    /// When the oldest statistics in `fresh` were added.
+    /// When the oldest statistics in `buffered` were added.
     oldest_statistics_at: Option<Instant>,
     /// Functions that this process has seen, by id.
     functions: BTreeMap<u64, CachedFunction>,
@@ -470,7 +470,7 @@ impl Service {
     ) {
         let Publication { arguments, outcomes, extent, held, argument_segment, at_ms, task_us } = publication;
         let function = self.register_function(owner, caching);
-        // A follower sees no lookups.
+        // Publishing counts as a use too, because a follower sees no lookups.
         let count = self.buffered.counts.entry(function).or_default();
         count.used_ms = count.used_ms.max(at_ms);
         let codec = outcomes.segment.codec();
@@ -551,7 +551,7 @@ impl Service {
         let (Some(table), Some(function)) = (self.table(), function) else { return false };
         if self.buffered.results.contains_key(&key) {
             self.flush();
-            // If that write failed, the older result is still in `fresh`.
+            // If that write failed, the older result is still in `buffered`.
             self.buffered.results.remove(&key);
         }
         let result = PendingResult { bytes, blobs, _pending_refresh: pending_refresh };
@@ -572,7 +572,7 @@ impl Service {
         self.large_results.finish();
     }
 
-    /// Writes `fresh`, then evicts if the cache is over its limits.
+    /// Writes `buffered`, then evicts if the cache is over its limits.
     fn flush_and_evict(&mut self) {
         let is_new = !self.buffered.results.is_empty();
         self.flush();
@@ -608,7 +608,7 @@ impl Service {
         }
     }
 
-    /// Handles a disk that refuses all writes. Outdated results stay hidden in `fresh` until a later write removes them.
+    /// Handles a disk that refuses all writes. Outdated results stay hidden in `buffered` until a later write removes them.
     fn hide_outdated(&mut self, table: &Table, error: &str) {
         tracing::warn!(error, "cannot remove stale results from the cache");
         let reader = table.read();

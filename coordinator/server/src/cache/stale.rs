@@ -13,7 +13,7 @@ const KEYS_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(super) struct StaleCalls {
     valid_from: HashMap<CacheKey, SegmentId>,
-    /// The insertions into `since`, oldest first.
+    /// The insertions into `valid_from`, oldest first.
     insertions: VecDeque<(CacheKey, SegmentId)>,
 }
 
@@ -30,7 +30,7 @@ impl StaleCalls {
         }
     }
 
-    /// Whether a call with arguments in segment `made` is stale.
+    /// Whether a call whose arguments are in `argument_segment` is stale.
     pub(super) fn is_stale(&self, key: &CacheKey, argument_segment: SegmentId) -> bool {
         self.valid_from.get(key).is_some_and(|since| argument_segment < *since)
     }

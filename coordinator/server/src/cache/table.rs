@@ -1,9 +1,6 @@
 //! The results on disk, and their statistics.
 //!
-//! One directory holds five tables: results by key, functions by the hash of their names, blobs with their reference counts,
-//! the places of [`logged`] values, and notes about the table itself. A process has one handle, however many clusters it embeds.
-//! Several processes may share a directory, and one writes at a time. Committed changes survive a crash. An unreadable table is
-//! moved aside and replaced by an empty one, since it is only a cache.
+//! One directory holds five tables: results by key, functions by the hash of their names, blobs with their reference counts, the locations of [`logged_values`], and notes about the table itself. A process has one handle, however many clusters it embeds. Several processes may share a directory, and one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and replaced by an empty one, since it is only a cache.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -88,7 +85,7 @@ fn hash_names(names: [&str; 4]) -> u64 {
 pub(super) struct Changes {
     /// New results, encoded. `None` removes a result.
     pub(super) results: HashMap<CacheKey, Option<Vec<u8>>>,
-    /// Results that were used, and the hour.
+    /// The hour in which each result was last used.
     pub(super) last_used: HashMap<CacheKey, u32>,
     /// Changes to the statistics, by function id.
     pub(super) counts: BTreeMap<u64, StatisticsDelta>,
@@ -185,7 +182,7 @@ impl Reader<'_> {
         self.decode(key, self.table.results.get(&self.txn, &key.0).ok()??, buffer)
     }
 
-    /// Likewise, for a result that need not be written yet.
+    /// Like [`Self::get`], for an encoded result that may not be in the table yet.
     pub(super) fn decode<'a>(
         &self,
         key: &CacheKey,
@@ -429,8 +426,7 @@ impl Table {
         self.functions.put(txn, &id.to_le_bytes(), &bytes)
     }
 
-    /// Removes the functions selected by `theirs` that have no results left. Their statistics move to the unnamed function of
-    /// their namespace.
+    /// Removes the selected functions that have no results left. Their statistics move to the unnamed function of their namespace.
     fn remove_empty_functions(&self, is_selected: impl Fn(u64) -> bool) -> Result<(), heed::Error> {
         let mut txn = self.write_txn()?;
         let mut empty = Vec::new();
@@ -468,8 +464,7 @@ impl Table {
         Ok(all)
     }
 
-    /// Removes results of the functions selected by `theirs` until the rest fits `room`. This can take long, so it calls
-    /// `between` every few milliseconds.
+    /// Removes results of the selected functions until the rest fits `limits`. This can take long, so it calls `between` every few milliseconds.
     pub(super) fn reduce(
         &self,
         is_selected: impl Fn(u64) -> bool,
@@ -513,8 +508,7 @@ impl Table {
         Ok(gone)
     }
 
-    /// Calls `show` with each result and its size, in key order, until it returns `false`. Returns the key at which it stopped,
-    /// or `None` at the end of the table.
+    /// Calls `visit` with each result and its size, in key order, until it returns `false`. Returns the key at which it stopped, or `None` at the end of the table.
     fn scan(
         &self,
         from: Bound<CacheKey>,

@@ -46,7 +46,7 @@ impl Cache {
         Some(bytes.clone())
     }
 
-    /// `bytes` must be a buffer of its own.
+    /// Caches a segment. `bytes` must not be a slice of a larger buffer, which it would keep alive.
     pub(super) fn insert(&mut self, id: SegmentId, bytes: Bytes) {
         self.remove(id);
         if bytes.len() > self.budget_bytes {

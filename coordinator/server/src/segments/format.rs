@@ -47,13 +47,13 @@ impl SegmentHead {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentPlace {
     pub head: SegmentHead,
-    /// Number of the file. That of a file of the log has its highest bit set.
+    /// The file's number. Its highest bit is set if it is a file of the log.
     pub file: u64,
     /// Offset of the segment's bytes in the file.
     pub offset: u64,
 }
 
-/// Tells the log's files from segment files in a snapshot.
+/// The bit of a file number that distinguishes the log's files from segment files in a snapshot.
 pub(super) const LOG_FILE_BIT: u64 = 1 << 63;
 
 impl SegmentPlace {

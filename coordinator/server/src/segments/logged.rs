@@ -10,15 +10,15 @@ use bytes::Bytes;
 use super::{ReadError, SegmentHead};
 use crate::extent::Extent;
 
-/// A file of the log has 4 to 8 MiB. With fewer live bytes than this, copying them out is worth its space.
+/// A file of the log has 4 to 8 MiB. If fewer bytes than this are live, they are copied out so that the file can be deleted.
 const LIVE_BYTES_MIN: u64 = 2 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct LoggedSegments {
     segments: BTreeMap<SegmentId, LoggedSegment>,
-    /// By the number of the file.
+    /// The live bytes of each file, by its number.
     live_bytes: BTreeMap<u64, u64>,
-    /// The files up to this number have outlasted a snapshot. The segments of younger ones mostly go by themselves.
+    /// The files up to this number have outlasted a snapshot. Newer ones are not compacted, as most of their segments will soon be discarded.
     last_old_file: Option<u64>,
 }
 
@@ -70,7 +70,7 @@ impl LoggedSegments {
         self.last_old_file = self.live_bytes.keys().next_back().copied();
     }
 
-    /// Some `bytes_max` of the segments in old files that are mostly dead.
+    /// Segments in old files that are mostly dead, up to about `bytes_max` bytes.
     pub(super) fn compaction_candidates(&self, bytes_max: u64) -> Vec<LoggedSegment> {
         let all = self.segments.values().filter(|it| self.is_mostly_dead(it.extent.file.number));
         let some = all.scan(0, |bytes, it| {

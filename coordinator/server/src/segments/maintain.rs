@@ -83,8 +83,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Links the files of these segments into `dir`. Call it in log order, while no segment can be discarded.
-    /// [`Linked::finish`] can be called later.
+    /// Links the files of these segments into `dir`. Call it in log order, while no segment can be discarded. [`LinkedFiles::finish`] can be called later.
     pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<LinkedFiles, MaintainError> {
         let mut state = self.lock_for_write()?;
         state.logged.note_snapshot();

@@ -218,7 +218,7 @@ impl Shell {
                 let (worker, attempt) = (Some(worker), Some(attempt));
                 let failed = Failed { cause, worker, attempt, tries: 1 };
                 let fail = Command::Fail { batch, range, failed };
-                // It is short, so it fits.
+                // This command is small, so it cannot be refused for its size.
                 _ = self.proposals.push(self.now(), fail, Urgency::Awaited);
             }
             other => {

@@ -259,7 +259,7 @@ impl Shell {
         Some(dispatcher.demand(now, &self.state, offer, arch))
     }
 
-    /// Tells a worker to drain, unless it does. Its own report is the proof, so a change of the leader loses nothing.
+    /// Tells a worker to drain, unless it is already draining. Only the worker's own report confirms that, so a change of leader loses nothing.
     fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
         if self.links.worker_link(worker).is_none() {
@@ -278,7 +278,7 @@ impl Shell {
         AdminResponse::InProgress(format!("worker {name} does not react"))
     }
 
-    /// The jobs of the state; with an `owner`, only theirs.
+    /// Summaries of the jobs in the state. With an `owner`, only that owner's jobs are included.
     fn running_jobs(&mut self, owner: Option<&str>) -> AdminResponse {
         let mut all = self.state.summaries();
         if let Some(owner) = owner {

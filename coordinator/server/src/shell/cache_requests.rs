@@ -28,7 +28,7 @@ const LOG_TARGET: &str = "allhands_server::shell::recall";
 /// No further lookups start while this many bytes wait for the log.
 const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 
-/// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
+/// The most tasks that a message may have for its cache hits to be sent before the commit. With more tasks, the latency of a single one does not matter.
 const PEEK_TASKS_MAX: u32 = 64;
 
 /// Cached tasks that have ended, as an `Effect::PublishToCache` reports them.
@@ -47,8 +47,7 @@ pub(crate) struct FinishedTasks<'a> {
 }
 
 impl Shell {
-    /// Has the cache send a client its hits for new executions at once, before they are committed. If the client's previous
-    /// calls were hits, the commit is not hurried either.
+    /// Asks the cache to send a client the hits for its new executions at once, before they are committed. If the client's previous calls were all hits, the commit may be delayed.
     pub(crate) fn peek_cache(
         &mut self,
         owner: &str,
@@ -220,14 +219,14 @@ impl Shell {
         });
     }
 
-    /// The rows for `tasks` in a stored segment whose first task is `of`.
+    /// The rows for `tasks` in a stored segment whose first task is `first_task`.
     fn read_rows(&self, segment: SegmentId, first_task: u32, tasks: TaskRange) -> Option<Rows> {
         let segment = Segment::parse(self.segments.read(segment).ok()?).ok()?;
         let rows = TaskRange::new(tasks.start - first_task, tasks.end - first_task);
         Some(Rows { segment, rows, first: tasks.start })
     }
 
-    /// Gives the tasks `with` the outcome of the task `of`, which has the same key. Consecutive tasks share one command.
+    /// Gives `duplicates` the outcome of the task `original`, which has the same key. Consecutive tasks share one command.
     pub(crate) fn share_outcome(&mut self, original: TaskId, mut duplicates: Vec<TaskId>) {
         let (outcome, timeout_ms) = match self.shareable_outcome(original) {
             Ok(outcome) => outcome,
@@ -300,15 +299,14 @@ impl Shell {
         });
     }
 
-    /// The outcome of `of`, if tasks with the same key may share it: a value, or a failure caused by the function. A timeout
-    /// comes with its limit.
+    /// The outcome of `task`, if tasks with the same key may share it: a value, or a failure caused by the function. A timeout comes with its limit.
     ///
     /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its worker. `Err(false)`: the
     /// result refers to data that only its program has, and so would the next task's.
     fn shareable_outcome(&self, task: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let batch = self.state.batches.get(&task.batch);
         if batch.and_then(|batch| batch.links()).is_some_and(|links| !links.pinned_batches.is_empty()) {
-            // The result may be one of those that hold handles on executions.
+            // The result may contain handles on executions.
             return Err(false);
         }
         let outcome = || {

@@ -1,5 +1,4 @@
-//! Arranges direct links between clients and workers. The leader passes addresses on, and arguments where no link
-//! comes up. It keeps no record of either.
+//! Arranges direct links between clients and workers. The leader forwards addresses, and also arguments if no link can be made. It keeps no record of either.
 
 use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
@@ -17,7 +16,7 @@ impl Shell {
         self.state.protocol >= DIRECT_VERSION
     }
 
-    /// Tells a client that it may use direct links and resident values, if it may.
+    /// Tells a client that it may use direct links and resident values, as far as the protocol allows them.
     pub(super) fn enable_client_features(&self, link: LinkId) {
         if self.allows_direct() {
             self.links.send_to_client(link, ToClient::AllowDirect);
@@ -27,7 +26,7 @@ impl Shell {
         }
     }
 
-    /// Likewise for a registered worker.
+    /// Like [`Self::enable_client_features`], for a registered worker.
     pub(super) fn enable_worker_features(&self, worker: WorkerId) {
         if self.allows_direct() {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
@@ -37,7 +36,7 @@ impl Shell {
         }
     }
 
-    /// Likewise for all peers, after the protocol was raised.
+    /// Tells all clients and workers which features they may use, after the protocol was raised.
     pub(super) fn enable_peer_features(&self) {
         self.links.sessions.values().for_each(|link| self.enable_client_features(*link));
         self.links.registered.keys().for_each(|worker| self.enable_worker_features(*worker));

@@ -60,7 +60,7 @@ impl Shell {
         let clock_ms = wall_clock_ms().saturating_sub(dispatcher.cluster_time(self.now()).0);
         if clock_ms.abs_diff(self.recording.clock_offset_ms) > DRIFT_MS_MAX {
             self.recording.clock_offset_ms = clock_ms;
-            // It is short, so it fits.
+            // This command is small, so it cannot be refused for its size.
             _ = self.proposals.push(self.now(), Command::Clock { clock_ms }, Urgency::Unawaited);
         }
     }
@@ -75,7 +75,7 @@ impl Shell {
         }
     }
 
-    /// Hands over what the dispatcher has observed.
+    /// Passes the details that the dispatcher has collected to the recorder.
     pub(super) fn flush_history(&mut self) {
         let Recording { recorder, clock_offset_ms, due, .. } = &mut self.recording;
         *due = None;

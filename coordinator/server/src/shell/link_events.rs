@@ -108,7 +108,7 @@ impl Shell {
         match &message {
             // Followers accept programs too.
             FromClient::ProgramPiece { program, piece, bytes } => {
-                // On a slow link the client's own signs of life wait behind its chunks.
+                // On a slow link the client's heartbeats queue behind its chunks, so each chunk counts as one.
                 if let (Some(session), Some(_)) = (session, term) {
                     self.events.push(Event::Client { session, owner, message: FromClient::Heartbeat });
                 }

@@ -37,7 +37,7 @@ pub use store::serve;
 use store::{STORE_BYTES_MAX, Store};
 use tree::Tree;
 
-/// The largest program: several times what a debug build of a large one takes.
+/// The size limit of a program. It is several times the size of a large debug build.
 const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 
 /// Chunks of one upload that are asked for and not yet written. Four fill the window of a link; more would only queue in front of
@@ -61,7 +61,7 @@ pub(crate) struct Programs {
     chunk_permits: Arc<Semaphore>,
     /// Clients that have offered a program, and are notified when it is stored.
     subscribers: BTreeMap<ProgramId, BTreeMap<LinkId, Program>>,
-    /// `None` in an embedded cluster.
+    /// The other coordinators; `None` in an embedded cluster.
     pub(super) others: Option<Arc<OtherCoordinators>>,
 }
 
@@ -73,15 +73,15 @@ struct Upload {
     from: LinkId,
     /// Whether the client compresses chunks.
     is_compressed: bool,
-    /// The earlier build against which it does that.
+    /// The earlier build against which the client compresses chunks.
     base: Option<ProgramId>,
     /// The chunks received so far; `None` until the manifest is processed.
     assembly: Option<Arc<Assembly>>,
     /// Missing chunks that were not asked for yet.
     unrequested: VecDeque<u32>,
-    /// Chunks that were asked for and are not written yet, and whether each has come.
+    /// Chunks that were requested and are not written yet, and whether each has arrived.
     requested: BTreeMap<Piece, bool>,
-    /// The bytes of the chunks that have come, as they were sent.
+    /// The total size of the received chunks, before decompression.
     sent_bytes: usize,
 }
 
@@ -234,7 +234,7 @@ impl Shell {
         }
     }
 
-    /// Workers that wait for a program are told that nobody has it.
+    /// Tells the workers that wait for a program that nobody has it.
     fn notify_program_unknown(&mut self, id: ProgramId) {
         for worker in self.programs.waiting.remove(&id).unwrap_or_default().into_keys() {
             self.links.send_to_worker(worker, ToWorker::ProgramUnknown { program: id });
@@ -377,7 +377,7 @@ impl Shell {
         });
     }
 
-    /// Gets a program `from` this coordinator, or else from any, if it is there.
+    /// Fetches a program from the coordinator `from`, or from any that has it if `from` is `None`.
     fn fetch_program(&mut self, id: ProgramId, from: Option<CoordinatorId>) {
         let (Some(store), Some(others)) = (&self.programs.store, &self.programs.others) else {
             return self.fall_back_on_client(id);

@@ -1,9 +1,6 @@
-//! From commands to log entries: everything that arrives while entries are in flight becomes the next
-//! one, within the bounds of `common::limit`.
+//! Groups commands into log entries. Everything that arrives while entries are in flight becomes the next entry, within the bounds of `common::limit`.
 //!
-//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. Outcomes of long
-//! ranges do that too if the log is busy: every entry costs each coordinator a sync, and hundreds of workers report all the time.
-//! On slow disks a command also waits for the rest of its batch, which would otherwise wait for a second sync.
+//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. So do the outcomes of long-running ranges if the log is busy: every entry costs each coordinator a sync, and hundreds of workers report all the time. On slow disks a command also waits for the rest of its batch, which would otherwise wait for a second sync.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,7 +22,7 @@ const ACKNOWLEDGED_BYTES: usize = 24;
 /// Size of a blob that workers must keep: its id, its length and a number.
 const PERSIST_REQUEST_BYTES: usize = 48;
 
-/// Size of a dependency: two ids and a need.
+/// The size of a dependency: two ids and its kind.
 const DEPENDENCY_BYTES: usize = 32;
 
 /// Size of an opened batch without its strings: ids, policy, counts.
@@ -40,12 +37,12 @@ pub(crate) enum EntryError {
     /// The entry is shorter than it says.
     #[error("the entry is truncated: it has only {0} bytes")]
     Truncated(usize),
-    /// Its head is of another version.
+    /// The head of the entry was encoded by another version.
     #[error(
         "the entry was probably written by a newer version of allhands: upgrade this coordinator"
     )]
     Head(#[from] DecodeError),
-    /// Head and bulk do not fit.
+    /// The payload does not have the lengths that the head declares.
     #[error("a log entry's payload does not match its header")]
     Bulk(#[from] bulk::BulkMismatch),
 }
@@ -53,7 +50,7 @@ pub(crate) enum EntryError {
 /// How long a command that nobody waits for may be delayed.
 const UNAWAITED_DELAY_MAX: Duration = Duration::from_millis(20);
 
-/// Outcomes wait for at most this part of their tasks' run time.
+/// Outcomes are delayed by at most their tasks' run time divided by this.
 const RUN_TIME_DIVISOR: u32 = 8;
 
 /// Timers are too coarse for a shorter wait.
@@ -61,7 +58,7 @@ const SPACING_MIN: Duration = Duration::from_millis(2);
 /// The time between the entries of a stream.
 const STREAM_SPACING: Duration = Duration::from_millis(8);
 
-/// Quicker commits cost less than waiting for more commands.
+/// A command waits for the rest of its batch only if commits take at least this long. With quicker commits, a second one costs less than the wait.
 const SLOW_COMMIT: Duration = Duration::from_millis(3);
 
 /// How soon a command must be proposed.
@@ -73,6 +70,7 @@ pub(crate) enum Urgency {
     Partial,
     /// It is one of a stream of calls or outcomes, and the slots have other work meanwhile.
     Streamed,
+    /// Nobody waits for its commit.
     Unawaited,
 }
 
@@ -82,9 +80,9 @@ pub(crate) struct Proposals {
     waiting: VecDeque<(Command, usize)>,
     /// Total size of the waiting commands.
     bytes: usize,
-    /// Whether somebody waits for one of them.
+    /// Whether somebody waits for the commit of a queued command.
     is_awaited: bool,
-    /// When they are proposed even if nobody waits for them.
+    /// When the queued commands are proposed even if nobody waits for them.
     due: Option<Instant>,
     /// When the last entry went to a replicated log.
     pub(super) replicated_at: Option<Instant>,
@@ -133,7 +131,7 @@ impl Proposals {
     /// Notes that the last entry is committed.
     pub(crate) fn record_commit(&mut self, now: Instant) {
         let elapsed = self.replicated_at.map_or(Duration::ZERO, |at| now.since(at));
-        // One stall says nothing about the disks.
+        // The estimate rises slowly, because a single stall does not mean that the disks are slow.
         self.commit_time = elapsed.min(self.commit_time + SLOW_COMMIT / 4);
     }
 

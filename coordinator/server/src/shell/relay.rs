@@ -62,7 +62,7 @@ struct Threads(Option<Runtime>);
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // A plain drop would block, which a task must not.
+        // Dropping a runtime blocks, which is not allowed in an async task.
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }
@@ -101,7 +101,7 @@ impl Relay {
         let runtime = node::runtime()?;
         let handle = runtime.handle().clone();
         let _threads = Threads(Some(runtime));
-        // Raft shares the caller's thread, which therefore must not wait for a new one to get a core.
+        // Bind on this thread: Raft shares it, so it must not block until a new thread is scheduled.
         let _inside = handle.enter();
         let endpoint = bind(self.identity.clone(), self.listen)?;
         let bound = endpoint.local_address()?;
@@ -140,7 +140,7 @@ async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, p
 }
 
 impl Shell {
-    /// The name and address of the relay, which this starts; `None` if it cannot run.
+    /// Starts the relay if needed, and returns its name and address; `None` if it cannot run.
     pub(crate) fn relay_holder(&mut self) -> Option<Holder> {
         let running = self.relay.as_mut()?.ensure_running().inspect_err(|error| {
             tracing::error!(

@@ -10,7 +10,7 @@ use allhands_scheduler::Job;
 
 use crate::shell::Shell;
 
-/// What this leader has heard from programs.
+/// What programs have reported to this leader.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     by_session: BTreeMap<SessionId, SessionReport>,
@@ -22,7 +22,7 @@ pub(crate) struct Reports {
 
 #[derive(Debug, Default)]
 struct SessionReport {
-    /// `None` also for a program of a release that tells no plan.
+    /// The number of tasks that the program plans. `None` if it is unknown, or if the program's release does not report it.
     planned_tasks: Option<u64>,
     exit: Option<Exit>,
     has_detached: bool,
@@ -66,7 +66,7 @@ impl Shell {
         let empty = SessionReport::default();
         let reported = self.recording.reports.by_session.get(&session).unwrap_or(&empty);
         let exit = reported.exit.clone().or_else(|| (!reported.has_detached).then_some(Exit::Lost));
-        // A program that leaves in order has withdrawn the calls that it has not sent.
+        // A program that exits cleanly has withdrawn its unsent calls, so the plan counts only if the program was lost.
         let total = reported.planned_tasks.filter(|_| matches!(exit, Some(Exit::Lost)));
         let ends = |job: &Job| job.session == session && job.detached.is_none();
         for (job, _) in self.state.jobs.iter().filter(|(_, job)| ends(job)) {
@@ -75,7 +75,7 @@ impl Shell {
         }
     }
 
-    /// Records what a detached job has used, when it is over. No program's end does that.
+    /// Records the resource usage of a detached job when it ends, since no program's exit records it.
     pub(super) fn record_job_usage(&self, job: JobId) {
         if let Some(recorder) = &self.recording.recorder
             && !self.recording.reports.recorded.contains(&job)
@@ -92,7 +92,7 @@ impl Shell {
         Report { used: used.collect(), ..Report::default() }
     }
 
-    /// Adds their reports to the summaries of jobs that the state has.
+    /// Fills in the report of each summary whose job is still in the state.
     pub(super) fn add_reports(&mut self, summaries: &mut [Summary]) {
         let stragglers = self.dispatcher.as_ref().map(|it| it.stragglers(self.now(), &self.state));
         let Reports { by_session, with_nested_calls, .. } = &mut self.recording.reports;

@@ -34,9 +34,9 @@ impl Shell {
 
     /// The worker that keeps the copies of a job's values for `worker`: the next one by id, on another machine if there is one.
     ///
-    /// With one partner each, few pairs of workers have values that go if both are lost together.
+    /// Each worker has a single partner, so that few pairs of workers lose values if both fail at once.
     pub(super) fn partner(&self, worker: WorkerId, job: JobId) -> Option<WorkerId> {
-        // The results of a detached job survive the loss of all workers.
+        // A detached job gets no partner, because its results must survive the loss of all workers.
         let job = self.state.jobs.get(&job).filter(|job| job.detached.is_none())?;
         if !self.state.allows_residents() || !self.links.sessions.contains_key(&job.session) {
             return None;

@@ -1,6 +1,6 @@
 //! Encodes and decodes snapshots on another thread, because a large state takes longer than Raft's lease.
 //!
-//! The state itself goes there, since a copy would take as long. So the core loop waits, while Raft's heartbeats go on.
+//! The state is moved to that thread, since copying it would take as long as encoding it. So the core loop waits, while Raft's heartbeats continue.
 
 use std::ops::ControlFlow;
 

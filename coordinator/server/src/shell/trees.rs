@@ -18,7 +18,7 @@ impl Shell {
         }
         match (client, message) {
             (Some(client), message) => _ = client.out.send(ToClient::Tree(worker, message)),
-            // The program of an attached job comes back, or the job ends.
+            // Only a detached or unknown job gets an error. Otherwise the program reconnects, or the job ends.
             (None, ToProgram::Want { tree, .. })
                 if job_state.is_none_or(|job| job.detached.is_some()) =>
             {

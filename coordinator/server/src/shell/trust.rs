@@ -188,7 +188,7 @@ impl Shell {
         };
         let waiter = TrustWaiter::Joiner(responder, reply);
         let Some(token) = standing else { return self.propose_trust(change, waiter) };
-        // The state has the standing token only for this one use, so it ends when the coordinators' files no longer name it.
+        // The standing token is added to the state only for this one use, so it stops working once the coordinators' files no longer name it.
         _ = self.proposals.push(
             self.now(),
             Command::Trust(TrustChange::AddToken { id, token, at }),
@@ -269,7 +269,7 @@ impl Shell {
         let command = Command::Trust(change.clone());
         match self.proposals.push(self.now(), command, Urgency::Awaited) {
             Ok(()) => self.trust_waiters.push((change, waiter)),
-            // The command is short, so this does not happen. The requester would ask again.
+            // The command is too small to be refused. If it were, the requester would retry.
             Err(_) => drop(waiter),
         }
     }

@@ -14,9 +14,10 @@ const TRIM_TIME_SLICE: Duration = Duration::from_millis(20);
 /// How often files are checked again that cannot be trimmed yet, because others still have a link to them.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The state of the cache's hard links to the log's files.
 #[derive(Debug, Default)]
 pub(super) struct LogLinks {
-    /// Whether the file system can trim them. `None` until the first.
+    /// Whether the file system can trim linked files. `None` until the first link is attempted.
     is_supported: Option<bool>,
     /// The file that was linked last, and whether that succeeded.
     last_linked: Option<(u64, bool)>,
@@ -32,7 +33,7 @@ impl LogLinks {
 }
 
 impl Service {
-    /// Keeps the `length` bytes at `extent`. After `None` they must be copied.
+    /// Keeps the `length` bytes at `extent` by linking their file. If this returns `None`, the caller must copy them.
     pub(super) fn link(&mut self, extent: &Extent, length: usize) -> Option<LogLocation> {
         let (table, file) = (self.table()?, extent.file.number);
         if self.links.last_linked.is_none_or(|(last, _)| last != file) {
@@ -56,13 +57,13 @@ impl Service {
         }
     }
 
-    /// Goes on with a round over the files that may have unused space.
+    /// Continues a pass over the files that may have unused space.
     fn trim(&mut self) {
         let Some(table) = self.table() else { return };
-        // The table does not know the places of these yet.
+        // Buffered results are written first, because the table does not know their locations yet.
         if self.oldest_result_at.is_some() {
             self.flush_and_evict();
-            // Eviction lets further results in.
+            // Further results may have been published during the eviction.
             self.flush();
         }
         let (begun, mut from) = (Instant::now(), self.links.next_trim.map_or(0, |(_, from)| from));

@@ -79,7 +79,7 @@ impl Table {
         })
     }
 
-    /// Records what the table [lacks](Self::lacks).
+    /// Saves the [catch-up cursor](Self::catch_up_cursor).
     ///
     /// # Errors
     /// The write fails.

@@ -22,7 +22,7 @@ use crate::segments::SEGMENT_BYTES_MAX;
 #[derive(Debug)]
 pub(super) struct LoggedValues {
     directory: PathBuf,
-    /// The keys are a [`Place`] and the key of its result: equal values of one segment share their bytes.
+    /// Each key is a [`LogLocation`] followed by the key of its result, because equal values of one segment share a location.
     locations: Database<Bytes, Unit>,
     /// The files that may have unused space.
     untrimmed: Mutex<BTreeSet<u64>>,
@@ -73,13 +73,13 @@ impl Table {
         file.free(0..PAGE_BYTES)
     }
 
-    /// Keeps a file of the log. Results must use it before it is [trimmed](Self::trim).
+    /// Keeps a file of the log through a hard link. The results that use it must be written before it is [trimmed](Self::trim).
     pub(in crate::cache) fn link(&self, file: &LogFile) -> io::Result<()> {
         let path = self.logged.path(file.number);
         self.logged.untrimmed().insert(file.number);
         match fs::hard_link(&file.path, &path) {
             Ok(()) => RealDisk.sync_directory(&self.logged.directory),
-            // In a restored backup, the two are no longer one file.
+            // The link may exist already. Its inode is compared, because a restored backup has two separate files.
             Err(_) if fs::metadata(&path)?.ino() == fs::metadata(&file.path)?.ino() => Ok(()),
             Err(error) => Err(error),
         }
@@ -90,7 +90,7 @@ impl Table {
         self.logged.untrimmed().range(from..).next().copied()
     }
 
-    /// Frees what no written result uses of a file, unless the log or a snapshot still has it.
+    /// Frees the parts of a file that no written result uses, unless the log or a snapshot still links to the file.
     pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
         self.logged.untrimmed().remove(&number);
         let (txn, path) = (self.env.read_txn()?, self.logged.path(number));
@@ -104,7 +104,7 @@ impl Table {
             return Ok(());
         }
         let (file, mut used_end) = (File::options().write(true).open(path)?, 0);
-        // The kernel would write zeros to a part of a page.
+        // Only whole pages are freed, because the kernel would write zeros to a partial page.
         let free = |start: u64, end: u64| {
             let pages = start.next_multiple_of(PAGE_BYTES)..end - end % PAGE_BYTES;
             if pages.is_empty() { Ok(()) } else { file.free(pages) }

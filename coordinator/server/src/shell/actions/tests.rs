@@ -1,4 +1,4 @@
-//! What no entry can hold is refused, and nothing of it stays.
+//! Tests that a command that is too large for a log entry is refused, and leaves nothing behind.
 
 use allhands_common::id::{CoordinatorId, JobId, LogIndex, RequestId};
 use allhands_common::policy::{BatchSpec, Policy};

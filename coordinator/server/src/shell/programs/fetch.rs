@@ -16,8 +16,7 @@ use super::PROGRAM_BYTES_MAX;
 use crate::peers::OtherCoordinators;
 
 impl OtherCoordinators {
-    /// Fetches a program into `dir` `from` one coordinator, or else from the first that has it. Returns its manifest, or
-    /// `None` if none of them delivers it.
+    /// Fetches a program into `dir` from the coordinator `from`, or from the first that has it if `from` is `None`. Returns its manifest, or `None` if no coordinator delivers it.
     ///
     /// # Errors
     /// The program cannot be stored.

@@ -21,7 +21,7 @@ use crate::shell::Shell;
 /// workers acknowledge them. Eight keep a network busy even if some go to slow workers.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 8;
 
-/// Up to this length a program, such as a script, costs less to send than a connection between two workers.
+/// Sending a program of up to this size, such as a script, costs less than opening a connection between two workers.
 const SMALL_PROGRAM_BYTES_MAX: u64 = 64 << 10;
 
 /// A chunk that holds its permit until QUIC drops it, which is when the worker has acknowledged it.
@@ -53,7 +53,7 @@ impl Shell {
                 return self.links.send_to_worker(worker, message);
             }
             Piece::Chunk(chunk) => chunk,
-            // Only clients are asked for these.
+            // Compressed pieces are requested only from clients.
             Piece::Compressed { .. } => return,
         };
         // A strong sender would keep a dismissed link open.

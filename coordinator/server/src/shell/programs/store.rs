@@ -23,7 +23,7 @@ pub(super) struct Store {
     dir: PathBuf,
     bytes_max: u64,
     programs: BTreeMap<ProgramId, StoredProgram>,
-    /// Counts uses.
+    /// A logical clock that advances at each use of a program.
     clock: u64,
 }
 
@@ -52,7 +52,7 @@ impl Store {
                 None => fs::remove_file(entry.path())?,
             }
         }
-        // The order of arrival stands in for the order of use before the start.
+        // Uses before this process started are unknown, so modification times approximate their order.
         found.sort();
         let mut store = Self { dir, bytes_max, programs: BTreeMap::new(), clock: 0 };
         for (_, id, bytes) in found {

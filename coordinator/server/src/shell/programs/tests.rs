@@ -1,4 +1,4 @@
-//! Programs that come, were there before, are not what their name says, or too large.
+//! Tests of programs that are uploaded, found at start, corrupt or too large.
 
 use std::fs;
 use std::path::Path;

@@ -12,7 +12,7 @@ use allhands_common::id::WorkerId;
 /// The workers that have asked for one program.
 #[derive(Debug, Default)]
 pub(super) struct Tree {
-    /// The worker at `n` is below the one at `(n - 1) / 2`.
+    /// The parent of the worker at index `n` is at `(n - 1) / 2`.
     workers: Vec<WorkerId>,
     /// Each worker's place in `workers`, and how often it has asked.
     positions: BTreeMap<WorkerId, (usize, usize)>,
