@@ -19,7 +19,7 @@ use crate::error::from_cluster_error;
 use crate::fork::ProcessLocal;
 use crate::wait::run_interruptibly;
 
-/// For fewer pages the system call of [`byte_array`] does not pay.
+/// Below this size, prefaulting the pages in [`byte_array`] costs more than it saves.
 const PREFAULT_BYTES_MIN: usize = 16 << 10;
 
 #[pyclass(frozen, weakref, module = "allhands._native")]
@@ -111,8 +111,7 @@ pub(crate) fn address_of(buffer: PyBuffer<u8>) -> usize {
 
 pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
-    // SAFETY: `buffer` keeps these bytes where they are. Python cannot keep other threads from writing them, as with a
-    // mapped file: the store compares its copy with what it has hashed, and fails then. A plain copy has some of both.
+    // SAFETY: `buffer` keeps these bytes in place. As with a mapped file, other threads may write them meanwhile. The store then fails, because it compares its copy with what it has hashed. A plain copy gets a mix of old and new bytes.
     Ok(unsafe { bytes.as_ref() })
 }
 
@@ -132,7 +131,7 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
     Ok(array.into_any())
 }
 
-/// Mapped bytes: those of everybody, or a copy on write.
+/// Mapped bytes, either shared and read-only or private and copy-on-write.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Map {
     shared: Option<ProcessLocal<Shared<[u8]>>>,

@@ -11,7 +11,7 @@ use crate::function::Function;
 use crate::options::Options;
 use crate::wait::run_interruptibly;
 
-/// A [`CacheStep`]. Its arguments have the places of those of `function::run`, so that its key is the same.
+/// The function that a [`CacheStep`] calls. Its arguments are in the same positions as those of `function::run`, so that both have the same cache key.
 fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
     outcome
 }
@@ -92,7 +92,7 @@ impl Results {
             let call = self.call(outcome, key, &settings);
             match step {
                 CacheStep::Find | CacheStep::Reserve => call.submit(),
-                // Other callers wait for these.
+                // These steps get the highest priority, because other callers wait for them.
                 _ => call.refresh().priority(i16::MAX).submit(),
             }
         };

@@ -1,4 +1,4 @@
-//! `delayed`, which runs for each call. In Python it takes twice as long.
+//! Implements `delayed` natively, because it runs for each call and takes twice as long in Python.
 
 use std::cell::{Cell, RefCell};
 
@@ -47,11 +47,10 @@ pub(crate) fn delayed(function: &Bound<'_, PyAny>) -> PyResult<Py<Delayed>> {
 }
 
 thread_local! {
-    /// How many [`Reading`]s there are.
+    /// The number of live [`IterationGuard`]s on this thread.
     static READING: Cell<usize> = const { Cell::new(0) };
 
-    /// What [`delayed`] has made last: a generator asks for the same with each call. Kept only while one is read, as it holds its
-    /// function. Dropping it may run any code, so it must not be borrowed then.
+    /// The last result of [`delayed`], cached because a generator passes the same function for each call. It keeps that function alive, so it is cached only during an iteration. Dropping it may run any code, so it must not be borrowed then.
     static LAST: RefCell<Option<Py<Delayed>>> = const { RefCell::new(None) };
 }
 

@@ -1,4 +1,4 @@
-//! The variables and files around tasks on other machines.
+//! The environment variables and files that tasks see on other machines.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

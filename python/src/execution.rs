@@ -1,4 +1,4 @@
-//! What calls carry and return, and waiting for it.
+//! The arguments and outcomes of calls, and the handles with which Python waits for them.
 
 use std::sync::mpsc::sync_channel;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use crate::error::{from_cluster_error, from_task_error};
 use crate::fork::ProcessLocal;
 use crate::wait::{duration, interruptible};
 
-/// A pickle, and what it refers to. The cluster sees the handles, and keeps what they name.
+/// A pickle with handles on the arrays and executions that it refers to. The handles are outside the pickle, so that the cluster keeps their data.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Parcel {
     pickle: ByteBuf,
@@ -23,9 +23,9 @@ pub(crate) struct Parcel {
     executions: Vec<Handle>,
 }
 
-/// A parcel from Python, ...
+/// A parcel as Python passes it in.
 pub(crate) type ParcelFromPython<'py> = (Bound<'py, PyBytes>, Vec<Py<Array>>, Vec<Py<Execution>>);
-/// ... and for it.
+/// A parcel as it is returned to Python.
 pub(crate) type ParcelToPython<'py> = (Bound<'py, PyBytes>, Vec<Array>, Vec<Execution>);
 
 impl Parcel {
@@ -60,14 +60,14 @@ impl Handles {
 /// An exception of a task.
 #[derive(Deserialize)]
 pub(crate) struct Raised {
-    /// For those who do not unpickle.
+    /// The exception as text, for readers that do not unpickle it.
     pub(crate) text: String,
     pub(crate) retry: bool,
     pub(crate) parcel: Parcel,
 }
 
 impl Raised {
-    /// The exception that the running task ends with. The history shows `text`.
+    /// Creates the exception that the running task ends with, and records `text` for the history.
     pub(crate) fn record(text: String, retry: bool, parcel: Parcel) -> Self {
         let first_line = text.lines().next().unwrap_or_default().to_owned();
         interpreter::note_error(text);
@@ -76,7 +76,7 @@ impl Raised {
 }
 
 impl Serialize for Raised {
-    /// The cluster makes its messages by serde too. They get the text alone.
+    /// The cluster builds its error messages with a human-readable serializer, which gets only the text.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match serializer.is_human_readable() {
             true => self.text.serialize(serializer),
@@ -111,7 +111,7 @@ impl Execution {
         py.detach(|| Ok(self.0.get()?.done()))
     }
 
-    /// Whether it has ended with an error. A value is not fetched.
+    /// Whether the task has ended with an error. This does not fetch its value.
     fn failed(&self, py: Python<'_>) -> PyResult<bool> {
         py.detach(|| self.0.get().map(|handle| handle.done() && handle.error().is_some()))
     }
@@ -119,13 +119,13 @@ impl Execution {
     fn cancel(&self) -> bool {
         let Ok(handle) = self.0.get() else { return false };
         if !is_executor() {
-            // It may have failed just now. With a handle on it the program does not report that at its end.
+            // The task may have just failed. Registering a callback keeps the program from reporting that failure at exit.
             handle.on_done(drop);
         }
         handle.cancel()
     }
 
-    /// Waits for its end for at most `seconds`. A task keeps its slot meanwhile.
+    /// Waits at most `seconds` for the execution to end. A calling task keeps its slot meanwhile.
     fn linger(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
         let (handle, (sender, receiver)) = (self.0.get()?, sync_channel(1));
         py.detach(move || {

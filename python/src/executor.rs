@@ -17,10 +17,10 @@ use crate::{outcome, plain};
 /// The runner, and the namespace of `sys`.
 static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 
-/// Whether the running task has logged or warned. That has to go with its result.
+/// Whether the running task has logged or warned. Such output must be sent with its result.
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
-/// After so many calls of a batch, half lines are flushed every few milliseconds: a flush takes as long as a short call.
+/// Output is flushed after each of this many first calls of a batch. Later it is flushed only every few milliseconds, because a flush takes as long as a short call.
 const EAGER_FLUSH_CALLS: u64 = 1000;
 
 thread_local! {
@@ -112,13 +112,13 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
             Some((text, retry)) => Err(Raised::record(text, retry, parcel)),
         })
     });
-    // The executor makes the task's failure of a panic.
+    // The executor catches the panic, and reports it as the task's failure.
     outcome.unwrap_or_else(|error| {
         panic!("allhands failed while running a Python task or sending its result: {error}")
     })
 }
 
-/// Runs a call of a run: one string of plain arguments, or the strings that `Run::append` writes. A key may follow.
+/// Runs one call of a `Run`. `strings` has one string of plain arguments, or the strings that `Run::append` writes. A cache key may follow.
 pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let batch = interpreter::batch();
     let status = Python::attach(|py| {
@@ -129,7 +129,7 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
             return run_plain(function.bind(py), arguments, out);
         }
         READY.take();
-        // To decode may fetch arrays, which must not stop other threads.
+        // Decoding may fetch arrays, so the GIL is released meanwhile.
         let decode = |handles| py.detach(|| interpreter::decode::<Handles>(handles));
         let handles = match strings.get(3).copied().map(decode).transpose() {
             Ok(handles) => handles.unwrap_or_default(),
@@ -161,10 +161,10 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
     })
 }
 
-/// What the runner gives for a call of a run.
+/// What the Python runner returns for one call of a `Run`.
 #[derive(FromPyObject)]
 enum RunnerOutput<'py> {
-    /// A value that may be plain.
+    /// A return value that may fit the plain encoding.
     Plain((Bound<'py, PyAny>,)),
     Ended(outcome::PickledOutcome<'py>),
 }
@@ -218,7 +218,7 @@ fn check_context() {
     interpreter::lend_context::<Vec<Parcel>>();
 }
 
-/// What a task has printed precedes its result, even half a line.
+/// Flushes stdout and stderr, so that a task's output precedes its result, even a partial line.
 fn flush(py: Python<'_>) {
     let Some((_, sys)) = RUNNER.get() else { return };
     for name in [intern!(py, "stdout"), intern!(py, "stderr")] {
@@ -228,7 +228,7 @@ fn flush(py: Python<'_>) {
     }
 }
 
-/// The arguments of a call of a run, as people see them.
+/// Formats the arguments of one call of a `Run` for display.
 pub(crate) fn row_text(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
     let plain = |arguments| {
         Python::attach(|py| {
@@ -243,7 +243,7 @@ pub(crate) fn row_text(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
     }
 }
 
-/// The time to a few milliseconds: to read the exact clock takes as long as a short call.
+/// The current time, accurate to a few milliseconds. Reading the exact clock takes as long as a short call.
 fn coarse_now() -> Timespec {
     clock_gettime(ClockId::MonotonicCoarse)
 }

@@ -1,5 +1,4 @@
-//! What the child of a fork inherits is its parent's. The child neither uses nor drops it: that would wait for threads that
-//! it lacks, or remove its parent's files.
+//! Guards objects that a forked child inherits from its parent. The child neither uses nor drops them: that would wait for threads that it lacks, or remove its parent's files.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -15,7 +14,7 @@ pub(crate) fn forked() {
     FORKS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Makes room for a session of the child. Not at the fork: this takes locks, and most children never call.
+/// Forgets the parent's session, so that a forked child can open its own. This is not done at the fork, because it takes locks and most children never use the cluster.
 pub(crate) fn forget_parent() {
     static HANDLED_FORKS: AtomicU32 = AtomicU32::new(0);
     let forks = FORKS.load(Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Python's functions as the cluster names them, and their single calls.
+//! Registers Python functions with the cluster, and submits single calls of them.
 
 use std::sync::LazyLock;
 
@@ -11,19 +11,19 @@ use crate::executor::{row_text, run_row, run_single};
 use crate::job::Detached;
 use crate::options::Options;
 
-/// Arguments of [`run`], a bit each.
+/// Bit masks for the arguments of [`run`].
 const PARCELS_ARGUMENT: u8 = 1;
 const AWAITED_ARGUMENT: u8 = 2;
 const TEXT_ARGUMENT: u8 = 8;
 
-/// A single call. It starts when `_awaited` have ended. `_key` is all that the cache sees of it, and `_text` all that people do.
+/// Runs a single call, once the executions in `_awaited` have ended. The cache identifies the call by `_key` alone, and users see it as `_text`.
 ///
 /// Its path is part of the keys of cached results, so it keeps its name and its module.
 fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String, _text: String) -> Outcome {
     run_single(parcels)
 }
 
-/// What runs the calls of a run.
+/// The function that executes the calls of a `Run`.
 pub(crate) fn row_function() -> UntypedFunction {
     static FUNCTION: LazyLock<UntypedFunction> =
         LazyLock::new(|| Function::new(String::new(), None).0.untyped(run_row, row_text));

@@ -12,7 +12,7 @@ use crate::execution::{Execution, Handle};
 use crate::fork::ProcessLocal;
 use crate::wait::{run_interruptibly, duration, interruptible};
 
-/// A job that takes calls.
+/// A detached job to which this program can still submit calls.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Detached(ProcessLocal<Mutex<Option<allhands::Detached>>>, #[pyo3(get, name = "id")] u64);
 
@@ -79,14 +79,14 @@ impl Job {
 
     fn results(&self) -> PyResult<JobResults> {
         let (job, reading) = (Arc::clone(self.0.get()?), Arc::clone(&self.1));
-        // This job and this call have one each.
+        // This job and this call hold one reference each, so a third belongs to another reader.
         if Arc::strong_count(&reading) > 2 {
             return Err(cluster_error(
                 "another iterator is already reading this job's results: finish that one first",
             ));
         }
         let (sender, receiver) = sync_channel(1);
-        // A wait for the next result cannot be interrupted.
+        // Another thread reads, because the wait for the next result cannot be interrupted.
         let read = move || {
             _ = interpreter::results(&job).try_for_each(|ended| sender.send(ended));
             drop((reading, job, sender));

@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 use crate::error::invalid_options;
 use crate::wait::duration;
 
-/// Calls with the same one share their `n_jobs`.
+/// Calls that have the same `Cap` share one `n_jobs` limit.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Cap(CallNumber);
 
@@ -21,11 +21,11 @@ impl Cap {
     }
 }
 
-/// Times are seconds, and 0 is no limit.
+/// The options of calls. Times are in seconds, and 0 means no limit.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Options {
     pub(crate) settings: Settings,
-    /// The key among whose calls only the newest runs.
+    /// Among the calls with this key, only the newest runs.
     pub(crate) defer: Option<String>,
 }
 

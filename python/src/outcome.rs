@@ -22,16 +22,16 @@ use crate::plain;
 
 const PICKLED: u8 = 0;
 
-/// What NumPy and Arrow like.
+/// The buffer alignment that NumPy and Arrow prefer.
 const ALIGNMENT: usize = 64;
 
-/// What the runner makes of a call: a parcel, its buffers, and of an exception its text and whether it may be tried again.
+/// The runner's result for a call: a parcel, its buffers and, for an exception, its text and whether the call may be retried.
 pub(crate) type PickledOutcome<'py> = (ParcelFromPython<'py>, Vec<PyBuffer<u8>>, Option<(String, bool)>);
 
 /// An outcome as the program reads it.
 pub(crate) enum DecodedOutcome<'py> {
     Plain(Bound<'py, PyAny>),
-    /// Whether the call has returned, its parcel, and the buffers of that.
+    /// A tuple of whether the call has succeeded, its parcel, and the parcel's buffers.
     Pickled(Bound<'py, PyAny>),
 }
 

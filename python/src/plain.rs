@@ -21,18 +21,18 @@ const TUPLE: u8 = 9;
 const LIST: u8 = 10;
 const DICT: u8 = 11;
 
-/// A longer value is pickled: calls may share parts of it.
+/// The size limit of a plain value. A larger value is pickled, so that calls can share parts of it.
 const BYTES_MAX: usize = 4 << 10;
 
-/// Of lists and dicts in one value, and of its depth.
+/// The limit on the number of lists and dicts in one value, and on its nesting depth.
 const CONTAINERS_MAX: usize = 32;
 
 /// Writes values until one is not plain.
 pub(crate) struct Writer<'a, 'py> {
     out: &'a mut Vec<u8>,
-    /// The ids of objects that a copy must not replace.
+    /// The ids of objects that must keep their identity, and so cannot be written as plain values.
     shared_objects: Option<&'a Bound<'py, PyDict>>,
-    /// The lists and dicts so far. Only a pickle keeps one object at two places.
+    /// The ids of the lists and dicts written so far. A value that contains one twice must be pickled, which preserves identity.
     seen: Vec<usize>,
 }
 
@@ -53,7 +53,7 @@ impl<'a, 'py> Writer<'a, 'py> {
         if kwargs.is_empty() { Some(()) } else { self.write_pairs(kwargs, 0) }
     }
 
-    /// `None` if the value is not plain. Some of it may have been written then.
+    /// Returns `None` if the value is not plain. A part of it may have been written by then.
     #[inline]
     pub(crate) fn write_value(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
         if value.is_exact_instance_of::<PyInt>() {
@@ -127,7 +127,7 @@ impl<'a, 'py> Writer<'a, 'py> {
 /// Positional arguments, and those with names if there are any.
 pub(crate) type Arguments<'py> = (Bound<'py, PyTuple>, Option<Bound<'py, PyDict>>);
 
-/// Reads what [`Writer::call`] has written.
+/// Reads what [`Writer::write_call`] has written.
 #[inline]
 pub(crate) fn read_call<'py>(py: Python<'py>, mut bytes: &[u8]) -> PyResult<Arguments<'py>> {
     let args = match take(&mut bytes)? {

@@ -1,4 +1,4 @@
-//! Calls that wait in the program, for the total of its job.
+//! Adds the calls that still wait in the program to the total of its job.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,13 +7,13 @@ use pyo3::prelude::*;
 
 use crate::fork::ProcessLocal;
 
-/// A number of tasks that counts beside those which the engine has, until it is dropped.
+/// A number of planned tasks, which is added to those that the engine knows of until this is dropped.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Plan(ProcessLocal<Mutex<Option<interpreter::Plan>>>);
 
 #[pymethods]
 impl Plan {
-    /// It belongs to the present session. Without one, as in a task, it does nothing.
+    /// Creates a plan in the current session. Without a session, as in a task, the plan does nothing.
     #[new]
     fn new(py: Python<'_>) -> Self {
         Self(ProcessLocal::new(Mutex::new(py.detach(interpreter::plan))))

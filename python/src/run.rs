@@ -1,4 +1,4 @@
-//! The calls of one `Parallel` or `Executor.map` on their way, and their outcomes.
+//! Sends the calls of one `Parallel` or `Executor.map`, and reads their outcomes.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,7 +31,7 @@ struct State {
     queue: VecDeque<UntypedCall>,
     /// Whether the queue has to wait, although the window has room.
     is_paused: bool,
-    /// Whether no call follows those of the queue.
+    /// Whether no more calls will be appended.
     is_complete: bool,
 }
 
@@ -40,7 +40,7 @@ struct State {
 pub(crate) struct Part {
     part: ProcessLocal<interpreter::Part>,
     function: Py<PyAny>,
-    /// By their ids: the objects that travel with the function.
+    /// The objects that are sent with the function, keyed by their ids.
     shared_objects: Py<PyDict>,
 }
 
@@ -84,7 +84,7 @@ impl Run {
         Ok(self.0.get()?.lock_py_attached(py).unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Does what may wait for the cluster, without the interpreter's lock.
+    /// Runs `work`, which may wait for the cluster, with the GIL released.
     fn without_gil<T: Send>(
         &self,
         py: Python<'_>,
@@ -118,7 +118,7 @@ impl Run {
         }
         let digest = digest.map(|digest| digest.call0()?.extract()).transpose()?;
         let call = part.part.get()?.call(&[buffer]).with_digest(digest);
-        // A task may have to wait for its worker.
+        // In a task, appending may wait for the worker, so the GIL is released.
         match is_executor() {
             true => self.without_gil(py, |state| state.append(call, may_queue)).map(Some),
             false => self.state(py)?.append(call, may_queue).map(Some),
@@ -331,7 +331,7 @@ impl Run {
     }
 }
 
-/// Gives a number to a watch.
+/// A waker that notifies a watch with a fixed number.
 struct WatchWaker(interpreter::Watch, u64);
 
 impl Wake for WatchWaker {

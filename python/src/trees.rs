@@ -1,4 +1,4 @@
-//! Names the files that workers need. A name is the value of a variable for executors.
+//! Registers the files that workers need. Each set of files gets a name, which executors receive in an environment variable.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
 
-/// `installed` begins with the interpreter.
+/// Registers the Python environment, and returns its name. The first path of `installed` is the interpreter.
 #[pyfunction]
 pub(crate) fn name_environment(
     installed: Vec<OsString>,

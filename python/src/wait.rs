@@ -16,7 +16,7 @@ const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The shortest pause between two polls.
 const PAUSE_MIN: Duration = Duration::from_micros(200);
 
-/// See [`poll_with`].
+/// The Python function that sleeps between polls, if [`poll_with`] has set one.
 static SLEEP: OnceLock<Py<PyAny>> = OnceLock::new();
 
 /// Calls `wait` until it returns a value, `timeout` seconds have passed, or a signal handler raises.
@@ -25,7 +25,7 @@ pub(crate) fn interruptible<T: Send>(
     timeout: Option<f64>,
     wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
 ) -> PyResult<Option<T>> {
-    // A task that wakes takes a slot.
+    // A task does not wake to check for signals, because each wake-up takes a slot.
     wait_in_steps(py, timeout, if is_executor() { Duration::MAX } else { SIGNAL_CHECK_INTERVAL }, wait)
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn poll_with(sleep: Py<PyAny>) {
     _ = SLEEP.set(sleep);
 }
 
-/// Does what may wait for the cluster and takes no timeout. In a program another thread does it, and goes on after Ctrl-C.
+/// Runs `work`, which may wait for the cluster without a timeout. In a program it runs on another thread, so that Ctrl-C interrupts the wait while the work continues.
 pub(crate) fn run_interruptibly<T: Send + 'static>(
     py: Python<'_>,
     work: impl FnOnce() -> allhands::Result<T> + Send + 'static,
