@@ -1,5 +1,4 @@
-//! Five files are read and put into capitals, each by its own task. One is missing: that is an error
-//! value among the results, and the others are done all the same.
+//! Reads five files and converts them to upper case, one task per file. One file is missing: its result is an error value, and the other tasks still finish.
 //!
 //! ```text
 //! cargo run --release --example files

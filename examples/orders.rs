@@ -1,5 +1,4 @@
-//! A workflow: an order is made of a user and a product, which are loaded at the same time; somebody is told of it,
-//! and nobody waits for that. Three ways to wire it.
+//! A workflow, wired in three ways: a user and a product are loaded concurrently and combined into an order, and a notification is sent without waiting for it.
 //!
 //! ```text
 //! cargo run --release --example orders

@@ -1,5 +1,4 @@
-//! The bare way of one call through three coordinators: the same processes, connections and fsyncs as the
-//! cluster's, and nothing computed.
+//! The baseline for one call through three coordinators: the same processes, connections and fsyncs as in a cluster, but no computation.
 //!
 //! ```text
 //! client ─► leader ─► 2 followers ─► leader ─► worker ─► executor ─► worker ─► leader ─► 2 followers ─► leader ─► client

@@ -1,4 +1,4 @@
-//! From nothing to the first result, each time in a fresh process.
+//! The time from startup to the first result, measured in a fresh process each time.
 
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};

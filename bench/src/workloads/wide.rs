@@ -1,4 +1,4 @@
-//! Jobs for a cluster that is wide or far: the one that `ALLHANDS_CLUSTER` names, such as that of `bench/wide.py`.
+//! Jobs for a cluster with many workers or high latency. They run on the cluster that `ALLHANDS_CLUSTER` names, such as that of `bench/wide.py`.
 
 use std::time::{Duration, Instant};
 

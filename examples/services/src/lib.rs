@@ -1,4 +1,4 @@
-//! A web server on this machine, for the examples that ask one.
+//! A local web server for the examples that send HTTP requests.
 
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};

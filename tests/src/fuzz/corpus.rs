@@ -1,4 +1,4 @@
-//! The bytes to begin with: what simulated clusters say and store.
+//! The seed corpus: the messages and files of simulated clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 

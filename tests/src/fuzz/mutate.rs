@@ -1,4 +1,4 @@
-//! Bytes that are almost right.
+//! Mutates valid input slightly.
 
 use allhands_simulator::rng::Rng;
 

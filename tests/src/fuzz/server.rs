@@ -1,4 +1,4 @@
-//! A server in this process, and a client and a worker that were let in and say whatever they want.
+//! An in-process server, with an authenticated client and worker that send arbitrary messages.
 
 use std::time::Duration;
 

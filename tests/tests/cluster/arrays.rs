@@ -1,5 +1,4 @@
-//! Shared arrays on a cluster of real processes: they travel from this program to the workers, and go on to be
-//! right while processes end.
+//! Shared arrays on a cluster of real processes: they travel from this program to the workers, and stay correct while processes die.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! What a task finds around it on a real cluster, for a program that was started with variables and limits of its own.
+//! The environment of a task on a real cluster, for a program that was started with its own variables and limits.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

@@ -103,8 +103,7 @@ pub(crate) fn job_survives_killing_all_coordinators() {
     assert!(came.gap < STALLED, "{came}");
 }
 
-/// A call that has no leader for longer than its deadline ends of that, long before its client gives the
-/// cluster up.
+/// A call fails at its deadline if there is no leader, long before its client gives up on the cluster.
 pub(crate) fn deadline_expires_even_if_no_coordinator_is_reachable() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let cluster = connect(&dev);

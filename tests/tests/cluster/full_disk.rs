@@ -1,5 +1,4 @@
-//! A disk takes no more. Files that may not grow beyond a limit stand in for it: to the program it is
-//! the same failed write, and it needs no rights to set up.
+//! Tests a full disk. A file size limit simulates it: the program sees the same failed write, and the setup needs no privileges.
 
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;

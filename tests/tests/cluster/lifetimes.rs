@@ -1,5 +1,4 @@
-//! How long arrays live that tasks give to those that they call, on a cluster of real processes: as long as one of these
-//! needs them, whoever has ended meanwhile, and no longer.
+//! On a cluster of real processes, an array that a task passes to its children lives exactly as long as one of them needs it, whichever task or process has ended meanwhile.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

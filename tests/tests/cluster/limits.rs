@@ -1,4 +1,4 @@
-//! What a worker takes for itself, and its tasks do not inherit.
+//! The resource limits that a worker sets for itself, and that its tasks do not inherit.
 
 use std::process::Command;
 

@@ -50,7 +50,7 @@ pub(crate) fn tasks_run_on_the_worker_that_holds_their_data() {
     let cluster = connect(&dev);
     warm_up(&dev, &cluster);
     let slice = SLICE_BYTES / MIB;
-    // A worker that is held up long enough loses tasks to the other one: that does not happen each time.
+    // A worker that is delayed long enough loses tasks to the other one, but not in every round.
     let mut seen = Vec::new();
     for seed in 0..3 {
         let [first, again] = moved(&dev, &cluster, seed);

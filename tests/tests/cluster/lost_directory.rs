@@ -1,4 +1,4 @@
-//! A coordinator whose directory is gone: what was acknowledged is not.
+//! A coordinator loses its directory, and nothing that was acknowledged is lost.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::batch::{cluster, connect, connect_to, wait_for};
 use crate::support::{Dev, eventually, kill_9, output, run};
 
-/// Long enough to be told from the time that the machinery takes.
+/// Long enough to be distinguished from scheduling overhead.
 #[expect(clippy::disallowed_methods, reason = "the task is to take its time")]
 fn load(n: u64) -> u64 {
     std::thread::sleep(Duration::from_millis(50));

@@ -90,7 +90,7 @@ pub(crate) fn returned_arrays_are_read_from_workers() {
     assert_eq!(Parallel::new().on(&cluster).map([text], lines).unwrap(), [100_000]);
 }
 
-/// Handles hold what they name, however long their call is over and whoever leads; without them it goes.
+/// Handles keep their arrays alive long after the call has ended, under any leader. Without handles, an array is deleted.
 pub(crate) fn returned_arrays_outlive_their_call_and_a_leader() {
     let dev = cluster();
     let cluster = connect(&dev);

@@ -1,4 +1,4 @@
-//! What a program sends of itself.
+//! How a program uploads its executable.
 
 use std::fs;
 use std::path::Path;

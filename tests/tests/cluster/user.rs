@@ -1,4 +1,4 @@
-//! Tasks that run as somebody else than their worker.
+//! Tasks that run as a different user than their worker.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Tasks that kill their executor: the right one is named, what had ended is kept.
+//! Tasks that kill their executor: the right task is blamed, and finished outcomes are kept.
 
 use allhands::delayed;
 use allhands_common::failure::Cause;

@@ -1,4 +1,4 @@
-//! Death with the worker: nothing is left, whatever killed it.
+//! Executors die with their worker, however it was killed.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What comes back from an executor that lives.
+//! The outcomes of an executor that does not crash.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

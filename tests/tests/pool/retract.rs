@@ -1,4 +1,4 @@
-//! Taking back under fire: each task runs once, here or there.
+//! Tasks are taken back while their executor runs, and each still runs exactly once.
 
 use allhands::delayed;
 use allhands_agent::{ExecutorEvent, Share};

@@ -1,4 +1,4 @@
-//! The whole worker, with a leader at the other end of a link that says what a test wants.
+//! Tests the whole worker against a scripted leader.
 
 use std::future::pending;
 

@@ -1,4 +1,4 @@
-//! `docs/reference/promises.md` is only as good as the tests that it names: they exist, and each promise has one.
+//! Checks that each promise in `docs/reference/promises.md` names a test, and that these tests exist.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! One bad worker does not spoil a job, and bad inputs are not taken for one.
+//! One bad worker does not spoil a job, and bad inputs are not mistaken for a bad worker.
 
 use allhands_common::id::TaskId;
 use allhands_common::policy::{Backoff, BatchSpec, Policy};

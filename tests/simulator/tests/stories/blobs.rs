@@ -1,4 +1,4 @@
-//! Who is told of which holders of a blob.
+//! Tests which holders of a blob the leader names, and to whom.
 
 mod calls;
 mod changed_files;

@@ -1,4 +1,4 @@
-//! Calls whose results are cached: the cache is asked first, and what it lacks is computed once a key.
+//! Calls whose results are cached: the cache is asked first, and each missing key is computed once.
 
 use allhands_common::caching::{CacheKey, CacheLimits, CacheSelection, Caching};
 use allhands_common::execution::{Dependency, DependencyKind};

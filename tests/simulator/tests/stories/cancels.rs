@@ -1,4 +1,4 @@
-//! Single tasks of a batch that nobody wants any more.
+//! Cancelling single tasks of a batch.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::failure::Cause;

@@ -1,4 +1,4 @@
-//! Equal calls of a job: the first of a memo and the newest of those that are deferred are what all of them are.
+//! Equal calls of a job share one outcome: that of the first if they are memoised, and that of the newest if they are deferred.
 
 use allhands_common::execution::{Awaited, DependencyKind};
 use allhands_common::failure::Cause;

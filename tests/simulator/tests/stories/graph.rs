@@ -1,4 +1,4 @@
-//! Tasks that name others: when they start, and what of.
+//! Tasks that depend on others: when they start, and with which inputs.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::failure::Cause;

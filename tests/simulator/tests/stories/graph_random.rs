@@ -1,5 +1,4 @@
-//! Tasks that wait for each other in any way, under leaders that come and go: whatever they wait for, all end. Who would
-//! wait for itself is told so.
+//! Tasks wait for each other at random while leaders change, and all of them must end. A task that would wait for itself gets an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 

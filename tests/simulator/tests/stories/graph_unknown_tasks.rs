@@ -1,4 +1,4 @@
-//! Each waiter for an unknown task has its whole grace, whoever has named that task before.
+//! Each waiter for an unknown task gets the full grace period, even if another has named that task before.
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, RequestId, SessionId};

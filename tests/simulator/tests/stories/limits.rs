@@ -1,4 +1,4 @@
-//! What a call asked for besides its tasks: caps, sizes, priorities, deadlines, resources.
+//! The options of a call: caps, sizes, priorities, deadlines and resources.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What tasks say to people: who is told, what is kept, and what is too much.
+//! The log lines of tasks: who receives them, which are kept, and which exceed the limits.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What is recorded of tasks: when they waited, ran, waited again and ended, and what is told of it.
+//! The record of when tasks waited, ran, blocked and ended, and how it is reported.
 
 use std::time::Duration;
 

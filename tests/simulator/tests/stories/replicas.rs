@@ -1,4 +1,4 @@
-//! Properties of the replicated state: whatever the log says.
+//! Properties that the replicated state has for any log.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::{AttemptId, JobId, LogIndex, RequestId, Term, WorkerId};

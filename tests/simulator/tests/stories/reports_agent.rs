@@ -1,4 +1,4 @@
-//! A worker reports the values of a long range together.
+//! A worker reports the values of a long-running range together.
 
 use allhands_agent::{AgentEvent, ExecutorEvent};
 use allhands_common::id::{JobId, TaskId};

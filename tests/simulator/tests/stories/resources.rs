@@ -1,4 +1,4 @@
-//! Memory and custom resources of tasks that wait: they keep them, and who waits for whom is found out.
+//! Blocked tasks keep their memory and custom resources, and the leader works out which task waits for which.
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;

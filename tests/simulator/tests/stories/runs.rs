@@ -1,4 +1,4 @@
-//! A batch runs.
+//! The normal life of a batch.
 
 use allhands_agent::AgentEvent;
 use allhands_common::bulk::HasBulk as _;

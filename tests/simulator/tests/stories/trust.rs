@@ -1,4 +1,4 @@
-//! Who may come in: the log decides, once.
+//! The log decides who may join the cluster, and decides it only once.
 
 use allhands_common::id::{LogIndex, TokenId};
 use allhands_common::role::Role;

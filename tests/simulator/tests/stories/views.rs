@@ -1,4 +1,4 @@
-//! What an operator is shown fits a reply, however much there is.
+//! The views for operators fit into one reply, however large the state is.
 
 use allhands_common::bulk::Bulk;
 use allhands_common::frame::Message;

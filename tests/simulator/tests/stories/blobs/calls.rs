@@ -1,4 +1,4 @@
-//! Who has to keep what tasks have given to those that they call, and until when.
+//! Tests who keeps the blobs that tasks pass to their children, and for how long.
 
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::wire::worker::{ChildCall, Order};

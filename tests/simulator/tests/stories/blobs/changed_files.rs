@@ -1,4 +1,4 @@
-//! A program had a blob in a file in place, and the file was changed: nobody waits for it.
+//! Nobody waits for a blob whose file, which a program used in place, has changed.
 
 use allhands_common::limit::CHANGED_PATH_BYTES_MAX;
 

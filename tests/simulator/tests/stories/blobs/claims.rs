@@ -1,4 +1,4 @@
-//! Which workers keep what sessions have handles on.
+//! Tests which workers keep the blobs that sessions have handles on.
 
 use std::collections::{BTreeMap, BTreeSet};
 

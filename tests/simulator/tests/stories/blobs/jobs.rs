@@ -1,4 +1,4 @@
-//! Which workers keep what jobs need that go on without their client, and how it learns that they do.
+//! Tests which workers keep the blobs of a detached job, and how its client learns that they do.
 
 use allhands_common::codec;
 use allhands_common::id::{JobId, WorkerId};

@@ -1,4 +1,4 @@
-//! Tasks that need what is lost with its worker, and is made again by the session that keeps it.
+//! Tasks that need a blob which was lost with its worker, and which its session computes again.
 
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;

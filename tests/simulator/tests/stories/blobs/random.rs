@@ -1,4 +1,4 @@
-//! Workers and clients that come, go, ask and offer in any order, against an account of who has what.
+//! Workers and clients join, leave, request and offer blobs in random order. The leader is checked against a model of who has which blob.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Those who cannot reach who has a blob.
+//! Tests the relay, for nodes that cannot reach the holders of a blob.
 
 use allhands_scheduler::Requester;
 

@@ -1,4 +1,4 @@
-//! A named run that is taken up again.
+//! A named run that is resumed.
 
 use allhands_common::id::{BatchId, RequestId, SessionId};
 

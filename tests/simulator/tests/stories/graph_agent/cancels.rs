@@ -1,4 +1,4 @@
-//! What tasks cancel: said to the leader once, and in its place among their calls.
+//! A cancel by a task is sent to the leader once, and in order with the task's calls.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Tasks that have a process to themselves: those of an interpreter, and those whose threads call.
+//! Tasks that have a process to themselves: those of an interpreter, and those whose threads make calls.
 
 use allhands_common::options::Isolation;
 

@@ -1,4 +1,4 @@
-//! Short words for ids, specifications, segments and reports.
+//! Shorthand constructors of ids, specifications, segments and reports.
 
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::function::FunctionName;

@@ -1,4 +1,4 @@
-//! Short words for tasks that name, call and wait for others.
+//! Shorthands for tasks that depend on, call and wait for others.
 
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Dependency, DependencyKind};
