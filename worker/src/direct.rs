@@ -28,10 +28,10 @@ use crate::session::link::BUILD;
 /// Events that may wait for the worker's loop. Beyond that the links wait.
 const EVENTS_MAX: usize = 64;
 
-/// An event, and the link that it is of.
+/// An event, and the link on which it happened.
 #[derive(Debug)]
 enum LinkEvent {
-    /// With the number of the link.
+    /// An event of a client's link, with the number of that link.
     Client(JobClient, u64, Event<WorkerToClient, ClientToWorker>),
     Peer(PeerLink, Event<WorkerToClient, ClientToWorker>),
     /// `None` if the link has ended, or could not be opened.
@@ -91,7 +91,7 @@ impl DirectLinks {
         }
     }
 
-    /// Likewise, if one waits.
+    /// The next event for the agent, if one is ready.
     pub(crate) fn try_next(&mut self, forwarder: &Links) -> Option<AgentEvent> {
         loop {
             let event = self.events.try_recv().ok()?;
@@ -226,7 +226,7 @@ impl Dialler {
         worker: WorkerId,
         address: &Holder,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        // Workers may share a certificate, so a connection with the same name may lead to another.
+        // Always dial: workers may share a certificate, so an existing connection with the same name may lead to another worker.
         let connection = self.transfer.dial(&self.endpoint, address).await?;
         let (link, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
         let tell =

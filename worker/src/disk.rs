@@ -15,10 +15,10 @@ use tokio::time::{sleep, timeout};
 /// The pause between two probes.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// A probe that takes longer hangs. A disk that is merely swamped may take as long, and then gets no new tasks for a while.
+/// A probe that takes longer than this counts as hung. A disk that is merely overloaded may take as long, and its worker then gets no new tasks for a while.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// More than a file system stores in a file's inode.
+/// The data that a probe writes. It is more than a file system stores in a file's inode.
 const PROBE_DATA: [u8; 4096] = [0; 4096];
 
 /// Probes the directory of `store` and `scratch`, and reports each change until the receiver is dropped.
@@ -50,7 +50,7 @@ impl Reporter {
         let (done, mut written) = oneshot::channel();
         let file = directory.join("probe");
         let evicts = move || store.as_ref().is_some_and(Store::evict_one);
-        // Not on a runtime's blocking pool: the process could not exit while it hangs.
+        // A hung write on the runtime's blocking pool would keep the process from exiting, so use a dedicated thread.
         let thread = thread::Builder::new().name("allhands-probe".into());
         thread.spawn(move || _ = done.send(write(&file, evicts))).ok()?;
         let directory = directory.display();

@@ -57,7 +57,7 @@ const MESSAGES_MAX: usize = 256;
 /// What a worker needs to send and receive chunks.
 #[derive(Debug)]
 pub struct TransferConfig {
-    /// Best bound with [`Endpoint::bind_bulk`].
+    /// The endpoint for chunks. It should be bound with [`Endpoint::bind_bulk`].
     pub endpoint: Endpoint,
     /// Where others may dial it: at most [`ADDRESSES_MAX`] are announced.
     pub addresses: Vec<SocketAddr>,

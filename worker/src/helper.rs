@@ -30,8 +30,7 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
     [SUBCOMMAND.into(), std::process::id().to_string().into(), program.into(), name.into()]
 }
 
-/// Replaces this process with the program that `args` name (the arguments after the subcommand). Never returns. Without arguments
-/// it only enters its view, and so tells whether it can.
+/// Replaces this process with the program that `args` name (the arguments after the subcommand). Never returns. Without arguments it only enters its mount namespace, and its exit code shows whether that works.
 #[expect(
     clippy::exit,
     clippy::disallowed_methods,

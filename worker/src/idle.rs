@@ -11,7 +11,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// then the leader gives it back.
 const HANDOVER_GRACE: Duration = Duration::from_secs(1);
 
-/// What ties a worker to its cluster at one moment.
+/// What currently keeps a worker from leaving its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StayReason {
     NoLeader,
@@ -35,7 +35,7 @@ pub(crate) struct IdleTracker {
     timeout: Duration,
     /// How long it waits for a leader.
     leaderless_timeout: Duration,
-    /// When it last had a leader, had tasks, and had any tie.
+    /// When the worker last had a leader.
     had_leader_at: Instant,
     busy_at: Instant,
     had_reason_to_stay_at: Instant,
@@ -53,7 +53,7 @@ impl IdleTracker {
         self.checked_at + CHECK_INTERVAL
     }
 
-    /// Returns the wish if it has changed.
+    /// Returns the decision if it has changed.
     pub(crate) fn check(&mut self, reason: StayReason, now: Instant) -> Option<IdleDecision> {
         self.checked_at = now;
         match reason {

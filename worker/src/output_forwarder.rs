@@ -1,6 +1,6 @@
-//! Brings what executors print to their program, and returns when it is printed. So a task that prints too fast has to wait.
+//! Forwards the output of executors to their program, and waits until it is printed. So a task that prints too fast has to wait.
 //!
-//! On a cluster it takes the [direct link](crate::direct) of its job.
+//! On a cluster the output goes over the [direct link](crate::direct) of its job.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,10 +23,10 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a program may be away, unless its job is detached. The job usually ends sooner, with the program's lease.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// So many links may end while they carry one piece. Then the other side probably cannot read it.
+/// How many links may fail while they carry one piece of output. After that, the program is assumed to be unable to read it.
 const SEND_TRIES_MAX: u32 = 4;
 
-/// The way from a worker's executors to their programs' standard output and error.
+/// Forwards the output of a worker's executors to their programs' standard output and error.
 #[derive(Debug)]
 pub(crate) enum OutputForwarder {
     /// The program is this process.
@@ -50,7 +50,7 @@ struct ProgramLink {
     dial_requested_at: Option<Instant>,
     /// When the leader last said that the program is not connected.
     disconnected_at: Option<Instant>,
-    /// Whether nothing waits for the link any more, although it is still asked for.
+    /// Whether output no longer waits for the link. The program is still asked to dial.
     is_given_up: bool,
 }
 
@@ -152,7 +152,7 @@ impl Links {
         self.changed.notify_waiters();
     }
 
-    /// Stops waiting for the programs of all other jobs.
+    /// Stops waiting for the programs of jobs that are not in `jobs`.
     pub(crate) fn retain_jobs(&self, jobs: &[JobId]) {
         self.programs
             .borrow_mut()

@@ -92,9 +92,9 @@ pub struct Pool {
     handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
     jobs: JobDirectories,
     templates: Templates,
-    /// `None` where executors have the program's own files.
+    /// Provides copies of programs' files. `None` if executors see the program's own files.
     pub(crate) trees: Option<Rc<Trees>>,
-    /// `None` if the pool knows of no programs.
+    /// Forwards the output of executors. `None` if the pool has no connection to programs.
     pub(crate) forwarder: Option<Rc<OutputForwarder>>,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
@@ -154,7 +154,7 @@ impl Pool {
         tokio::task::spawn_local(supervisor.run(spawn, of_job));
     }
 
-    /// Removes the temporary files of all other jobs, when their executors have ended.
+    /// Removes the temporary files of jobs that are not in `jobs`, once their executors have ended.
     pub fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.jobs.retain(jobs);
     }
@@ -172,7 +172,7 @@ impl Pool {
         self.handles.values().for_each(|handle| handle.outbox.flush());
     }
 
-    /// Takes back unstarted tasks from the end of a load. Returns `Taken` with their range, which may be empty.
+    /// Takes back unstarted tasks from the end of a load. Returns `TakenBack` with their range, which may be empty.
     pub fn take_back(
         &mut self,
         executor: ExecutorId,
@@ -184,7 +184,7 @@ impl Pool {
         ExecutorEvent::TakenBack { attempt, range }
     }
 
-    /// No load of `batch` will follow on any executor.
+    /// Forgets `batch`, of which no more loads will follow.
     pub fn forget(&mut self, batch: BatchId) {
         self.handles.values().for_each(|handle| handle.forget(batch));
         self.config.blobs.forget(batch);

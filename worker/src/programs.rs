@@ -116,7 +116,7 @@ impl Programs {
     /// Passes a message of the leader to a download.
     pub(crate) fn deliver(&self, id: ProgramId, message: LeaderMessage) {
         if let Some(download) = self.downloads.get(&id) {
-            // It may just have ended.
+            // The download may have just ended.
             _ = download.send(message);
         }
     }

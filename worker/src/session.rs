@@ -86,7 +86,7 @@ impl Remotes {
 /// What the session tells the worker's loop.
 #[derive(Debug)]
 pub(crate) enum SessionEvent {
-    /// There is a leader to register with, or not any more.
+    /// A leader has become reachable, or has stopped being so.
     Leader(LeaderChange),
     /// A message from the leader.
     Received(ToWorker),
@@ -161,7 +161,7 @@ impl Session {
     pub(crate) async fn end(self) {
         let Self { send_queues, events, remotes, mut tasks, .. } = self;
         drop((send_queues, events));
-        // The messages of a channel are with the peer already.
+        // An in-process channel has already delivered its messages.
         if remotes.is_some() {
             _ = timeout(CLOSE_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
         }

@@ -45,9 +45,9 @@ const EVENTS_PER_STEP_MAX: usize = 256;
 /// How long shutdown waits for executors to exit. They are killed after their grace.
 pub const SHUTDOWN_TIMEOUT: Duration = STOP_GRACE.saturating_add(Duration::from_secs(1));
 
-/// Open files per executor: its cell, two sockets, two output pipes, a file for stacks and a pidfd. `FILES_OF_REST` covers links, blobs and the
-/// surrounding program.
+/// Open files per executor: its cell, two sockets, two output pipes, a file for stacks and a pidfd.
 const OPEN_FILES_PER_EXECUTOR: u64 = 7;
+/// Open files for links, blobs and the surrounding program.
 const OPEN_FILES_BASE: u64 = 400;
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub struct Config {
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
-    /// Receives what executors print, unless their program prints it. That of an embedded cluster always does.
+    /// Receives what executors print, unless their program prints it. The program of an embedded cluster always does.
     pub output: mpsc::Sender<OutputLines>,
     /// The data that tasks map.
     pub blobs: Blobs,
@@ -67,7 +67,7 @@ pub struct Config {
     pub data_plane: Option<DataPlane>,
     /// How long a draining worker without a leader waits for one to take its outcomes.
     pub leaderless_timeout: Duration,
-    /// After so long without a task it leaves by itself.
+    /// The worker leaves the cluster after this long without a task.
     pub idle_timeout: Option<Duration>,
     /// Requests for the worker's status.
     pub status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
@@ -228,7 +228,7 @@ struct Shell {
     programs: Programs,
     /// `None` in an embedded cluster.
     trees: Option<Rc<Trees>>,
-    /// Likewise.
+    /// Whether the files of programs keep their original paths. `None` in an embedded cluster.
     paths: Option<PathMode>,
     forwarder: Rc<OutputForwarder>,
     blobs: Blobs,
@@ -603,7 +603,7 @@ impl Shell {
                         let paths = self.paths.clone().map(Measurement::Paths);
                         self.session.send(FromWorker::Measured(paths.into_iter().collect()));
                     }
-                    // The registration may have had no room for them all.
+                    // Report the batches again, because the registration may not have had room for all.
                     ToWorker::Reader(ToReader::Allow) => {
                         for some in self.pool.batches().chunks(WORKER_RESULTS_MAX) {
                             self.session.send(FromWorker::HoldsResults(some.to_vec()));

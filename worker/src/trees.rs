@@ -50,8 +50,7 @@ use download::Download;
 /// The most responses that may wait for the downloads. A dropped one is requested again.
 const RESPONSES_MAX: usize = 64;
 
-/// How long a tree that does not fit is not tried again for its job. To find that out may take longer than the leader
-/// remembers a refusal, and a task would then go from worker to worker for ever.
+/// How long a tree that this worker cannot use is not tried again for the same job. Finding that out may take longer than the leader remembers a refusal, so a task could otherwise move between workers for ever.
 const UNUSABLE_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The trees of a worker.
@@ -65,7 +64,7 @@ pub(crate) struct Trees {
     worker: String,
     glibc: Option<Version>,
     responses: broadcast::Sender<(JobId, FromProgram)>,
-    /// Executors wait here for the one that provides their tree.
+    /// A lock for each tree, so that one executor provides it while the others wait.
     leases: RefCell<BTreeMap<Key, Weak<Mutex<Option<TreeLocation>>>>>,
     unusable: RefCell<BTreeMap<(JobId, TreeId), (Instant, String)>>,
 }
@@ -73,7 +72,7 @@ pub(crate) struct Trees {
 /// Keeps a tree on the shelf.
 type Lease = Rc<Mutex<Option<TreeLocation>>>;
 
-/// Where a tree is: in this copy, or else in place.
+/// The worker's copy of a tree, or `None` if the tree is used in place.
 type TreeLocation = Option<TreeCopy>;
 
 /// This worker's copy of a tree.
@@ -98,7 +97,7 @@ pub(crate) struct ProvidedFiles {
 #[derive(Debug, Clone)]
 pub(crate) struct ProgramDirectory {
     pub(crate) path: PathBuf,
-    /// Whether this worker sees the very same.
+    /// Whether this worker sees the same directory, through a shared file system.
     pub(crate) is_shared: bool,
 }
 
@@ -110,7 +109,7 @@ enum TreeError {
     Unusable(String),
     #[error("{0}")]
     Failed(String),
-    /// The program cannot send it. That says nothing about this worker, or about other trees.
+    /// The program cannot send the tree. This is no fault of the worker, and does not affect other trees.
     #[error("{0}")]
     SendFailed(String),
 }
@@ -156,7 +155,7 @@ impl Trees {
     /// Handles a message from the program of `job`.
     pub(crate) fn handle_message(&self, job: JobId, message: FromProgram) {
         let FromProgram::Probe { stamp } = message else {
-            // Nobody may be waiting any more.
+            // Sending fails if no download waits any more.
             _ = self.responses.send((job, message));
             return;
         };
@@ -226,7 +225,7 @@ impl Trees {
         Some(blocking(check).await)
     }
 
-    /// The place in `lease`, which `find` gives unless another executor has been first.
+    /// The location cached in `lease`. The first executor to get here runs `find` for it.
     async fn locate_once(
         &self,
         lease: &Lease,
@@ -270,7 +269,7 @@ impl Trees {
         }
         let mut download = Download::new(self, spawn, tree);
         let listing = Arc::new(download.listing(kept).await?);
-        // With the owner, so that no user's program can put files into another's tree. Only `user` may read it.
+        // The key includes the owner, so that no user's program can put files into another's tree. Only `user` may read the tree.
         let key = digest(&(&spawn.owner, user, &*listing));
         let key = if style == PathStyle::Relocated { key } else { digest(&(key, style)) };
         // Another job may be fetching the same.
@@ -321,7 +320,7 @@ impl Trees {
                 "{file} needs glibc {needed}, and the worker has {has}: {advice}"
             )));
         }
-        // The longest pack is here twice while it is unpacked.
+        // The largest pack takes its space twice while it is unpacked.
         let largest = listing.packs.iter().map(|pack| pack.bytes).max().unwrap_or(0);
         let (needed, quota) = (listing.bytes().saturating_add(largest), self.store.quota_bytes());
         if needed > quota {

@@ -1,4 +1,4 @@
-//! Whom tasks run as. With a range of ids, each client identity has a user and a group of its own.
+//! Chooses the Unix user that tasks run as. With a range of ids, each client identity has a user and a group of its own.
 //!
 //! The search for an identity's id starts at a hash of its name, so workers nearly always agree, as a shared file system needs.
 //! An id is never given to another identity: files in `/tmp` may still belong to it.
@@ -14,13 +14,13 @@ use allhands_os::disk::{Disk as _, RealDisk};
 use allhands_store::tree::digest;
 use allhands_store::tree::stamp::User;
 
-/// Owns nothing.
+/// The user and group `nobody`, which own no files.
 pub(crate) const NOBODY: User = (65_534, 65_534);
 
 /// The users of a worker's tasks.
 #[derive(Debug, Clone)]
 pub enum Users {
-    /// The same for all. `None` is the worker's own.
+    /// One user for all tasks. `None` is the worker's own.
     Single(Option<User>),
     PerIdentity(Arc<UserIds>),
 }
@@ -29,7 +29,7 @@ pub enum Users {
 #[derive(Debug)]
 pub struct UserIds {
     range: RangeInclusive<u32>,
-    /// Has a line `ID NAME` for each.
+    /// The file with a line `ID NAME` for each identity.
     file: PathBuf,
     /// Whether the machine has a user or a group with this id.
     is_in_use: fn(u32) -> bool,

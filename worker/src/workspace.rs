@@ -11,8 +11,7 @@
 //! DIR/work/NAME/covered/     the worker's own Python packages, where those of the program have their path
 //! ```
 //!
-//! Without a mount namespace the worker *relocates*: tasks run inside `root`, where only relative paths are right.
-//! [`wants`] says what must be at which path, and [`layout`] puts it there.
+//! Without a mount namespace the worker *relocates*: tasks run inside `root`, where only relative paths are right. [`requirements`] says what must be at which path, and [`layout`] puts it there.
 
 mod layout;
 mod requirements;
@@ -49,7 +48,7 @@ pub(crate) struct Workspace {
 
 /// What a workspace is made of.
 struct Plan {
-    /// Empty unless it is private. The first is the program's directory.
+    /// The directories that must be private, starting with the program's. Empty if the workspace is not private.
     private: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
     copies: Vec<TreeCopy>,
@@ -101,7 +100,7 @@ impl Workspace {
         })
     }
 
-    /// What its executor is told.
+    /// The environment variables that describe this workspace to its executor.
     pub(crate) fn variables(&self) -> &Variables {
         &self.variables
     }
@@ -154,7 +153,7 @@ impl Workspace {
             let libraries = command_libraries(copies, &directory.join("libraries"))?;
             self.set(COMMAND_LIBRARIES, &libraries);
         }
-        // Only now may the tasks' user come in: root has followed no link of theirs.
+        // Grant the tasks' user access only now, so that root cannot have followed a link that this user has planted.
         if let Some((_, group)) = user {
             chown(&directory, None, Some(*group))?;
             fs::set_permissions(&directory, Permissions::from_mode(0o710))?;
@@ -178,7 +177,7 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
     fs::set_permissions(file, Permissions::from_mode(0o644))
 }
 
-/// Describes a view in which all stays as it is.
+/// Describes a mount namespace that changes no path.
 pub(crate) fn describe_plain_view(directory: &Path) -> io::Result<()> {
     create_parent(directory)?;
     make_directories(directory)?;

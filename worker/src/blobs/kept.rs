@@ -37,7 +37,7 @@ const PERMIT_HOLD_MAX: Duration = Duration::from_secs(5);
 /// How often syncing a blob is tried while the process has too many open files.
 const SYNC_TRIES_MAX: u32 = 60;
 
-/// The pause between those tries.
+/// The pause between two tries to sync a blob.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]

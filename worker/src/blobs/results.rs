@@ -103,8 +103,7 @@ impl Blobs {
     /// Stores a large result: the first `bytes` bytes of a file. It stays until it is claimed or no longer needed. The leader learns that this worker holds it.
     pub(crate) fn keep(&self, of: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
-        // Without seals the executor could change the bytes after they are hashed. One that runs as this user could also
-        // change any file of the store.
+        // Without seals the executor could change the bytes after they are hashed. An executor that runs as the worker's user needs none, since it could change any file of the store anyway.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
         let is_like_a_blob = matches_store_files(&file, bytes);
         if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
@@ -137,8 +136,7 @@ impl Blobs {
         }
     }
 
-    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array
-    /// stays as long as a [long result](Self::keep) does.
+    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array stays as long as a [large result](Self::keep) does.
     pub(crate) fn stream(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| store_failure(&error))?;
         let streamed = store.put_single_threaded(PiecesReader::new(File::from(pipe)));

@@ -93,7 +93,7 @@ impl BlobReporter {
     }
 }
 
-/// The messages that update the leader from `reported` to `listed`. The blobs in `asked` are reported even if unchanged.
+/// The messages that update the leader from `reported` to `listed`. The blobs in `forced` are reported even if unchanged.
 fn changes(
     reported: &[(BlobRef, bool)],
     listed: &[(BlobRef, bool)],

@@ -78,7 +78,7 @@ pub struct ExecutorCommand {
 }
 
 impl ExecutorCommand {
-    /// This very program with these arguments: the embedded cluster's executors.
+    /// A command that runs this program with `args`, for the executors of an embedded cluster.
     pub fn own(args: impl IntoIterator<Item: Into<OsString>>) -> Self {
         let args = args.into_iter().map(Into::into).collect();
         Self {
@@ -94,9 +94,9 @@ impl ExecutorCommand {
 /// Which variables an executor gets besides its job's and the pool's.
 #[derive(Debug, Clone)]
 pub enum Environment {
-    /// Those of this process, as they were at the call: test runners and `LD_LIBRARY_PATH` rely on it.
+    /// The variables of this process at the time of the call. Test runners and `LD_LIBRARY_PATH` rely on that.
     Inherited,
-    /// These alone.
+    /// Only these variables.
     Cleared(Vec<(OsString, OsString)>),
 }
 
@@ -116,9 +116,9 @@ pub struct DaemonLaunch {
     pub programs: PathBuf,
     /// The executable whose hidden subcommand is [`helper::executor_helper`].
     pub helper: PathBuf,
-    /// Whom to run as, where the worker is root.
+    /// The Unix users that tasks run as, if the worker is root.
     pub users: Users,
-    /// Which paths the files of programs get. See [`Stored::probe`].
+    /// Whether the files of programs keep their original paths. See [`DaemonLaunch::probe`].
     pub paths: PathMode,
     /// Variables for every executor.
     pub variables: Vec<(OsString, OsString)>,
@@ -236,7 +236,7 @@ impl DaemonLaunch {
             command.envs([("USER", &**owner), ("LOGNAME", owner)]);
             command.env("HOME", tmpdir.unwrap_or_else(|| "/".as_ref()));
         }
-        // Without a user it would have got no scratch directory.
+        // The lookup does not fail here, because creating the scratch directory has already needed this user.
         if let Some((user, group)) = self.users.of(owner).unwrap_or(Some(NOBODY)) {
             // std drops the supplementary groups first, then sets the group, then the user.
             command.uid(user).gid(group);

@@ -1,4 +1,4 @@
-//! Passes what executors print to their program, through the worker's [`Outlet`].
+//! Passes what executors print to their program, through the worker's [`OutputForwarder`].
 //!
 //! A few lines a second also go to the leader as notes, for the history. If the program cannot be reached otherwise,
 //! it prints those.
@@ -31,13 +31,13 @@ use crate::output_forwarder::OutputForwarder;
 /// Lines that become notes, per stream and second.
 const LINES_PER_SECOND_MAX: u32 = 200;
 
-/// What a pipe holds by default, and once it was found full. One pipe's worth travels in each round trip.
+/// The capacity of a pipe by default, and after it was found full. Each round trip to the program carries at most that much.
 const PIPE_BYTES: [usize; 2] = [64 << 10, 1 << 20];
 
 /// Where the output of an executor goes.
 #[derive(Clone)]
 pub(super) struct Route {
-    /// `None`: only by notes.
+    /// `None` if output reaches the program only as notes through the leader.
     forwarder: Option<Rc<OutputForwarder>>,
     owner: String,
     is_detached: bool,
@@ -76,7 +76,7 @@ pub(super) struct Listener {
     lines: Lines,
 }
 
-/// Makes notes of some of a stream's lines.
+/// Turns a stream's lines into notes, at a limited rate.
 struct Lines {
     stream: Stream,
     /// The start of an incomplete line.
@@ -155,7 +155,7 @@ impl Echo {
     fn read(&self) -> (Vec<u8>, bool) {
         let waiting = ioctl_fionread(&self.pipe).unwrap_or(0) as usize;
         if (PIPE_BYTES[0] / 2..=PIPE_BYTES[0]).contains(&waiting) {
-            // A user may have only so many large pipes.
+            // This may fail, because the kernel limits the large pipes of a user.
             _ = fcntl_setpipe_size(&self.pipe, PIPE_BYTES[1]);
         }
         let mut bytes = Vec::with_capacity(waiting.clamp(1, PIPE_BYTES[1]));

@@ -11,7 +11,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// Kills all descendants of the executor that had `socket`.
 pub(super) fn kill_descendants(socket: &Path) {
-    // Between the two is the id of its parent: the worker, or a template.
+    // The variable has the form `NAME=PID:PATH`. The process id is ignored, since it may be the worker's or a template's.
     let [name, path] = [[SOCKET_VARIABLE.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
     let (name, path) = (name.concat(), path.concat());
     let is_mark = |variable: &[u8]| variable.starts_with(&name) && variable.ends_with(&path);

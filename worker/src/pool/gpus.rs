@@ -1,5 +1,4 @@
-//! The variables that tell an executor which GPUs it may use. Without them it would see all of the machine, so it never gets
-//! fewer of them than its worker has.
+//! The variables that tell an executor which GPUs it may use. It inherits all such variables of its worker, because without them it would see every GPU of the machine.
 
 use std::ffi::{OsStr, OsString};
 
@@ -14,12 +13,12 @@ const ROCR: &str = "ROCR_VISIBLE_DEVICES";
 const SELECTION_VARIABLES: [&str; 6] =
     [CUDA, HIP, ROCR, "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"];
 
-/// Those of them that this worker has.
+/// The GPU selection variables that are set for this worker.
 pub(super) fn worker_variables() -> impl Iterator<Item = (&'static str, OsString)> {
     SELECTION_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
-/// The variables that narrow the worker's GPUs to those with these indices. There are none without an index.
+/// The variables that restrict an executor to the worker's GPUs with these indices. Empty if `gpus` is empty.
 pub(super) fn restricting_variables(gpus: &[u32]) -> Vec<(&'static str, String)> {
     restricting_variables_with(gpus, |name| std::env::var(name).ok(), device_count)
 }
@@ -35,7 +34,7 @@ fn restricting_variables_with(
     let [cuda, hip, rocr] = [CUDA, HIP, ROCR].map(|name| variable(name).as_deref().map(parse_device_list));
     let cuda = cuda.or_else(|| hip.clone()).unwrap_or_else(|| {
         let count = rocr.map_or_else(device_count, |rocr| rocr.len());
-        // If no device is known, the worker's offer is taken at its word.
+        // If no device is found, trust the number of GPUs that the worker offers.
         let count =
             if count == 0 { gpus.iter().max().map_or(0, |gpu| *gpu as usize + 1) } else { count };
         (0..count).map(|index| index.to_string()).collect()
@@ -50,7 +49,7 @@ fn parse_device_list(value: &str) -> Vec<String> {
     names.take_while(|name| !name.is_empty() && !name.starts_with('-')).map(Into::into).collect()
 }
 
-/// A worker that offers more GPUs than are `there` means shares of them, which go round.
+/// The `available` devices with the indices `gpus`. Indices wrap around, so a worker that offers more GPUs than it has shares them.
 fn select_devices(gpus: &[u32], available: &[String]) -> String {
     let is_chosen = |at: &usize| gpus.iter().any(|gpu| *gpu as usize % available.len() == *at);
     (0..available.len()).filter(is_chosen).map(|at| &*available[at]).collect::<Vec<_>>().join(",")

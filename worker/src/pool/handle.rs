@@ -80,7 +80,7 @@ pub(super) enum KillReason {
     TimedOut { culprits: Vec<(u32, u32)>, limit_ms: u64 },
     /// It failed to start, or broke the protocol.
     Broken(String),
-    /// What it needs cannot be had on this worker.
+    /// This worker cannot provide something that the executor needs.
     Refused(Cause),
 }
 

@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::OwnedReadHalf;
 
-/// What is read at once, in bytes: several no-op loads' outcomes; a flush of large ones in a few.
+/// The size of one read. It holds the outcomes of several small loads, and a flush of large outcomes takes a few reads.
 const READ_BYTES: usize = 64 << 10;
 
 /// Bytes that were read and are not yet a frame.
@@ -60,7 +60,7 @@ impl Inbox {
         }
     }
 
-    /// Short frames share a buffer. A new one for each would cost an allocation, and stay for as long as its outcomes.
+    /// Grows the buffer only when it is nearly full, so that small frames share one. A buffer for each frame would cost an allocation, and live as long as its outcomes.
     fn make_room(&mut self) {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 2 {
             self.buffer.reserve(READ_BYTES);

@@ -29,13 +29,13 @@ const STEADY_PAUSE_MAX: Duration = Duration::from_millis(400);
 /// A smaller change of the executors' memory counts as none.
 const STEADY_BYTES: u64 = 1 << 20;
 
-/// The first pause. A program that ends within it pays nothing.
+/// The pause before the first sample. A program that ends sooner is never sampled.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
 
-/// About what one process can take in a millisecond.
+/// Roughly how much memory one process can allocate in a millisecond.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
-/// Sampling takes at most one part in this many of a core, however many processes there are.
+/// The pause after a sample is at least this many times its processor time, however many processes there are.
 const PAUSE_TO_COST_RATIO: u32 = 20;
 
 /// An executor whose figures are to be filled in, and its process.

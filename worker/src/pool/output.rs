@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 
-/// Pieces that may wait for a sink's thread: 64 pipes' worth.
+/// The most pieces of output that may wait for a sink's thread. Each holds up to a full pipe.
 const WAITING_MAX: usize = 64;
 
 /// What is read at once, in bytes: a pipe's whole buffer.
@@ -95,7 +95,7 @@ pub(super) async fn forward(
         }
         let whole = if end { buffer.len() } else { whole_lines(&buffer) };
         if whole > 0 {
-            // A sink that has ended takes nothing, but the pipe is still to be emptied.
+            // Keep emptying the pipe even if the sink has ended.
             _ = sink.send(written(buffer.split_to(whole).freeze())).await;
         }
         if end {

@@ -38,7 +38,7 @@ pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     (running, culprit)
 }
 
-/// Whether the kernel has killed the executor for lack of memory. It had made `kills_before` such kills when that started.
+/// Whether the kernel has killed the executor for lack of memory. `kills_before` is the kernel's count of such kills when the executor started.
 pub(super) fn ran_out_of_memory(status: Option<ExitStatus>, kills_before: u64) -> bool {
     status.and_then(|status| status.signal()) == Some(Signal::KILL.as_raw())
         && machine::out_of_memory_kills() > kills_before
@@ -93,7 +93,7 @@ pub(super) fn cause(
         "" => String::new(),
         tail => format!("its last output: {tail}"),
     };
-    // Also for a program that does not start: the agent decides after several tries that it cannot run.
+    // This also covers a program that does not start: the agent decides after several tries that it cannot run.
     Cause::ExecutorDied {
         signal,
         exit: status.and_then(|status| status.code()),

@@ -18,7 +18,7 @@ use super::handle::ExecutorHandle;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(400);
 const TRIES: usize = 4;
 
-/// How long it may take to find the names of the frames.
+/// How long a thread may take to resolve the names of its frames.
 const SYMBOLIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The file is polled: a signal handler writes it, and cannot use the executor's link.
@@ -30,7 +30,7 @@ const THREADS_MAX: usize = 32;
 /// The most bytes that are read of one stack.
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// Makes the file for the executor that will connect to `socket`. As for that, the directory's permissions restrict who can open it.
+/// Creates the stack file of the executor that will connect to `socket`. As with the socket, the directory's permissions restrict who can open it.
 pub(super) fn create(socket: &Path) -> io::Result<File> {
     let file = File::create_new(stack::path(socket))?;
     file.set_permissions(Permissions::from_mode(0o622))?;
@@ -43,7 +43,7 @@ pub(super) fn running(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
     running.map(|task| StartedTaskRef { sequence: task.sequence, position: task.index }).collect()
 }
 
-/// The stack of a running task, as an event. After the `last` one its thread stands still.
+/// The stack of a running task, as an event. If `last` is set, the task's thread halts afterwards.
 pub(super) async fn take(
     handle: &ExecutorHandle,
     task: StartedTaskRef,
@@ -54,7 +54,7 @@ pub(super) async fn take(
     let thread = || handle.cell.thread_of(handle.lanes, task.sequence, task.position);
     for _ in 0..if last { 1 } else { TRIES } {
         file.set_len(0).ok()?;
-        // A timeout waits for this file.
+        // Give way if the executor is being killed: the handling of a timeout needs this file.
         let is_wanted = last || !handle.is_killed();
         let signal = if last { FINAL_DUMP_SIGNAL } else { DUMP_SIGNAL };
         if !is_wanted || !stack::request_dump(handle.process.get()?, thread()?, signal) {
@@ -63,7 +63,7 @@ pub(super) async fn take(
         if read_until(file, FIRST_BYTE_TIMEOUT, |bytes| !bytes.is_empty()).await.is_none() {
             continue;
         }
-        // Otherwise the stack may be that of the next task.
+        // Check that the task still runs, or the stack could be that of the next task.
         thread()?;
         let bytes = read_until(file, SYMBOLIZE_TIMEOUT, |bytes| {
             bytes.contains(&END_MARK) || bytes.len() == READ_BYTES_MAX

@@ -258,7 +258,7 @@ impl Supervisor {
         Workspace::make(directory, spawn, provided, user, &stored.paths, own).await
     }
 
-    /// Forks the process from the template of its kind, if that pays and works.
+    /// Forks the process from the template of its kind. Returns `None` if a template is not worthwhile or has failed.
     async fn fork(
         &self,
         spawn: &Spawn,
@@ -330,7 +330,7 @@ impl Supervisor {
         Ok(tokio::task::spawn_local(output::forward(pipe, written, tail, sink)))
     }
 
-    /// Waits until the program has what the executor has printed so far, unless that is killed.
+    /// Waits until the program has received the executor's output so far, or the executor is killed.
     async fn flush_output(&self) {
         tokio::select! {
             biased;
@@ -542,7 +542,7 @@ async fn send_notes(
     notes: Vec<Note>,
 ) {
     if !notes.is_empty() {
-        // As for `Supervisor::emit`.
+        // This fails only if the worker's loop has ended.
         _ = events.send((executor, ExecutorEvent::Notes(notes))).await;
     }
 }

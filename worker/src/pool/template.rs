@@ -44,11 +44,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Templates(Vec<(Spawn, Weak<Template>)>);
 
-/// An executor's share in the template of its kind.
+/// An executor's reference to the template of its kind, which keeps that alive.
 #[derive(Debug)]
 pub(super) struct TemplateRef {
     pub(super) template: Rc<Template>,
-    /// Whether others of its kind exist. A single executor is not worth a second process.
+    /// Whether other executors of this kind exist. For a single one, a template is not worth the extra process.
     pub(super) should_fork: bool,
 }
 
@@ -60,7 +60,7 @@ enum State {
     #[default]
     Unstarted,
     Running(Server),
-    /// Executors are started as usual, and report the cause.
+    /// The template has failed. Executors are started without it, and report the cause if they fail too.
     Failed,
 }
 
@@ -69,9 +69,9 @@ struct Server {
     child: Option<Child>,
     socket: AsyncFd<OwnedFd>,
     is_ready: bool,
-    /// The executor's socket that its variables name. It marks descendants that have not called `exec`.
+    /// The socket path in the template's environment. It identifies descendants that have not called `exec`.
     marker_socket: PathBuf,
-    /// Each fork has one of its own. In this one the template has found the program's environment.
+    /// The template's workspace, in which it has found the program's environment. Each fork gets its own.
     _workspace: Workspace,
 }
 
@@ -140,7 +140,7 @@ impl Template {
             request.extend(format!("\0{name}={value}").bytes());
         }
         let (fork, parent) = self.request(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
-        // The worker will kill this process, so it does not take a program's word for it.
+        // Check that the process is the template's child, because the worker will later kill it.
         let fork = Pid::from_raw(fork.max(0)).filter(|fork| parent_of(*fork) == Some(parent))?;
         Some((fork, [out.into(), err.into()]))
     }

@@ -41,7 +41,7 @@ impl JobDirectories {
         Ok(Some(new))
     }
 
-    /// Lets the directories of all other jobs go.
+    /// Releases the directories of jobs that are not in `jobs`.
     pub(super) fn retain(&mut self, jobs: &[JobId]) {
         let ended: Vec<_> = self.0.extract_if(.., |job, _| !jobs.contains(job)).collect();
         if !ended.is_empty() {

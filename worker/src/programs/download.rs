@@ -63,7 +63,7 @@ impl Download {
         let begin = move |manifest: Bytes| Assembly::begin(&directory, id, &manifest, bytes);
         let (assembly, holders) = self.fetch_piece(Piece::Manifest, begin).await?;
         let assembly = Arc::new(assembly);
-        // It lives to the end, so that chunks from the leader are served too.
+        // Keep this until the end, so that chunks from the leader are served to other workers too.
         let fetch = self.fetcher.as_ref().and_then(|fetcher| fetcher.program(&assembly));
         if let Some(fetch) = &fetch {
             self.fetch_from_holders(fetch, &assembly, holders).await?;

@@ -30,7 +30,7 @@ impl Reachability {
         self.lock().insert(from, now);
     }
 
-    /// The holder to fetch from: the worker if possible, because the relay is one for all.
+    /// The holder to fetch from. A worker is preferred, because all workers share the one relay.
     pub(super) fn choose(&self, holders: Holders, now: Instant) -> Option<Holder> {
         let cut_off = self.lock();
         let may_be_reachable =

@@ -1,4 +1,4 @@
-//! Programs that arrive whole, wrong, in part, or not at all.
+//! Tests downloads that are complete, corrupt, partial or unavailable.
 
 use std::path::Path;
 

@@ -24,7 +24,7 @@ use crate::fetch::Fetcher;
 /// The first and the longest pause between requests.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
-/// Most packs on their way. Most are short, and each takes several round trips.
+/// The limit on packs in flight. Packs are usually small, and each takes several round trips.
 const PACKS_MAX: usize = 32;
 
 /// The limit on packs in one request, which every worker sends repeatedly.

@@ -1,4 +1,4 @@
-//! Puts what is [wanted](super::wants) at its paths, and leaves all else of the worker visible.
+//! Puts the [required](super::requirements) files at their paths, and leaves the worker's other files visible.
 //!
 //! A mount needs an existing mount point of the same type. So a directory that lacks a required name is *opened*: it is recreated in the workspace, with the required names and with each entry that it had. A private directory is opened too, and when the worker relocates, so is every directory above one.
 //!
@@ -34,7 +34,7 @@ pub(super) struct Layout<'a> {
     pub(super) binds: Vec<Bind>,
     /// The opened directories that stand for directories of the program.
     pub(super) private: Vec<PathBuf>,
-    /// What the worker has in those.
+    /// The worker's own entries in the private directories.
     pub(super) foreign: Vec<PathBuf>,
 }
 
@@ -149,7 +149,7 @@ impl<'a> Layout<'a> {
         })
     }
 
-    /// Has `source` show at `path`, as a whole.
+    /// Makes all of `source` visible at `path`.
     fn expose_whole(&mut self, path: &Path, source: &Source, is_in_opened: bool) -> io::Result<()> {
         let (Source { path: from, stat, is_own }, place) = (source, under_root(self.root, path));
         if is_in_opened {
@@ -158,7 +158,7 @@ impl<'a> Layout<'a> {
             if *is_own && self.relocates {
                 return symlink(from, place);
             } else if stat.is_symlink() {
-                // One of the worker's may have gone meanwhile.
+                // A link of the worker may have been removed meanwhile.
                 return from.read_link().map_or(Ok(()), |target| self.link(path, &target));
             } else if is_copied && self.requirements.is_output(path) {
                 return self.copy(source, &place, 0o200);

@@ -1,6 +1,6 @@
 //! What a workspace must have at which path.
 //!
-//! A program chooses the paths, and the worker may be root. So each is checked, and no source leads through a link.
+//! A program chooses the paths, and the worker may be root. So each path is validated, and no source may pass through a symbolic link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -28,7 +28,7 @@ pub(super) enum Requirement {
     Directory,
     /// The worker's own directory.
     WorkerDirectory,
-    /// Nothing of the worker's.
+    /// An output, at which nothing of the worker's may be visible.
     Output,
 }
 
@@ -93,7 +93,7 @@ impl Requirements {
         if self.by_path.contains_key(path) { Ok(()) } else { self.add(path, Requirement::Output) }
     }
 
-    /// Wants the roots of a tree, what their links lead to, and its libraries except those of the system.
+    /// Requires the roots of a tree, the targets of their links, and its libraries except those of the system.
     pub(super) fn add_tree(&mut self, TreeCopy { item, listing, .. }: &TreeCopy) -> io::Result<()> {
         let root = item.root();
         let links: Links =
@@ -158,7 +158,7 @@ impl Requirements {
     }
 }
 
-/// Where `path` leads by way of `links`. Adds those that it passes to `way`.
+/// Resolves `path` through `links`. Adds each link that it follows to `passed_links`.
 fn resolve<'a>(path: &Path, links: &'a Links, passed_links: &mut BTreeSet<&'a Path>) -> Option<PathBuf> {
     let (mut done, mut rest, mut passed) = (PathBuf::from("/"), path.to_owned(), 0);
     while let Some(first) = rest.components().next() {

@@ -1,4 +1,4 @@
-//! How long what tasks leave is kept.
+//! Tests how long the blobs that tasks produce are kept.
 
 use std::io::Write as _;
 

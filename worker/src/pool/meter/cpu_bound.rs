@@ -1,4 +1,4 @@
-//! Tells executors whose tasks compute from those whose tasks mostly wait.
+//! Distinguishes executors whose tasks are CPU-bound from those whose tasks mostly wait.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,7 @@ use allhands_agent::ExecutorSample;
 use allhands_common::id::ExecutorId;
 use tokio::time::Instant;
 
-/// An executor computes once it has used this much processor time within [`WINDOW`]. That is half a percent of a core, because it
-/// may get little more on an overloaded machine.
+/// An executor counts as CPU-bound once it has used this much processor time within [`WINDOW`]. That is half a percent of a core, because it may get little more on an overloaded machine.
 const CPU_THRESHOLD_US: u64 = 50_000;
 const WINDOW: Duration = Duration::from_secs(10);
 
@@ -17,7 +16,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 pub(super) struct CpuBoundDetector(BTreeMap<ExecutorId, (Instant, u64)>);
 
 impl CpuBoundDetector {
-    /// The executors that compute, as of this sample.
+    /// The executors that are CPU-bound, as of this sample.
     pub(super) fn find(&mut self, now: Instant, executors: &[ExecutorSample]) -> Vec<ExecutorId> {
         let (before, mut computing) = (std::mem::take(&mut self.0), Vec::new());
         for one in executors {

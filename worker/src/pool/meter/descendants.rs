@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Descendants {
-    /// Whether [`newest_id`] is true. Some sandboxes invent it.
+    /// Whether [`last_pid`] can be trusted. Some sandboxes fake it.
     has_pid_counter: bool,
     /// Examined processes, each with the executor that it descends from.
     ancestors: BTreeMap<i32, Option<i32>>,
@@ -93,7 +93,7 @@ impl Descendants {
     }
 }
 
-/// False for the further threads of a process, which `/proc` would describe like the process. `None` if the system cannot tell.
+/// Whether `id` is a process, and not one of its other threads, which `/proc` describes alike. `None` if the system cannot tell.
 fn is_process(id: i32) -> Option<bool> {
     match pidfd_open(Pid::from_raw(id)?, PidfdFlags::empty()) {
         Ok(_) => Some(true),
