@@ -26,7 +26,7 @@ const RESEND_HEARTBEATS: u64 = 4;
 /// A leader is assumed to have committed a cancel after this many heartbeats. Until then, a new leader gets it again.
 const CANCEL_HEARTBEATS: u64 = 8;
 
-/// Calls in one message. Each takes some 200 bytes of the head, besides its specification.
+/// The most calls in one message. Each takes some 200 bytes of the head, besides its specification.
 const CALLS_MAX: usize = 256;
 
 /// Bytes that a call's head counts towards the size of a message.
@@ -123,7 +123,7 @@ impl Calls {
 }
 
 impl Agent {
-    /// A task has called another.
+    /// Queues a call that a task has made.
     pub(crate) fn queue_call(&mut self, executor: ExecutorId, child: ChildCall) {
         if self.attempts.contains_key(&child.attempt) {
             self.calls.insert(executor, child);

@@ -17,7 +17,7 @@ impl Agent {
     /// Checks every invariant.
     ///
     /// # Errors
-    /// The first that does not hold.
+    /// Returns the first invariant that does not hold.
     pub fn check(&self) -> Result<(), Violation> {
         let mut sum = self.free.clone();
         self.executors.values().for_each(|executor| sum.add(&executor.allocated));

@@ -25,12 +25,11 @@ use super::{Agent, AgentAction};
 /// How often a client that has not dialled is asked again.
 const DIAL_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 
-/// When a request for arguments through the leader is first repeated. The wait then doubles, since the way may be slow.
+/// The delay before a request for arguments through the leader is first resent. It then doubles, since that route may be slow.
 const RESEND_DELAY: Duration = Duration::from_secs(2);
 const RESEND_DELAY_MAX: Duration = Duration::from_secs(16);
 
-/// While more bytes than this are on their way to a client, its finished ranges keep their slots. A slow link so slows
-/// the tasks down, and does not fill the worker's memory.
+/// While more bytes than this are in flight to a client, its finished ranges keep their slots. A slow link therefore throttles the tasks instead of filling the worker's memory.
 const DELIVERING_BYTES_MAX: usize = 8 << 20;
 
 /// The client at the other end of a direct link.
@@ -120,7 +119,7 @@ impl DirectLinks {
         theirs.for_each(|(_, link)| link.dial_deadline = None);
     }
 
-    /// Forgets the clients of all other jobs.
+    /// Forgets the unused links of jobs that are not in `jobs`.
     pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.links
             .retain(|client, link| link.is_up || link.has_work() || jobs.contains(&client.job));
@@ -193,7 +192,7 @@ impl Agent {
 
     /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The rest is reported to the leader, which must read the errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
-        // Others than the client may read the outcomes of a kept batch.
+        // The client is not the only reader of a kept batch's outcomes.
         let is_for_client = || self.batches.get(&outcomes.batch).is_some_and(|it| !it.shared.keeps_outcomes);
         let is_large = outcomes.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
         let Some(link) = is_large.then(|| self.link_of(outcomes.batch)).flatten() else {
@@ -236,7 +235,7 @@ impl Agent {
                 link.outcomes.values_mut().for_each(|delivery| delivery.is_sent = false);
             }
             ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
-            // The shell reads these.
+            // The shell handles these messages.
             ClientEvent::Received(
                 ClientToWorker::RelayTo { .. }
                 | ClientToWorker::RelayedFrom { .. }
@@ -263,7 +262,7 @@ impl Agent {
         }
     }
 
-    /// Sends what waits for a link that is up. Where a link does not come, gives the work its other way.
+    /// Sends the pending work of each link that is up. If a link does not come up, its work goes through the leader.
     pub(crate) fn flush_links(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let mut links = core::mem::take(&mut self.direct.links);
         for (client, link) in links.iter_mut() {

@@ -28,10 +28,10 @@ use super::{Agent, AgentAction, ExecutorEvent};
 /// How long an executor may be idle before it is stopped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The same while there are too many, as after tasks have waited in processes of their own, or after slow starts.
+/// The idle timeout while there are too many executors, as after tasks have blocked in processes of their own, or after slow starts.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most executors that blocked tasks have to themselves for the calls of their threads. Each takes some MiB and six files.
+/// The most executors that blocked tasks may reserve because their threads make calls. Each takes some MiB and six file descriptors.
 const RESERVED_MAX: usize = 256;
 
 /// A process that runs a program.
@@ -51,17 +51,18 @@ pub(crate) struct Executor {
     pub(crate) suspended: SuspendedTasks,
     /// The task that has the process to itself until it ends.
     pub(crate) reserved_by: Option<TaskKey>,
-    /// Outcomes that tasks watch without blocking. `repeated` is the last one for which the leader was asked again.
+    /// Outcomes that tasks watch without blocking.
     pub(crate) watching: SuspendedTasks,
+    /// The last watched outcome that was requested again from the leader.
     pub(crate) last_resent_watch: Option<Awaited>,
     /// Tasks that were blocked and run again.
     pub(crate) resumed: SortedSet<TaskKey>,
     /// Resources that it needs while it has work.
     pub(crate) required: Resources,
-    /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free, or while
-    /// it lends its slots. Custom resources stay taken while a task is blocked.
+    /// Resources subtracted from `Agent::free` for it. Less than `required` if a task resumed while too little was free, or while it lends its slots. Custom resources stay allocated while a task is blocked.
     pub(crate) allocated: Resources,
     pub(crate) footprint: Footprint,
+    /// What samples have shown of its running tasks.
     pub(crate) sampled: SampledTasks,
     /// When its work last changed, or it became idle.
     pub(crate) changed_at: Instant,
@@ -69,7 +70,7 @@ pub(crate) struct Executor {
     pub(crate) no_steal_until: Instant,
     /// Whether it was told to stop.
     pub(crate) is_stopping: bool,
-    /// The job whose program sends the files for its start.
+    /// The job that the executor was started for. That job's program sends the files that the executor needs to start.
     first_job: JobId,
     /// Whether the only job that it serves has ended.
     has_job_ended: bool,
@@ -92,9 +93,9 @@ pub(crate) type TaskKey = (AttemptId, u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Blame {
     Task(TaskKey),
-    /// One of its tasks.
+    /// One of its tasks, but it is not known which.
     Unknown,
-    /// It had to make room.
+    /// The executor was evicted to free memory.
     Nobody,
 }
 
@@ -211,7 +212,7 @@ impl Executor {
         self.is_idle() && self.suspended.is_empty()
     }
 
-    /// Whether its program expects what earlier tasks have left in it.
+    /// Whether the program relies on state that earlier tasks have left in this process.
     pub(crate) fn keeps_state(&self) -> bool {
         self.kind.job.is_some() && !self.has_job_ended && self.kind.options.affinity.is_some()
     }
@@ -350,7 +351,7 @@ impl Agent {
             ExecutorEvent::TakenBack { attempt, range } => self.handle_tasks_taken_back(now, id, attempt, range),
             ExecutorEvent::OutOfMemory => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    // Beside others, a death before the start says nothing about the program.
+                    // If other executors held memory too, a death during the start does not count against the program.
                     executor.is_stopping |= executor.footprint.others_hold_memory;
                     executor.footprint.kill_reason.get_or_insert(KillReason::OutOfMemory);
                 }
@@ -431,7 +432,7 @@ impl Agent {
     ) {
         let Some(executor) = self.executors.remove(&id) else { return };
         self.free.add(&executor.allocated);
-        // Without tasks here, that job may have ended before it had sent its files. The failure then says nothing about others.
+        // If the executor has no tasks of its first job, that job may have ended before sending its files. The failed start then does not count against other jobs.
         let mut batches = executor.loads.iter().filter_map(|one| self.batch_of(one.piece.attempt));
         let has_first_job = batches.any(|batch| batch.shared.job == executor.first_job);
         if !executor.phase.has_started() && !executor.is_stopping && has_first_job {
@@ -561,7 +562,7 @@ impl Agent {
         if self.executors.len() > self.executors_max() { SURPLUS_IDLE_TIMEOUT } else { IDLE_TIMEOUT }
     }
 
-    /// Marks the executors of all other jobs for stopping.
+    /// Marks for stopping the executors that serve only a job that is not in `jobs`.
     pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         for executor in self.executors.values_mut() {
             executor.has_job_ended |= executor.kind.job.is_some_and(|job| !jobs.contains(&job));

@@ -70,7 +70,7 @@ pub(crate) struct Attempt {
     pub(crate) inputs: Vec<OutcomeReply>,
     /// What tasks must know of their earlier tries.
     pub(crate) earlier_tries: Vec<EarlierTries>,
-    /// Deadlines: the first task that each applies to, and the milliseconds after `since`.
+    /// Deadlines: the first task that each applies to, and the milliseconds after `arrived_at`.
     pub(crate) deadlines: Vec<(u32, u64)>,
     /// When the attempt arrived.
     pub(crate) arrived_at: Instant,
@@ -83,7 +83,7 @@ pub(crate) struct Piece {
     pub(crate) range: TaskRange,
 }
 
-/// An outcome that is not known to be committed.
+/// The outcomes of a range, which the leader has not yet acknowledged as committed.
 #[derive(Debug, Clone)]
 pub(crate) struct UnacknowledgedOutcomes {
     pub(crate) batch: BatchId,
@@ -94,7 +94,7 @@ pub(crate) struct UnacknowledgedOutcomes {
 }
 
 impl UnacknowledgedOutcomes {
-    /// The outcomes of the tasks `range` alone. `segment` is its own, parsed.
+    /// The outcomes of only the tasks in `range`. `segment` is `self.segment`, parsed.
     pub(crate) fn part(&self, segment: &Segment, range: TaskRange) -> Option<Self> {
         let rows = TaskRange::new(range.start - self.range.start, range.end - self.range.start);
         Some(Self {

@@ -115,11 +115,11 @@ pub enum AgentEvent {
     Drain,
     /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
     Leaving(bool),
-    /// What is wrong with the disk from now on, if anything. The leader decides what follows.
+    /// The current fault of the disk, if it has one. The leader decides how to react.
     Disk(Option<DiskFault>),
     /// What the executors use now; see [`Agent::wants_samples`].
     Sampled(Sample),
-    /// The worker is to have so many slots. It gains them at once, and gives them up when it is idle.
+    /// Sets the number of slots. An increase applies at once, and a decrease when the worker is idle.
     Slots(u32),
 }
 
@@ -160,7 +160,7 @@ pub enum ExecutorEvent {
     ReservesProcess {
         attempt: AttemptId,
         index: u32,
-        /// Whether such threads have made calls. If not, few further processes are worth it.
+        /// Whether the task's threads have already made calls. If not, a lower limit on reserved processes applies.
         is_needed: bool,
     },
     /// A blocked task goes on. Its outcome comes as `Outcomes`.
@@ -209,7 +209,7 @@ pub enum AgentAction {
     Direct { client: JobClient, message: WorkerToClient },
     /// Open a link to a replica of values, unless there is one. Respond with `Up` or `Down`.
     DialReplica { worker: WorkerId, address: Holder },
-    /// Send a request over that link.
+    /// Send a request over the link to a replica.
     SendToReplica { worker: WorkerId, message: ToReplica },
     /// Respond to the request of another worker.
     RespondToPeer { link: PeerLink, message: FromReplica },
@@ -270,7 +270,7 @@ pub struct Spawn {
     pub threads: u16,
     /// Processors that it may use: the limit for thread pools within it.
     pub cpus: u32,
-    /// They become environment variables, in addition to those that the worker sets.
+    /// These options become environment variables, in addition to those that the worker sets.
     pub options: BatchOptions,
     /// Indices of the GPUs that it sees. Empty if its tasks ask for none.
     pub gpus: Vec<u32>,
@@ -495,7 +495,7 @@ impl Agent {
         }
     }
 
-    /// Changes the number of slots, if that is wanted and no task may count on those that go.
+    /// Applies a requested change of the number of slots. A decrease waits until no task can depend on the removed slots.
     fn resize(&mut self, out: &mut Vec<AgentAction>) {
         let Some(slots) = self.wanted_slots.filter(|_| self.registration.is_accepted()) else {
             return;

@@ -1,4 +1,4 @@
-//! Memory that nobody has declared: what tasks need, which may start, and which must go when it runs out.
+//! Manages undeclared memory use: estimates what tasks need, decides which may start, and evicts some when memory runs out.
 //!
 //! A function's need is learned from samples. A task that is *evicted* runs again without a failed try, and is given twice what it
 //! had. So it soon has the worker to itself, and only then can it fail.
@@ -19,14 +19,14 @@ use super::holdings::{Batch, Piece};
 use super::samples::Sample;
 use super::{Agent, AgentAction};
 
-/// This share of the memory is kept free, for what tasks take between two samples.
+/// The total memory divided by this is kept free, for what tasks allocate between two samples.
 const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
-/// A task is not blamed for running out of memory if earlier ones have left more than this share of it in its process.
+/// A task is not blamed for running out of memory if earlier tasks have left more than the total memory divided by this in its process.
 const LEAK_DIVISOR: u64 = 16;
 
-/// Functions whose need is remembered.
+/// The most functions whose memory need is remembered.
 const FUNCTIONS_MAX: usize = 256;
 
 /// What a worker knows of its memory.
@@ -38,7 +38,7 @@ pub(crate) struct Memory {
     budget_bytes: u64,
     /// What a task adds to its executor: the recent peak, by job and function.
     needs: Vec<(JobId, String, u64)>,
-    /// Whether the log has said that tasks wait, since the worker was last idle.
+    /// Whether the warning that tasks wait for memory was logged since the worker was last idle.
     has_warned: bool,
 }
 
@@ -49,14 +49,14 @@ pub(crate) struct Footprint {
     pub(crate) bytes: u64,
     /// The most that it held since its last outcome.
     pub(crate) peak_bytes: u64,
-    /// The least that it held since it began `batch`. Earlier batches have left that.
+    /// The least memory that the executor has held since it began `batch`. This is attributed to earlier batches.
     base_bytes: u64,
-    /// The least that it held since its last outcome. Earlier tasks have left that.
+    /// The least memory that the executor has held since its last outcome. This is attributed to earlier tasks.
     leftover_bytes: u64,
     batch: Option<BatchId>,
     /// The largest need among its pieces.
     need_bytes: u64,
-    /// Whether the other executors held memory to speak of at the last sample.
+    /// Whether the other executors held significant memory at the last sample.
     pub(crate) others_hold_memory: bool,
     pub(crate) kill_reason: Option<KillReason>,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Footprint {
 pub(crate) enum KillReason {
     /// To make room for others.
     Evicted,
-    /// By the kernel, or just before the kernel would have done it.
+    /// Memory ran out: the kernel has killed the executor, or was about to.
     OutOfMemory,
 }
 
@@ -119,7 +119,7 @@ impl Footprint {
 }
 
 impl Executor {
-    /// The memory that it holds, or will hold soon. That of a spare executor can be had at any time.
+    /// The memory that the executor holds, or will hold soon. A spare executor counts as 0, because it can be stopped at any time.
     fn claim_bytes(&self) -> u64 {
         let Footprint { bytes, base_bytes, need_bytes, .. } = self.footprint;
         match self.is_busy() {
@@ -169,7 +169,7 @@ impl Agent {
         let is_small = claimed.saturating_add(need) < reserve.min(self.offered_bytes());
         let margin = reserve.min(self.offered_bytes() / RESERVE_DIVISOR);
         let fits = is_small || claimed.saturating_add(need.max(margin)) <= room;
-        // A piece that only lacks a slot is not worth a line.
+        // Do not warn if the piece would have to wait for a slot anyway.
         if !fits && self.free.cpus > 0 && !core::mem::replace(&mut self.memory.has_warned, true) {
             let function = self.batch_of(piece.attempt).map_or("", |it| it.shared.spec.label());
             out.push(AgentAction::Warn(format!(
@@ -186,7 +186,7 @@ impl Agent {
         Some(self.config.resources.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
     }
 
-    /// Lets a function's need sink towards the peak of the task that has ended, so that one large task is soon forgotten.
+    /// Decays a function's need towards the peak of the task that has ended, so that one large task is soon forgotten.
     pub(crate) fn decay_memory_need(&mut self, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         let growth = executor.footprint.growth_bytes();
@@ -230,7 +230,7 @@ impl Agent {
             excess = excess.saturating_sub(self.kill_for_memory(victim, KillReason::Evicted, out));
         }
         self.evict_idle(excess, |it| it.footprint.bytes >= reserve, out);
-        // The kernel may end the whole control group. With swap, the task may still come through.
+        // Kill first, because the kernel may kill the whole control group. With swap the task may still finish, so it is spared.
         if sample.free_bytes < reserve / 2 && !sample.may_swap {
             let fills = |(_, it): &(&ExecutorId, &Executor)| {
                 !it.is_stopping
@@ -265,7 +265,7 @@ impl Agent {
         }
     }
 
-    /// Ends spare executors that `may_go`, the largest first, until `excess` bytes are free. Returns what they held.
+    /// Kills spare executors for which `may_evict` holds, the largest first, until `excess` bytes are free. Returns the bytes that they held.
     fn evict_idle(
         &mut self,
         excess: u64,
@@ -306,7 +306,7 @@ impl Agent {
         youngest.map(|(id, _)| *id)
     }
 
-    /// Returns what the executor held.
+    /// Kills an executor, and returns the bytes that it held.
     fn kill_for_memory(&mut self, id: ExecutorId, reason: KillReason, out: &mut Vec<AgentAction>) -> u64 {
         let Some(executor) = self.executors.get_mut(&id) else { return 0 };
         (executor.is_stopping, executor.footprint.kill_reason) = (true, Some(reason));
@@ -314,14 +314,13 @@ impl Agent {
         executor.footprint.bytes
     }
 
-    /// Whether an executor has most of the worker's memory, and no other has any to speak of.
+    /// Whether an executor has most of the worker's memory, and the others have almost none.
     fn fills_worker(&self, executor: &Executor) -> bool {
         let Footprint { others_hold_memory, peak_bytes, .. } = executor.footprint;
         !others_hold_memory && peak_bytes >= self.memory.total_bytes / 4 * 3
     }
 
-    /// Judges the tasks that were `running` in an executor that was killed for memory. Returns the cause of their failure, or
-    /// `None` if they are evicted.
+    /// Decides whether the tasks that were `running` in an executor that was killed for memory fail. Returns the cause of their failure, or `None` if they are only evicted.
     pub(crate) fn classify_memory_kill(
         &mut self,
         executor: &Executor,
@@ -372,7 +371,7 @@ impl Agent {
     }
 }
 
-/// The death of a task that other processes have left too little, or that must not run again.
+/// The failure of a task for which other processes have left too little memory, or which must not run again.
 fn out_of_memory_cause(cause: &Cause, took: MemorySize, total: MemorySize) -> Cause {
     let output = match cause {
         Cause::ExecutorDied { stderr_tail, .. } => stderr_tail,

@@ -254,7 +254,7 @@ impl Agent {
         }
     }
 
-    /// Returns waiting pieces of an attempt, last first, until `wanted_back` is met.
+    /// Returns waiting pieces of an attempt, last first, until `tasks_to_return` is met.
     pub(crate) fn give_back_waiting(&mut self, id: AttemptId) {
         let fixed = self.must_move_whole(id);
         while let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return > 0) {

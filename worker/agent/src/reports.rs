@@ -1,5 +1,4 @@
-//! When outcomes are reported. The values of a long range wait for the next heartbeat, and are joined meanwhile, so that the
-//! leader pays for a range and not for each of its tasks.
+//! Decides when outcomes are reported. The values of a long-running range wait for the next heartbeat and are joined meanwhile, so that the leader's cost is per range and not per task.
 
 mod gathered;
 mod queue;
@@ -40,7 +39,7 @@ impl Agent {
         match &what {
             _ if !self.registration.is_accepted() => {}
             Observation::Call { task, .. } if Some(task.index) != first => {
-                // A message for each slot is what spreading is to save.
+                // Spread ranges skip this, because their purpose is to avoid a message for each slot.
                 if self.attempts.get(&id).is_none_or(|attempt| attempt.slots == 1) {
                     self.reports.push_observation(id, what);
                 }
@@ -61,7 +60,7 @@ impl Agent {
         }
     }
 
-    /// Whether the values of an attempt may wait for the next message. Those that tasks or a deadline wait for may not.
+    /// Whether the values of an attempt may wait for the next message. They may not if other tasks could wait for them, or if they have a deadline.
     fn may_delay_report(&self, attempt: &Attempt) -> bool {
         let run_ns = attempt.task_ns.unwrap_or(0).saturating_mul(attempt.range.len().into());
         (run_ns > RANGE_MS * 1_000_000 || attempt.slots > 1)

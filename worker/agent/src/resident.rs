@@ -43,7 +43,7 @@ pub enum ReplicaEvent {
 
 #[derive(Debug)]
 pub(crate) struct Residents {
-    /// Whether the leader of this registration has allowed them.
+    /// Whether the leader of this registration has allowed resident values.
     is_allowed: bool,
     /// Whether a leader has said that nobody needs the values of this draining worker.
     pub(crate) may_leave: bool,
@@ -78,7 +78,7 @@ impl Agent {
         self.residents.store.bytes()
     }
 
-    /// Whether there is a leader that knows the messages of this protocol.
+    /// Whether the worker is registered with a leader that understands the messages about resident values.
     pub(crate) const fn leader_supports_residents(&self) -> bool {
         self.registration.is_accepted() && self.residents.is_allowed
     }
@@ -141,7 +141,7 @@ impl Agent {
                 out.extend(self.values(ids, None).map(FromReplica::Value).map(respond))
             }
             ToReplica::Keep { owner, value } => {
-                // The leader of an earlier term may not know the batch, and would have it forgotten.
+                // Refuse a value from a newer term: this worker's leader may not know its batch, and would order it dropped.
                 let may_keep =
                     !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
                 let store = &mut self.residents.store;
@@ -194,7 +194,7 @@ impl Agent {
         }));
     }
 
-    /// Tells the leader of which further batches values are here, so that it has them dropped with their batch.
+    /// Tells the leader which new batches have values here, so that it can order those values dropped with their batch.
     pub(crate) fn report_held_batches(&mut self, out: &mut Vec<AgentAction>) {
         if self.leader_supports_residents() {
             let batches = self.residents.store.take_unreported_batches();

@@ -19,13 +19,13 @@ use bytes::Bytes;
 use super::executors::{Executor, TaskKey};
 use super::{Agent, AgentAction};
 
-/// Smaller needs decide nothing about placement, and are not sent.
+/// Memory needs below this do not affect placement, and are not sent to the leader.
 const NEED_BYTES_MIN: u64 = 32 << 20;
 
-/// The period of an executor's processor share, and of the list of running tasks.
+/// The interval over which an executor's CPU usage is averaged, and at which running tasks are reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a stack is kept for whoever has asked.
+/// How long a captured stack is kept for its requester.
 const STACK_RETENTION: Duration = Duration::from_secs(10);
 
 /// Descriptions of calls that an executor may collect between two samples.
@@ -36,7 +36,7 @@ const CALLS_MAX: usize = 512;
 pub struct Sample {
     /// The memory limit of the machine, or of its control group.
     pub total_bytes: u64,
-    /// What is left of it. Caches that the kernel can drop count as free.
+    /// The free memory within that limit. Caches that the kernel can drop count as free.
     pub free_bytes: u64,
     /// Whether the machine has free swap.
     pub may_swap: bool,
@@ -66,13 +66,13 @@ pub(crate) struct UnreportedUsage {
 /// What is known of the tasks that an executor runs.
 #[derive(Debug, Default)]
 pub(crate) struct SampledTasks {
-    /// Those of the last sample, each with the time at which a sample first showed it.
+    /// The tasks of the last sample, each with the time at which a sample first showed it.
     tasks: SortedMap<TaskKey, Instant>,
     call_texts: SortedMap<TaskKey, String>,
     stacks: SortedMap<TaskKey, (Instant, String)>,
     /// The time and the processor time at the last sample, if it ran tasks then.
     last_sample: Option<(Instant, u64)>,
-    /// The same at the start of this period.
+    /// The time and the processor time at the start of the current interval.
     interval_start: Option<(Instant, u64)>,
     cpu_percent: Option<u32>,
 }
@@ -173,8 +173,7 @@ impl Agent {
         }
     }
 
-    /// The outcome of a task that was killed by its timeout, if its stack was taken. `Cause` is released and has no room for a
-    /// stack, but an outcome has a text beside it.
+    /// The outcome of a task that was killed by its timeout, if its stack was captured. The released layout of `Cause` has no field for a stack, so it goes into the outcome's description.
     pub(crate) fn timeout_outcome_with_stack(
         &self,
         sampled: &SampledTasks,
@@ -208,10 +207,10 @@ impl Agent {
         [self.memory_needs(), (!used.is_empty()).then_some(Measurement::Used(used)), running]
     }
 
-    /// What the tasks of the batches here need, if any need much.
+    /// The memory needs of the batches here that are large enough to report.
     fn memory_needs(&self) -> Option<Measurement> {
         let least = NEED_BYTES_MIN.min(self.memory.reserve_bytes());
-        // Thousands of blocked attempts would be looked up for each heartbeat.
+        // Return early, to avoid looking up thousands of blocked attempts at each heartbeat.
         if self.memory.largest_need() <= least {
             return None;
         }

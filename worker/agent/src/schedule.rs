@@ -169,12 +169,12 @@ impl Agent {
         let policy = &shared.spec.policy;
         let threads = if attempt.runs_alone { 1 } else { attempt.threads };
         let cpus = match policy.prefer {
-            // One such executor at a time, even for a suspect that runs alone: `n_jobs` counts threads.
+            // A threaded executor takes all slots, even for a suspect that runs alone, because `n_jobs` counts threads.
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
         let mut options = shared.spec.options.for_executors();
-        // The calls of a task name the same variables in another order.
+        // Sort the variables, because a task's own calls list the same ones in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
         let kind = ExecutorKind {
             program: shared.program.id,
@@ -232,8 +232,7 @@ impl Agent {
         let shared = self.batch_data_of(piece)?;
         let (program, first_job) = (shared.program.clone(), shared.job);
         if !self.has_room_for_executors() {
-            // If none is spare, exceed the limit if some have blocked tasks, which may be waiting for this piece, or have lent
-            // the slots that it is to use.
+            // Without a spare executor to stop, the limit may be exceeded in two cases: blocked tasks may be waiting for this piece, or a slow start has lent it the slots.
             let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends_slots();
             let oldest = self.executors.iter_mut().filter(|(_, e)| e.is_spare());
             if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.changed_at) {

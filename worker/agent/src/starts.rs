@@ -16,27 +16,26 @@ use super::holdings::Piece;
 use super::schedule::SPARE_EXECUTORS;
 use super::{Agent, AgentAction};
 
-/// A start keeps its slots for this long. An ordinary one is over by then, and has used their cores.
+/// A starting executor holds its slots for this long. An ordinary start is over by then, and has used their cores.
 const START_SLOT_HOLD: Duration = Duration::from_millis(500);
 
-/// The same beside executors of another identity. Its calls may keep a lent slot for hours, and this one has waited its turn.
+/// How long a starting executor holds its slots if the worker also has executors of another identity. Their calls could keep a lent slot for hours, although this executor has waited its turn.
 const SHARED_START_SLOT_HOLD: Duration = Duration::from_secs(3);
 
-/// How long free slots are saved up for an executor that needs several. Not for ever: the tasks on the other slots may poll for
-/// one that has yet to begin.
+/// How long free slots are reserved for an executor that needs several. The time is limited, because the tasks on the other slots may poll for a task that has yet to begin.
 const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Executors for each slot that may have pieces and not be ready. Beyond that, only a few kinds may start one each.
+/// How many executors per slot may be starting with pieces assigned. Beyond that, only a few kinds may start one each.
 const STARTS_PER_SLOT: usize = 2;
 
 /// How far an executor's start has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// It starts, and keeps its slots until this time.
+    /// The executor is starting, and holds its slots until this time.
     Starting(Instant),
-    /// It starts, without slots.
+    /// The executor is still starting, and has lent its slots.
     StartingSlowly,
-    /// It has started, and waits for slots. Free ones are saved up for it until this time, if there is one.
+    /// The executor has started, and waits for slots. Free ones are reserved for it until this time, if there is one.
     Parked(Option<Instant>),
     /// It runs the pieces that it is given.
     Ready,

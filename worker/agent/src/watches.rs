@@ -11,7 +11,7 @@ use allhands_common::wire::worker::FromWorker;
 use super::executors::TaskKey;
 use super::{Agent, AgentAction};
 
-/// Watches repeated per heartbeat and executor: 5 KiB.
+/// The most watches that are resent per heartbeat and executor. They take 5 KiB.
 const RESENT_WATCHES_MAX: usize = 256;
 
 /// A poll is repeated after this many heartbeats without a response, because its task waits for that answer.

@@ -63,7 +63,7 @@ impl Copies {
         self.0.clear();
     }
 
-    /// Forgets the partners of all other jobs.
+    /// Forgets the partners of jobs that are not in `jobs` and have no waiting outcomes.
     pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.0.retain(|of, queue| !queue.waiting.is_empty() || jobs.contains(&of.job));
     }
@@ -108,7 +108,7 @@ impl Copies {
 }
 
 impl Agent {
-    /// Queues outcomes that have values to copy, or that must not overtake such. Returns any others.
+    /// Queues outcomes that have values to copy, or that must not overtake queued ones. Returns the outcomes if they need not wait.
     pub(crate) fn queue_for_copying(&mut self, attempt: AttemptId, outcomes: UnacknowledgedOutcomes) -> Option<UnacknowledgedOutcomes> {
         let shared = self.batches.get(&outcomes.batch).map(|batch| &batch.shared);
         let Some(shared) = shared.filter(|it| it.keeps_outcomes && it.spec.policy.may_bypass_log()) else {
@@ -221,7 +221,7 @@ impl Agent {
             });
         }
         for (id, (bytes, _)) in values {
-            // A part of the executor's message would keep all of it in memory.
+            // Copy the bytes, because a slice would keep the executor's whole message in memory.
             self.residents.store.keep(id, owner, Bytes::copy_from_slice(&bytes));
         }
         self.report(attempt, outcomes);

@@ -9,10 +9,10 @@ use allhands_common::range::TaskRange;
 use allhands_common::resident::ValueId;
 use bytes::Bytes;
 
-/// Values get this part of the worker's memory.
+/// Values may use the worker's memory divided by this.
 const MEMORY_DIVISOR: u64 = 16;
 
-/// They get at least as much as outcomes that wait for the log.
+/// The minimum capacity. It equals the limit on outcomes that wait for the log.
 const CAPACITY_BYTES_MIN: u64 = 32 << 20;
 
 /// Most values that a worker keeps. Each costs every coordinator some 300 bytes.
@@ -24,11 +24,11 @@ pub(crate) struct ValueStore {
     /// Each value with its owner. It stays until the leader says otherwise.
     kept: BTreeMap<ValueId, (Bytes, String)>,
     kept_bytes: usize,
-    /// Values that others keep, each with its key in `ages`. They use the room that is left, and the oldest goes first.
+    /// Cached copies of values that other workers keep, each with its key in `fetch_order`. They use the remaining capacity, and the oldest is evicted first.
     fetched: BTreeMap<ValueId, (Bytes, u64)>,
     fetched_bytes: usize,
     fetch_order: BTreeMap<u64, ValueId>,
-    /// The batches of new values, since the leader was last told.
+    /// The batches of the values that were added since the last report to the leader.
     unreported_batches: Vec<BatchId>,
 }
 
