@@ -1,8 +1,6 @@
 //! Buffers outcomes and sends them to the worker.
 //!
-//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, and at the end of a load if the oldest has
-//! waited for [`HOLD`]. Otherwise a flush thread sends them as their [`Urgency`] demands, even while a task runs for hours. Only
-//! outcomes that wait for other tasks wake that thread, so a single task neither waits for it nor pays for it.
+//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, and at the end of a load if the oldest has waited for [`HOLD_TIME`]. Otherwise a flush thread sends them as their [`Urgency`] demands, even while a task runs for hours. Only outcomes that wait for other tasks wake that thread, so a single task neither waits for it nor pays for it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -31,9 +29,9 @@ const HOLD_TIME: Duration = Duration::from_micros(100);
 /// How long an outcome may wait for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// Until its range should be over. Each send wakes the worker, the leader and the program.
+    /// The outcome may wait until its range is expected to end, because each send wakes the worker, the leader and the program.
     WithRange,
-    /// Other tasks, or a decision, may wait for it.
+    /// Other tasks, or a decision of the leader, may depend on the outcome.
     Soon,
     /// A crash must not lose it.
     AtOnce,
@@ -89,13 +87,13 @@ struct State {
     /// Outcomes that are ready to be sent.
     ready: Vec<Outcomes>,
     ready_bytes: usize,
-    /// They go before the next message, so that a warning precedes the result.
+    /// Lookups are sent before the next message, so that a warning precedes the result.
     lookups: LookupLists,
-    /// When the oldest entry of `ended` was added.
+    /// When the oldest entry of `ready` was added.
     ready_since: Option<Instant>,
     /// The highest urgency among the buffered outcomes, and when the flushing thread must send them.
     due: Option<(Urgency, Instant)>,
-    /// When that thread wakes by itself.
+    /// When the flushing thread next wakes without being unparked.
     flusher_wakes_at: Option<Instant>,
 }
 

@@ -32,7 +32,7 @@ const STACK_VARIABLE: &str = "ALLHANDS_STACK";
 /// The stack where `ulimit -s` sets no limit, in bytes. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 
-/// Variables that follow the program. Any other may be a secret, and travels only if the program sets or names it.
+/// Variables that are always forwarded from the program. Any other may be a secret, and travels only if the program sets or names it.
 const FORWARDED_VARIABLES: [&str; 17] = [
     "LANG",
     "LANGUAGE",
@@ -80,7 +80,7 @@ pub(crate) fn stack_bytes() -> usize {
     setting.into_iter().flatten().fold(*MAIN_STACK_BYTES, usize::max)
 }
 
-/// The extra environment of executors. `elsewhere` means that they are not children of this process.
+/// The extra environment variables of executors. `is_remote` means that they are not children of this process.
 pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     // A task's calls inherit the task's environment.
     if crate::is_executor() {
@@ -109,7 +109,7 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
         all.extend(SnapshotId::now().map(|now| (env_snapshot::VARIABLE, now.value())));
     }
     let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
-    // An interpreter's calls bring their changes themselves.
+    // An interpreter sends its changed variables with each call instead.
     let assigned = (is_remote && env_snapshot::is_enabled()).then(assigned_variables);
     all.chain(assigned.into_iter().flatten()).collect()
 }

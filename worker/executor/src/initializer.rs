@@ -1,7 +1,6 @@
 //! Runs the function that prepares a process for the tasks of a `Parallel`.
 //!
-//! The call is a variable of the batch. So a worker of any release keeps tasks with different initializers in different
-//! processes, and the calls of tasks inherit it.
+//! The initializer's call is encoded in an environment variable of the batch. So a worker of any release keeps tasks with different initializers in different processes, and the calls of tasks inherit it.
 //!
 //! ```text
 //! scope | module | offset | arguments | label        with spaces between them
@@ -27,7 +26,7 @@ use crate::{last_error, panics};
 /// The variable that holds the function that prepares an executor, with its arguments.
 pub(crate) const INITIALIZER: &str = "ALLHANDS_INITIALIZER";
 
-/// How it ended last, and for which batch. Other tasks wait for this lock while it runs.
+/// The result of the initializer's last run, and the batch that it ran for. Other tasks wait for this lock while it runs.
 static LAST_RESULT: Mutex<Option<(BatchId, Result<(), Cause>)>> = Mutex::new(None);
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
@@ -53,7 +52,7 @@ pub fn variable(
     (INITIALIZER.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
 }
 
-/// Whether a task's call gets this variable of the task. The calls of an initializer must not wait for it in turn.
+/// Whether a task's calls inherit this variable. Calls made by an initializer do not inherit the initializer, or they would wait for it.
 pub(crate) fn is_inherited(variable: &str) -> bool {
     variable != INITIALIZER || !IS_RUNNING.load(Ordering::SeqCst)
 }
@@ -61,7 +60,7 @@ pub(crate) fn is_inherited(variable: &str) -> bool {
 /// Runs the initializer that the variable's `value` describes, unless it has succeeded, or has failed for this `batch`.
 ///
 /// # Errors
-/// It has failed.
+/// The initializer has failed.
 pub(crate) fn run(value: &str, batch: BatchId) -> Result<(), Cause> {
     let mut ended = LAST_RESULT.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((_, how)) = ended.as_ref().filter(|(of, how)| how.is_ok() || *of == batch) {

@@ -8,7 +8,7 @@ thread_local! {
     static WANTED: Cell<bool> = const { Cell::new(false) };
     /// The text of the last error.
     static ERROR: RefCell<String> = const { RefCell::new(String::new()) };
-    /// Whether the task has given that text itself.
+    /// Whether the task has set the error text itself.
     static IS_FINAL: Cell<bool> = const { Cell::new(false) };
     /// The call that has failed, if the task consists of several.
     static CALL: Cell<Option<String>> = const { Cell::new(None) };
@@ -42,7 +42,7 @@ pub(super) fn take_failed_call() -> Option<String> {
     CALL.take()
 }
 
-/// The error that was noted last.
+/// Takes the text of the last recorded error.
 pub(super) fn take() -> String {
     IS_FINAL.set(false);
     ERROR.take()

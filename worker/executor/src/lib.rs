@@ -9,7 +9,7 @@
 //! * `run` is the main loop with its lanes; [`tasks`] is a running task's interface to the cluster.
 //! * [`calls`] submits the calls that tasks make, and delivers their outcomes.
 //! * `collect` buffers outcomes and decides when to send them.
-//! * `panics` turns a panic into a cause, `judge` runs the user's retry predicates, `last_error` holds the text of a task's error.
+//! * `panics` turns a panic into a cause, `predicates` runs the user's retry predicates, `last_error` holds the text of a task's error.
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
 //! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
 //! * `initializer` runs the program's function that prepares the process.

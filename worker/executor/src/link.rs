@@ -42,7 +42,7 @@ pub(super) struct Link {
 /// Connects to `socket` and performs the handshake.
 pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let stream = UnixStream::connect(socket)?;
-    // A refusal costs only speed.
+    // If this fails, sending is only slower.
     _ = set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES);
     let mut writer = Writer { stream: stream.try_clone()?, head: Vec::new(), bulk: Vec::new() };
     let release = env!("CARGO_PKG_VERSION").to_owned();

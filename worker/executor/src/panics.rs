@@ -84,7 +84,7 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .map(ToString::to_string)
         .or_else(|| payload.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| NON_STRING_PAYLOAD.to_owned());
-    // Its destructor is the user's and may panic in turn.
+    // The payload's destructor is user code, and may panic too.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
     abort_message::clear();
     let site = PANIC_SITE.take();
@@ -125,7 +125,7 @@ pub(crate) fn frames(full: &str) -> Vec<String> {
     frames
 }
 
-/// The text of `frames`, up to the first of the executor.
+/// Formats `frames` up to the first that belongs to the executor.
 pub(crate) fn format_user_frames<'a>(frames: impl Iterator<Item = &'a String>) -> String {
     // A release build names inlined frames without their path, but with their file.
     let ours = |frame: &&String| {

@@ -10,7 +10,7 @@ pub const RETURNED: &[u8] = b"returned";
 /// First argument of a retry predicate if the function panicked. The second is the panic's message.
 pub const PANICKED: &[u8] = b"panicked";
 
-/// Whether the predicate `judge` declines to retry a failed task. A predicate that panics declines.
+/// Whether `predicate` declines to retry a failed task. A predicate that panics declines.
 #[cold]
 pub fn declines_retry(
     predicate: CallFn,

@@ -15,11 +15,11 @@ use allhands_common::id::{BatchId, TaskId};
 pub enum Codec {
     /// bincode with integers of fixed size. Python's extension uses it, and releases up to 0.1.1 stored Rust's values in it.
     Bincode = 1,
-    /// CBOR, in which those releases stored the values that bincode cannot hold.
+    /// CBOR, in which releases up to 0.1.1 stored the values that bincode cannot hold.
     Cbor = 2,
     /// The canonical form of a value, for the cache key of a call. It is never sent and cannot be decoded.
     Canonical = 3,
-    /// The encoding of Rust's values, which describes itself.
+    /// The self-describing encoding of Rust values.
     Described = 4,
 }
 
@@ -56,7 +56,7 @@ pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>
 pub enum CallStatus {
     /// `out` holds the result.
     Done,
-    /// The result is with the worker, by [`store_pieces`](crate::store_pieces); `out` holds its reference.
+    /// [`store_pieces`](crate::store_pieces) has stored the result with the worker; `out` holds its reference.
     Stored,
     /// The function returned `Err`; `out` holds the whole `Result`.
     Failed,

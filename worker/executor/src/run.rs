@@ -1,7 +1,7 @@
 //! Runs tasks: assigns them to threads, and suspends those that wait.
 //!
 //! * `threads` is the main loop; `lanes` decides which threads may run tasks.
-//! * `load` and `call` run tasks; `fill` resolves arguments that are stored elsewhere.
+//! * `load` and `call` run tasks; `stand_ins` resolves arguments that are stored elsewhere.
 //! * `tasks` is a running task's interface to the cluster; `waiters` tracks what tasks wait for; `futures` lets `async` tasks
 //!   wait without a thread.
 //! * `seats` has the state that a task's threads share; `stalls` frees the slot of a task that is stuck behind a blocked one.

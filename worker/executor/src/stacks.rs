@@ -29,6 +29,6 @@ pub(crate) fn describe() -> String {
     let handler = frames.iter().rposition(|frame| {
         frame.contains("allhands_os::stack") || frame.contains("os/src/stack.rs")
     });
-    // The frame after the handler's is the kernel's way back.
+    // Also skip the frame after the handler's, which is the kernel's signal trampoline.
     panics::format_user_frames(frames.iter().skip(handler.map_or(0, |at| at + 2)))
 }

@@ -1,6 +1,6 @@
 //! Flushes the unfinished line that a Rust task may have left in std's buffer. On a cluster nobody waits for the executor's end.
 //!
-//! A thread of its own does it, because another thread may hold std's lock for ever.
+//! A dedicated thread flushes, because another thread may hold std's lock for ever.
 
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use allhands_os::own_threads;
 
-/// How long a flush is waited for. After that, no other is asked for until it has ended.
+/// How long to wait for a flush. After a timeout, no new flush is requested until that one has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 struct Flusher {

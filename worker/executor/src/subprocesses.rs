@@ -14,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// Reading the count of kills takes up to this long.
 const KILL_COUNT_READ_TIME: Duration = Duration::from_micros(100);
 
-/// Without a subprocess, the count is read this rarely. An old count can only make tasks run again needlessly.
+/// How often the kill count is read while there is no subprocess. A stale count can only make tasks run again needlessly.
 const RECOUNT_MS: i64 = 2000;
 
 /// The kernel's counters, as of the last check.
@@ -57,7 +57,7 @@ impl Subprocesses {
         now_ms != self.checked_ms.load(Ordering::Relaxed) && self.check(now_ms)
     }
 
-    /// Whether [`Self::may_be_killed`] would check. Other work that short tasks cannot afford goes along.
+    /// Whether [`Self::may_be_killed`] would check now. Other work that is too costly for every short task uses the same schedule.
     #[inline]
     pub(crate) fn is_due(&self) -> bool {
         coarse_ms() != self.checked_ms.load(Ordering::Relaxed)

@@ -27,7 +27,7 @@ static STATUS: OnceLock<Option<File>> = OnceLock::new();
 
 /// Whether the worker is known to be in good health. Ends this process if a signal is killing the worker.
 ///
-/// That takes a large process long enough for tasks to see its children die, and its sockets close.
+/// A large process takes long enough to die that tasks see its children die and its sockets close before it is gone.
 pub(super) fn is_worker_alive() -> bool {
     let open = || proc::status(WORKER.get()?.as_raw_pid());
     let mut status = [0; 8 << 10];

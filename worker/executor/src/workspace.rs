@@ -46,17 +46,17 @@ pub(crate) use outputs::OutputArchive;
 use outputs::Outputs;
 use strays::StrayScanner;
 
-/// Set in an executor on a cluster.
+/// This executor's workspace. It is set only on a real cluster.
 static CURRENT: OnceLock<Workspace> = OnceLock::new();
 
-/// Where libraries keep what they can make again.
+/// Directories in which libraries cache files that they can recreate.
 const CACHE_DIRECTORIES: [&str; 8] =
     ["__pycache__", ".cache", ".config", ".keras", ".local", ".matplotlib", ".nv", ".triton"];
 
 #[derive(Debug)]
 pub(crate) struct Workspace {
     site: Site,
-    /// `None` if none are named.
+    /// `None` if the program has named no outputs.
     outputs: Option<Mutex<Outputs>>,
     strays: Mutex<StrayScanner>,
     lookups: Lookups,
@@ -65,7 +65,7 @@ pub(crate) struct Workspace {
 /// Where the tasks of this executor run.
 #[derive(Debug)]
 struct Site {
-    /// Stands for `/`. `None` if the worker sees the program's directory.
+    /// The directory that stands for `/`. `None` if the worker sees the program's directory.
     root: Option<PathBuf>,
     /// The program's working directory.
     directory: PathBuf,
@@ -78,12 +78,12 @@ struct Site {
 /// Something that the program should be told once.
 #[derive(Debug)]
 pub(crate) struct Warning {
-    /// Of warnings about the same, the program shows the first.
+    /// The subject of the warning. The program shows only the first warning about each subject.
     subject: String,
     text: String,
 }
 
-/// In a process that was forked from a template: gives the program's files their paths, as the worker's helper does for others.
+/// Mounts the program's files at their original paths, in a process that was forked from a template. For other processes the worker's helper does this.
 ///
 /// # Errors
 /// As [`view::enter`].
@@ -91,7 +91,7 @@ pub fn enter_view() -> io::Result<()> {
     std::env::var_os(VIEW).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
 }
 
-/// Takes up the workspace of this executor, if it is on a cluster.
+/// Opens the workspace of this executor, if it is on a real cluster.
 ///
 /// # Errors
 /// It cannot be read.
@@ -106,7 +106,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
     let has_named_files =
         tree.is_some_and(|tree| copies.iter().any(|path| under_root(tree.as_ref(), path).exists()));
-    // Of two owners the later counts.
+    // If a path is in several lists, the later one decides its owner.
     let owners = [
         (list(WORKSPACE_FOREIGN)?, Owner::Worker),
         (copies, Owner::Program),
@@ -133,7 +133,7 @@ fn read_paths(file: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths.map(|path| OsStr::from_bytes(path).into()).collect())
 }
 
-/// `None` in an embedded cluster.
+/// This executor's workspace; `None` in an embedded cluster.
 pub(crate) fn current() -> Option<&'static Workspace> {
     CURRENT.get()
 }
@@ -184,7 +184,7 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     missing[1..].iter().rev().try_for_each(|directory| fs::create_dir(under_root(root, directory)))?;
     let mut file = File::create_new(under_root(root, path))?;
     file.write_all(text)?;
-    // Bytecode and numba's cache are trusted if the time is equal, so each text has a time of its own, between 1980 and 2014.
+    // Bytecode and numba's cache are reused if the modification time is equal. So the time is derived from the text's hash, between 1980 and 2014.
     let [a, b, c, d, ..] = *blake3::hash(text).as_bytes();
     let seconds = 315_705_600 + u64::from(u32::from_le_bytes([a, b, c, d]) >> 2);
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))?;
@@ -225,7 +225,7 @@ impl Workspace {
         self.lookups.enter(batch);
     }
 
-    /// Notes that the running task makes calls. `is_single`: it need not wait for them.
+    /// Records that the running task has made calls. `is_single` means that it need not wait for them.
     pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
         self.outputs.iter().for_each(|outputs| lock(outputs).record_calls(batch, is_single));
     }
@@ -235,7 +235,7 @@ impl Workspace {
         unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
-    /// Ends a task. Returns its outputs if they count, and adds what the program has to hear to `lookups` and `lines`.
+    /// Ends a task. Returns its outputs if they are to be sent, and adds the findings for the program to `lookups` and `lines`.
     pub(crate) fn end_task(
         &self,
         end: TaskEnd<'_>,
@@ -255,7 +255,7 @@ impl Workspace {
         });
         observe::observe_new_libraries();
         lines.extend(warnings.into_iter().map(|Warning { subject, text }| {
-            // The field comes last, and must not be cut off.
+            // Truncate the text, so that the line's limit does not cut off the field after it.
             Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(WARNING_TOPIC_FIELD, &subject)])
         }));
         collected.unwrap_or(Ok(None))
@@ -276,6 +276,6 @@ pub(crate) struct TaskEnd<'a> {
     pub(crate) executions: &'a [TaskId],
     /// Whether no task follows at once.
     pub(crate) is_last: bool,
-    /// Whether the program is no interpreter.
+    /// Whether the program is native code, and not an interpreter.
     pub(crate) is_native: bool,
 }

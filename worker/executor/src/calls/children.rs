@@ -45,7 +45,7 @@ struct State {
     waker: Option<Waker>,
 }
 
-/// Calls of one policy.
+/// The calls of one part of the `Parallel`, which share a policy.
 #[derive(Debug)]
 struct PartCalls {
     spec: BatchSpec,
@@ -67,8 +67,9 @@ struct Child {
     range: TaskRange,
     /// Number of calls without an outcome.
     remaining: u32,
-    /// The index of the next segment. `asked` is set once that segment has been requested.
+    /// The index of the next segment of outcomes.
     next_segment: u32,
+    /// Set once the next segment has been requested.
     request: Option<AwaitGuard>,
 }
 

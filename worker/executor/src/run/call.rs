@@ -25,10 +25,10 @@ use crate::program::{self, FutureConstructor, CallFn, CallStatus, Callable, Code
 use crate::workspace::OutputArchive;
 use crate::{predicates, panics};
 
-/// Longest encoded result, in bytes, that goes through the log: an outcome segment of one task must fit an entry.
+/// The largest encoded result, in bytes, that can go through the log: an outcome segment of one task must fit an entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 
-/// A longer result is stored with the worker as a blob, if the worker accepts it.
+/// A result larger than this is stored with the worker as a blob, if the worker accepts it.
 const INLINE_RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// How long a result waits for space in its worker's store.
@@ -41,7 +41,7 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The functions of a batch, found in this program.
 pub(super) struct Functions {
     entry_points: Vec<Result<CallFn, Cause>>,
-    /// Each with its display name.
+    /// Each function with its display name.
     callables: Vec<Option<(&'static dyn Callable, String)>>,
     /// Constructors of the futures that may move between threads. Empty if no function has one.
     future_constructors: Vec<Option<FutureConstructor>>,

@@ -2,8 +2,7 @@
 //!
 //! * A thread runs tasks while it holds a *lane*. When its task blocks, it gives the lane to an idle or a new thread.
 //! * A task that can resume gets the next free lane, before any new task starts.
-//! * If long tasks hold all lanes for a moment, it gets an extra lane, so that it does not wait for unrelated tasks. No new
-//!   task starts while extra lanes are in use, so the count returns to normal as tasks end.
+//! * If long-running tasks hold all lanes for a moment, it gets an extra lane, so that it does not wait for unrelated tasks. No new task starts while extra lanes are in use, so the count returns to normal as tasks end.
 //! * A task that is a future waits without a thread (`futures`). Any thread with a lane may resume it.
 //! * If there is a *main* thread, other threads start tasks only while its task is blocked.
 //! * Superfluous threads end.
@@ -343,7 +342,7 @@ impl Lanes {
         } else if state.last_handover.elapsed() < EXTRA_LANE_DELAY {
             return None;
         } else if !state.free.is_empty() {
-            // The task counts in `ahead` until a lane is returned.
+            // The task counts in `resume_backlog` until a lane is returned.
             state.last_handover = Instant::now();
         }
         state.free.pop()

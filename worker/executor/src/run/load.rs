@@ -34,7 +34,7 @@ use crate::{initializer, last_error, program, watch};
 /// How many errors of a load are formatted if only the history wants them.
 const ERROR_TEXTS_MAX: u32 = 256;
 
-/// Longer arguments are not decoded a second time for the history, unless their task fails.
+/// Arguments larger than this are not decoded a second time for the history, unless their task fails.
 const DESCRIBED_BYTES_MAX: usize = 16 << 10;
 
 /// A load with at least this many tasks is assumed to consist of short ones.
@@ -116,7 +116,7 @@ pub(super) enum LoadExit {
     Blocked,
 }
 
-/// So many milliseconds from now.
+/// The instant `ms` milliseconds from now.
 fn instant_after(ms: u64) -> Option<Instant> {
     Instant::now().checked_add(Duration::from_millis(ms))
 }
@@ -273,7 +273,7 @@ impl Load {
         crate::stacks::register_thread(&executor.cell, lane, rustix::thread::gettid);
         let mut worked = LoadExit::Exhausted;
         let tasks = &mut || worked = self.take_and_run(&current, lane, out, executor);
-        // A lock must not be held while other lanes need it.
+        // `run_many` holds the interpreter's lock, so it is not used if other lanes need that lock.
         match self.range.len() >= MANY_TASKS && !executor.has_several_lanes() {
             true => program::run_many(tasks),
             false => tasks(),
@@ -374,8 +374,7 @@ impl Load {
         }
     }
 
-    /// Adds the outputs of a task on a cluster to its outcome, and tells the program what it would lose. `is_last`: no task of
-    /// this load follows.
+    /// Adds the output files of a task to its outcome, and warns the program of files that would be lost. `is_last` means that no task of this load follows.
     #[inline(never)]
     fn end_task_in_workspace(
         &self,
@@ -399,7 +398,7 @@ impl Load {
             Err(cause) => *ended = call::fail(self.identity, cause, out, names),
         }
         executor.outcomes.push_lookups(task, &lookups);
-        // Each is said only once, so the limit on log lines must not drop it.
+        // Each warning is sent only once, so it bypasses the limit on log lines.
         for some in lines.chunks(NOTES_MAX) {
             let notes = some.iter().map(|line| (task, TaskMessage::Line(line.clone())));
             executor.outcomes.send_message(FromExecutor::Notes(notes.collect()));
@@ -411,7 +410,7 @@ impl Load {
         }
     }
 
-    /// Does what precedes the first task of the process, as a part of that task. Returns why tasks cannot run, if so.
+    /// Prepares the process, as a part of its first task. Returns the cause if tasks cannot run.
     #[cold]
     fn prepare(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
         let failed =
@@ -453,7 +452,7 @@ impl Load {
             && !executor.waiters.is_cancelled(task)
             && let Some(key) = self.key(task.position)
         {
-            // After a failure the result only takes the usual way.
+            // If spooling fails, the result is still reported to the worker.
             _ = spool.lock().unwrap_or_else(PoisonError::into_inner).append(&key, codec, value);
         }
     }

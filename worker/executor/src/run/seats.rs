@@ -1,11 +1,8 @@
 //! The state of a running task, which all its threads share, and the list of the tasks that a thread may belong to.
 //!
-//! A task is blocked while any of its threads waits for an outcome: its own thread may well be waiting for that one.
+//! A task counts as blocked while any of its threads waits for an outcome, because its main thread may be waiting for that thread.
 //!
-//! A thread that a task has started carries no mark of it, and a pool's threads serve many. So such a thread acts for a task
-//! only if no other could own it. A task that blocks while the process has no such threads is ruled out until it resumes. One that
-//! may have some asks the worker to start no other task here meanwhile. Once there are threads, tasks that were ruled out
-//! resume one after the other.
+//! Nothing marks which task has started a thread, and a pool's threads serve many tasks. So such a *helper thread* acts for a task only if no other task could own it. A task that blocks while the process has no helper threads is ruled out as an owner until it resumes. A task that may have some asks the worker to start no other task here meanwhile. Once there are helper threads, the tasks that were ruled out resume one after the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,16 +24,16 @@ use super::tasks::{Calls, TaskCallError};
 use super::threads::Executor;
 use super::waiters::{WaitId, Wake};
 
-/// How long a task or a thread waits for other tasks to leave the process. Those may be waiting for it in turn.
+/// How long a task or a thread waits for other tasks to leave the process. The wait is limited because those tasks may be waiting for it.
 const SOLE_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same before any thread has looked for its task. A new thread that is going to call mostly does so at once.
+/// Replaces [`SOLE_TASK_TIMEOUT`] until a helper thread has first looked up its task. A new thread that makes calls usually does so at once.
 const INITIAL_SOLE_TASK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Where the tasks of one load run, one after the other. A task that has blocked is the last, and keeps the seat.
+/// The shared state of the task that a thread runs. The tasks of one load reuse it one after the other, until one blocks and keeps it.
 pub(super) struct Seat {
     pub(super) active: Arc<ActiveLoad>,
-    /// The place of the running task plus one, or 0.
+    /// The running task's index in its load plus one, or 0 if none runs.
     running: AtomicU32,
     /// Whether `state` was used for the running task. If not, its end takes no lock.
     is_used: AtomicBool,
@@ -54,12 +51,12 @@ pub(super) struct State {
     pause: Option<Pause>,
     /// Whether it wants the process to itself.
     reserves_process: bool,
-    /// Whether it cannot own a thread, and so is not among the [`Seats`].
+    /// Whether the task is known to own no helper thread, and so is not listed in [`Seats`].
     is_ruled_out: bool,
     /// What each of its waiting threads waits for.
     waits: BTreeMap<WaitId, Vec<Awaited>>,
     last_wait: WaitId,
-    /// Set if the task is blocked because its own thread is [stuck](super::stalls) on this.
+    /// What the task's own thread sleeps on, if the task counts as blocked because that thread is [stuck](super::stalls).
     pub(super) stuck_on: Option<BlockedOn>,
     pub(super) calls: Calls,
     /// Outcomes that its futures await, whichever task requested them first.
@@ -83,10 +80,9 @@ pub(super) struct Seats {
     list: Mutex<SeatList>,
     /// Signalled when a seat is removed.
     removed: Condvar,
-    /// Whether a thread has ever had to look for its task here.
+    /// Whether a helper thread has ever had to look up its task here.
     has_helper_threads: AtomicBool,
-    /// How many more loads are given back, because a task wants the process to itself. Only so many can have been on
-    /// their way. If more come, the worker has no other place for them.
+    /// How many more loads to return to the worker, because a task wants the process to itself. At most this many were already in flight. Further loads are run, since the worker has no other executor for them.
     loads_to_refuse: AtomicU32,
 }
 
@@ -96,7 +92,7 @@ struct SeatList {
     removals: u64,
     /// How many threads wait for a removal.
     waiting: usize,
-    /// Since when threads have found several tasks.
+    /// Since when helper threads have found several tasks that could own them.
     ambiguous_since: Option<Instant>,
 }
 
@@ -139,7 +135,7 @@ impl Seats {
         }
     }
 
-    /// Adds `seat` when there is no other, or when the others stay.
+    /// Adds `seat` once all other seats are removed, or after a timeout.
     fn add_when_alone(&self, seat: &Arc<Seat>) {
         let mut list = self.list();
         let (mut removals, mut until) = (None, Instant::now() + INITIAL_SOLE_TASK_TIMEOUT);
@@ -160,7 +156,7 @@ impl Seats {
     /// The only task that can own this thread. With `may_wait`, other tasks get some time to end.
     ///
     /// # Errors
-    /// There is none, or there are several.
+    /// No task is running, or several are.
     pub(super) fn owner(&self, may_wait: bool) -> Result<(Arc<Seat>, u32), TaskCallError> {
         self.has_helper_threads.store(true, Ordering::SeqCst);
         let mut list = self.list();
@@ -223,7 +219,7 @@ impl Seat {
     /// Ends the running task for all its threads. If it has blocked, returns the lane that its own thread holds now.
     #[inline]
     pub(super) fn end(self: &Arc<Self>, executor: &Arc<Executor>, place: u32) -> Option<u32> {
-        // With `check`, one of the two sees what the other has written.
+        // This pairs with `if_running`: either that sees that the task has ended, or this sees `is_used`.
         self.running.store(0, Ordering::SeqCst);
         self.is_used.load(Ordering::SeqCst).then(|| self.lock(executor, place).end())?
     }
@@ -240,7 +236,7 @@ impl Seat {
     /// Locks the state of the task at `place`, which cannot end meanwhile.
     ///
     /// # Errors
-    /// It has ended.
+    /// The task has ended.
     pub(super) fn lock_if_running<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
@@ -249,7 +245,7 @@ impl Seat {
         self.lock(executor, place).if_running().ok_or(TaskCallError::Ended)
     }
 
-    /// Like [`Self::hold`], but gives up if another thread holds the state.
+    /// Like [`Self::lock_if_running`], but gives up if another thread holds the state.
     pub(super) fn try_lock_if_running<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
@@ -351,7 +347,7 @@ impl TaskGuard<'_> {
         wake: Wake,
         keeps_lane: bool,
     ) -> Result<WaitId, TaskCallError> {
-        // Another thread acts for the task, through its context.
+        // The task may have been ruled out, although another thread acts for it through its context.
         self.register_as_owner();
         self.state.last_wait += 1;
         let id = self.state.last_wait;
@@ -368,7 +364,7 @@ impl TaskGuard<'_> {
         Ok(id)
     }
 
-    /// Lets a wait go on, for other outcomes.
+    /// Replaces the outcomes that an ongoing wait is for.
     ///
     /// # Errors
     /// The task was cancelled.
@@ -402,7 +398,7 @@ impl TaskGuard<'_> {
             // If that fails, the task keeps its slot until its next wait.
             _ = self.block(false);
         }
-        // Only now: the tasks that have all the lanes may be stuck behind this one.
+        // The wait counts as ended only after resuming, because the tasks that hold all lanes may be stuck behind this one.
         self.executor.stalls.end_waits(1);
         match self.executor.waiters.unpark(self.task, id) {
             true => Ok(()),
@@ -453,7 +449,7 @@ impl TaskGuard<'_> {
         Ok(())
     }
 
-    /// Before the task blocks: rules it out as the owner of threads, or else asks for the process.
+    /// Prepares the task for blocking. Rules it out as an owner of helper threads, or reserves the process if it may have some.
     fn update_thread_ownership(&mut self) {
         let Executor { seats, outcomes, is_native, may_reserve, .. } = &**self.executor;
         if !is_native || self.state.is_ruled_out {
@@ -471,7 +467,7 @@ impl TaskGuard<'_> {
         }
     }
 
-    /// Sets whether loads are given back. That outlasts a pause: a load may be about to start when the task resumes.
+    /// Sets whether new loads are returned to the worker. The setting stays after the task resumes, because a load may be about to start then.
     fn set_reserves_process(&mut self, reserves_process: bool) {
         if std::mem::replace(&mut self.state.reserves_process, reserves_process) || reserves_process {
             let refusals = if reserves_process { SLOTS as u32 } else { 0 };
@@ -479,7 +475,7 @@ impl TaskGuard<'_> {
         }
     }
 
-    /// Before a task resumes that was ruled out: lets the threads of another task remain sure whose they are.
+    /// Makes a task that was ruled out wait before it resumes, so that the helper threads of another task keep an unambiguous owner.
     fn wait_for_turn(&mut self) {
         let Executor { seats, may_reserve, .. } = &**self.executor;
         if self.state.is_ruled_out
@@ -491,7 +487,7 @@ impl TaskGuard<'_> {
         }
     }
 
-    /// From now on the task may own threads.
+    /// Lists the task as a possible owner of helper threads again.
     fn register_as_owner(&mut self) {
         if std::mem::take(&mut self.state.is_ruled_out) {
             self.executor.seats.add(self.seat);

@@ -35,7 +35,7 @@ const INTERNAL_THREADS: [&str; 6] =
 pub(super) struct Stalls {
     waits_begun: AtomicUsize,
     waits_ended: AtomicUsize,
-    /// `None` if it could not be started.
+    /// The watchdog thread; `None` if it could not be started.
     thread: OnceLock<Option<Thread>>,
 }
 

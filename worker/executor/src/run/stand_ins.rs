@@ -65,7 +65,7 @@ impl InputOutcomes {
         last.is_some()
     }
 
-    /// The outcome of an execution whose end the tasks have waited for. It has a value, so there is nothing to follow.
+    /// The outcome of an execution that the load's tasks have waited for before starting. It has a value, so there is no forwarding to follow.
     pub(super) fn awaited_outcome(&self, task: TaskId) -> Option<Bytes> {
         self.sent_with_load.get(&Awaited { task, follow: false }).map(|outcome| outcome.bytes().clone())
     }

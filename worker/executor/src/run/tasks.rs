@@ -44,13 +44,13 @@ static EXECUTOR: OnceLock<Arc<Executor>> = OnceLock::new();
 pub(super) struct CurrentTask {
     seat: Arc<Seat>,
     index_in_load: Cell<u32>,
-    /// The thread's lane between tasks. While one runs, its seat knows.
+    /// The thread's lane between tasks. While a task runs, its seat has the current lane.
     lane: Cell<u32>,
     /// Whether its future is being polled by code that suspends the task on the outcomes it awaits.
     is_polled: Cell<bool>,
 }
 
-/// A task, for any thread that acts for it.
+/// A reference to a running task, for any thread that acts for it.
 #[derive(Clone)]
 pub(super) struct Handle {
     seat: Arc<Seat>,
@@ -185,7 +185,7 @@ impl Handle {
         current().map(|current| current.handle()).or_else(|| ENTERED.with_borrow(Clone::clone))
     }
 
-    /// The task for which this thread acts: the named one, or else the only one that can own the thread.
+    /// The task for which this thread acts: the one that it runs or has entered, or else the only one that can own the thread.
     fn of_thread() -> Result<Self, TaskCallError> {
         if let Some(named) = Self::current_or_entered() {
             return Ok(named);
@@ -287,12 +287,12 @@ pub fn is_polled() -> Result<bool, TaskCallError> {
 /// The task for which this thread acts.
 ///
 /// # Errors
-/// It is not known, or has ended.
+/// The task cannot be determined, or has ended.
 pub fn owner() -> Result<StartedTaskRef, TaskCallError> {
     with_task(|held| held.task)
 }
 
-/// The job of that task.
+/// The job of the task for which this thread acts.
 pub fn job() -> Option<JobId> {
     with_task(|held| held.seat.active.load.job()).ok()
 }
@@ -314,7 +314,7 @@ pub fn subscribe(by: WaiterId, of: Awaited, callback: OnOutcome) {
     }
 }
 
-/// Removes the callback that `by` registered with [`ask`].
+/// Removes the callback that `by` registered with [`subscribe`].
 pub fn unsubscribe(by: WaiterId, of: Awaited) {
     if let Some(executor) = EXECUTOR.get() {
         executor.waiters.unsubscribe(by, of);

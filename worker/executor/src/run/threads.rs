@@ -33,7 +33,7 @@ use crate::link::{Link, Reader};
 use crate::subprocesses::Subprocesses;
 use crate::{exit_with, panics, program, environment, watch};
 
-/// Each blocked task has a thread. From this many on, a larger table of futexes repays the time that it takes to make.
+/// Each blocked task has a thread. From this many threads on, growing the kernel's futex table saves more time than it costs.
 const MANY_THREADS: u32 = 2048;
 
 /// Spawns a task thread.
@@ -52,7 +52,7 @@ pub(super) struct Executor {
     pub(super) waiters: Waiters,
     pub(super) seats: Seats,
     pub(super) stalls: Stalls,
-    /// Whether the program is no interpreter, which has its own rules for threads and locks.
+    /// Whether the program is native code. An interpreter has its own rules for threads and locks.
     pub(super) is_native: bool,
     /// Whether a blocked task can ask to have the process to itself.
     pub(super) may_reserve: bool,
@@ -271,7 +271,7 @@ impl Executor {
         }
         let executor = Arc::clone(self);
         let read = move || match executor.read() {
-            // An interpreter ends in order only on its main thread.
+            // An interpreter shuts down cleanly only on its main thread.
             Ok(()) if executor.lanes.has_main() => executor.lanes.stop(),
             Ok(()) => exit_with(0, ""),
             Err(error) => {
@@ -282,7 +282,7 @@ impl Executor {
         started.map(drop).inspect_err(|_| self.has_reader.store(false, Ordering::Relaxed))
     }
 
-    /// Starts the reader thread so that a running task hears of its cancellation. If that fails, the task hears later.
+    /// Starts the reader thread, so that a running task is notified of its cancellation. If that fails, the task is notified later.
     pub(super) fn listen_for_cancel(self: &Arc<Self>) {
         if self.has_reader.load(Ordering::Relaxed) {
             return;

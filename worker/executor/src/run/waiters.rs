@@ -82,7 +82,7 @@ impl State {
     }
 }
 
-/// Outcomes.
+/// The delivery of outcomes.
 impl Waiters {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -109,7 +109,7 @@ impl Waiters {
         of.iter().for_each(|of| *state.awaited.entry(*of).or_default() += 1);
     }
 
-    /// Undoes [`Self::begin_to_await`].
+    /// Undoes [`Self::add_awaiter`].
     pub(super) fn remove_awaiter(&self, of: &[Awaited]) {
         let mut state = self.state();
         for of in of {
@@ -138,7 +138,7 @@ impl Waiters {
         let callbacks = state.outcomes.remove(&given.awaited);
         state.polls.remove(&given.awaited);
         drop(state);
-        // If nobody waits, the task that has asked may have ended, and its call's files must not become the next one's.
+        // If nobody waits, the requesting task may have ended, and its call's files must not be attributed to the next task.
         let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive(given));
         callbacks.into_iter().flatten().for_each(|(_, told)| told(received.as_ref().unwrap_or(given)));
     }
@@ -240,7 +240,7 @@ impl Waiters {
     }
 }
 
-/// Calls.
+/// The limit on uncommitted calls.
 impl Waiters {
     /// Releases the room of the oldest `calls` calls, which are now committed.
     pub(super) fn commit(&self, calls: u32) {

@@ -7,7 +7,7 @@ use allhands_calls::lookups::{Kind, Lookup};
 
 use super::Site;
 
-/// So many lookups are sent one by one. They take about a megabyte.
+/// The most lookups that are sent individually. They take about a megabyte.
 const LOOKUPS_MAX: usize = 10_000;
 
 /// The most directories that are sent. After that, the program's directory stands for all others.
@@ -22,7 +22,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Begins anew if the journal is in another period, which means another batch.
+    /// Resets the budget if the journal has entered a new period, which means a new batch.
     pub(super) fn enter(&mut self, period: u64) {
         if period != self.period {
             *self = Self { period, ..Self::default() };

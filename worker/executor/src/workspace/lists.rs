@@ -9,12 +9,12 @@ use allhands_common::wire::note::{
     LINE_BYTES_MAX, LOOKUPS_FIELD, Level, Line, NOTES_MAX, TaskMessage,
 };
 
-/// The rest of a line is for its field.
+/// The size limit of a list. It leaves room in the log line for the field that names the list.
 const LIST_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 
 #[derive(Debug)]
 pub(crate) struct LookupLists {
-    /// Tells this executor from all others.
+    /// An id that distinguishes this executor from all others.
     sender_id: u64,
     sent: u64,
     /// Each list with the first of its tasks.

@@ -25,18 +25,18 @@ use rustix::fs::Access;
 use super::budget::Budget;
 use super::{CACHE_DIRECTORIES, Site, lock};
 
-/// Most words of one argument that are taken for names of files.
+/// The most words of one command argument that are treated as file names.
 const WORDS_MAX: usize = 100;
 
-/// The tags of the journal's records. A file was missing; it was the worker's own; it was opened for writing.
+/// The tag of a journal record about a file that was missing.
 const FILE_MISSING: u8 = 1;
 const WORKER_FILE_USED: u8 = 2;
 const FILE_WRITTEN: u8 = 3;
 /// The tag of a search. Its record has a directory, two slashes and a pattern.
 const PATTERN_SEARCHED: u8 = 4;
-/// Why lookups are not seen.
+/// The tag of a record that says why some lookups cannot be observed.
 const UNOBSERVABLE: u8 = 5;
-/// The name of a library, and that of a variable.
+/// The tag of a record with the name of a loaded library.
 const LIBRARY_LOADED: u8 = 6;
 const VARIABLE_MISSING: u8 = 7;
 /// A file was missing, but it may only have been about to be replaced. Many libraries and commands check before they write.
@@ -51,7 +51,7 @@ thread_local! {
 pub(super) enum Owner {
     /// The directory is private, and stands for a directory of the program.
     Workspace,
-    /// They are copies of the program's.
+    /// The files are copies of the program's.
     Program,
     Worker,
 }
@@ -63,7 +63,7 @@ pub(super) struct Lookups {
     reported: Mutex<BTreeSet<Vec<u8>>>,
     budget: Mutex<Budget>,
     owners: BTreeMap<PathBuf, Owner>,
-    /// Where the worker relocates: the root, as it was given and without links.
+    /// If the worker relocates files, the workspace's root, both as given and with symbolic links resolved.
     roots: Vec<PathBuf>,
     /// The directories of the worker and of the interpreter, which have no file of the user's.
     ignored: Vec<PathBuf>,
@@ -73,9 +73,9 @@ pub(super) struct Lookups {
 /// A path that a task has used.
 #[derive(Clone, Copy)]
 struct ResolvedPath<'a> {
-    /// Absolute, as on the worker.
+    /// The absolute path on the worker.
     worker_path: &'a Path,
-    /// As on the program's machine.
+    /// The same path on the program's machine.
     path: &'a Path,
     owner: Owner,
     /// Whether it is in the program's directory.
@@ -133,7 +133,7 @@ impl Lookups {
         ResolvedPath { worker_path, path, owner: owner.unwrap_or(Owner::Worker), is_in_program_dir }
     }
 
-    /// Calls `note` with the place of `path` and whether that exists, unless it cannot be a file of the user's.
+    /// Calls `note` with the resolved `path` and a test of its existence, unless the path cannot be a file of the user's.
     fn with_user_path(&self, site: &Site, path: &[u8], note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool)) {
         let mut buffer = [0; PATH_BYTES_MAX];
         let Some(whole) = site.root.as_ref().and_then(|_| observe::absolute(path, &mut buffer))
@@ -167,7 +167,7 @@ impl Lookups {
             Call::Checks(path) if !self.is_native && is_data(path) => check(path, EXISTENCE_CHECKED),
             Call::Checks(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
             Call::Writes(path) if is_data(path) => self.with_user_path(site, path, |place, _| {
-                // `strays` and `outputs` find those in the workspace.
+                // Writes inside the workspace are found by `strays` and `outputs`.
                 (place.owner == Owner::Worker).then(|| add(FILE_WRITTEN, place));
             }),
             Call::Lists(directory) if !SKIPS_LISTING.take() && is_data(directory) => {
@@ -179,7 +179,7 @@ impl Lookups {
                 let (directory, pattern) = split_pattern(pattern);
                 self.search(site, directory, pattern);
             }
-            // An interpreter's libraries start commands to learn about the machine, so it tells itself.
+            // An interpreter reports commands itself, because its libraries also start some to learn about the machine.
             Call::StartsCommand if self.is_native => self.note_command(site),
             Call::PassesArgument(argument) => words(argument, b"=").for_each(|word| check(word, EXISTENCE_CHECKED)),
             Call::RunsCode(code) => {
@@ -217,7 +217,7 @@ impl Lookups {
         self.note_unobservable(site, "a task has started a command");
     }
 
-    /// Whoever names files knows that workers lack the directory, and is not told so.
+    /// Records that some lookups cannot be observed. A program that names files already knows that workers lack its directory, so it gets no warning.
     pub(super) fn note_unobservable(&self, site: &Site, why: &str) {
         if site.root.is_some() && !site.has_named_files {
             self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
@@ -326,7 +326,7 @@ fn is_relocated(site: &Site, ResolvedPath { worker_path, path, .. }: ResolvedPat
     site.relocation_reason.is_some() && worker_path == path && roots.any(is_other)
 }
 
-/// The lookup for a record of one path, by what is there now.
+/// The lookup for a record of one path, based on what is at that path now.
 fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> {
     let stat = place.worker_path.metadata().ok();
     let is_directory = stat.as_ref().is_some_and(|stat| stat.is_dir());

@@ -1,5 +1,4 @@
-//! Takes what a task has written into the outputs, and leaves them as the next task expects them. Such a task has its process to
-//! itself, so all that is new is its own, or has come from its calls.
+//! Collects what a task has written into the outputs, and resets them for the next task. A task with outputs has its process to itself, so every new file comes from it or from its calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, Permissions};
@@ -41,7 +40,7 @@ pub(super) struct Outputs {
     directories_kept: usize,
     /// Takes the outputs of the running task's calls.
     receiver: OutputReceiver,
-    /// Its single calls whose outcomes have not come.
+    /// The running task's single calls whose outcomes have not arrived.
     unread: BTreeSet<BatchId>,
 }
 
@@ -201,7 +200,7 @@ impl Outputs {
             Some(Some(_)) => {
                 self.baseline.remove(path);
                 let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
-                // A module has no such copy.
+                // A module that was added later has no original in the tree.
                 if let Some(mut original) =
                     tree.and_then(|it| File::open(under_root(it.as_ref(), path)).ok())
                 {

@@ -39,7 +39,7 @@ pub(super) struct StrayScanner {
     last_scan: Option<(Instant, Duration)>,
 }
 
-/// Each name, with the inode and time of a file.
+/// The names in a directory. A file's name comes with its inode and modification time.
 type Entries = BTreeMap<OsString, Option<(u64, i64, i64)>>;
 
 fn entries(place: &Path) -> Entries {
@@ -99,7 +99,7 @@ impl StrayScanner {
             if let Some(root) = &site.root {
                 self.find_stray_files(site, root, end, warnings);
             }
-            // The first has listed what the process's start has made.
+            // The first scan's duration is ignored, because it also lists what the process made while starting.
             self.last_scan =
                 Some((Instant::now(), self.last_scan.map_or(Duration::ZERO, |_| begun.elapsed())));
         }
@@ -146,7 +146,7 @@ impl StrayScanner {
         }
     }
 
-    /// Asks the loader whether it has taken a library of the worker's, of which the program has sent another.
+    /// Warns if the loader has used the worker's version of a library that the program has sent too.
     fn check_libraries(&mut self, site: &Site, warnings: &mut Vec<Warning>) {
         if self.last_scan.is_none()
             && let Ok(cause) = std::env::var(error_variable(LIBRARIES_TREE))

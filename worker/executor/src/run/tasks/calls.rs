@@ -52,7 +52,7 @@ impl Calls {
         Ok(*number)
     }
 
-    /// If too many calls may be unfinished, takes some to check. The caller puts the unfinished ones into `late`.
+    /// If too many calls may be unfinished, takes some to check. The caller puts the unfinished ones into `to_recheck`.
     fn take_some_open(&mut self) -> Vec<BatchId> {
         if self.open.len() + self.to_recheck.len() < OPEN_MAX {
             return Vec::new();
@@ -78,7 +78,7 @@ pub struct CallBatch {
 }
 
 impl CallBatch {
-    /// The hash of functions and arguments. Where threads call in any order, the variables must count too.
+    /// The hash of functions and arguments. If threads may make calls in any order, it must include the environment variables too.
     fn hash(&self, with_variables: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
         for function in &self.spec.functions {
@@ -146,19 +146,18 @@ fn submit_for(held: &mut TaskGuard<'_>, called: CallBatch) -> Result<(BatchId, u
     let (context, segment) = (context.into(), segment.into());
     let submitted =
         SubmittedBatch { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
-    // A call may carry truncated output to other tasks, or into the cache.
+    // If a subprocess was killed, this call could pass its truncated output to other tasks or into the cache.
     load.exit_if_subprocess_killed(executor);
     executor.outcomes.send_message(FromExecutor::Submit(Box::new(submitted)));
     Ok((batch, call))
 }
 
-/// Returns calls to check if this thread's task may have too many unfinished ones. The task must see one of them end before it
-/// makes another. Pass the unfinished ones to [`still_open`].
+/// Returns calls to check if this thread's task may have too many unfinished ones. The task must see one of them end before it makes another. Pass the unfinished ones to [`requeue_unfinished`].
 pub fn take_calls_to_check() -> Vec<BatchId> {
     with_task(|held| held.state.calls.take_some_open()).unwrap_or_default()
 }
 
-/// Hands back calls from [`crowding`] that have not ended. They are checked again last.
+/// Hands back calls from [`take_calls_to_check`] that have not ended. They are checked again last.
 pub fn requeue_unfinished(calls: impl Iterator<Item = BatchId>) {
     _ = with_task(|held| held.state.calls.to_recheck.extend(calls));
 }
