@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId};
 use allhands_common::net::authority::{AUTHORITY_DAYS, IDENTITY_DAYS};
-use allhands_common::net::join::JoinToken;
 use allhands_common::net::host_port::{self, CLUSTER_VARIABLE};
+use allhands_common::net::join::JoinToken;
 use allhands_server::Durability;
 use clap::builder::{OsStringValueParser, RangedU64ValueParser, TypedValueParser as _};
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
@@ -23,21 +23,21 @@ mod launch;
 mod member;
 #[cfg(test)]
 mod reference;
-mod units;
 mod scale;
 mod target;
 mod trust;
+mod units;
 
 use config_file::ConfigFile;
 pub(crate) use kubernetes::{InitKubernetes, Kubernetes, Prepare, StartPod};
 pub(crate) use launch::{Destination, HostCommand, Up, UpDir};
 pub(crate) use member::{Drain, Member, Recover, SafeToStop};
-pub(crate) use units::Resource;
 pub(crate) use scale::{NAME_VARIABLE, Scale};
 pub(crate) use target::{Batch, Target, Tasks};
 pub(crate) use trust::{
     CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, SpotProvider, Token,
 };
+pub(crate) use units::Resource;
 
 /// The default of `--patience`, in seconds.
 const DEFAULT_TIMEOUT: &str = "6";
@@ -623,7 +623,10 @@ mod tests {
     #[test]
     fn port_without_a_host_parses_as_a_loopback_address() {
         assert_eq!(http_address("9100"), Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, 9100))));
-        assert_eq!(http_address("0.0.0.0:9100"), Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 9100))));
+        assert_eq!(
+            http_address("0.0.0.0:9100"),
+            Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 9100)))
+        );
         assert!(http_address("host").is_err() && http_address("99999").is_err());
     }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, LogIndex};
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
+use allhands_common::net::identity::Identity;
 use allhands_coordinator::{Admission, Config, Coordinator as Running, Retention};
 use allhands_server::log::Leadership;
 use anyhow::{Context, ensure};
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use crate::args::Coordinator;
 use crate::directory::{self, PRIVATE_MODE};
-use crate::{http, operator, output, systemd, shutdown};
+use crate::{http, operator, output, shutdown, systemd};
 
 /// How long a state must last before it is printed. Longer than an election plus the detection of a lost leader, so the state
 /// is not left over from before a restart.
@@ -165,10 +165,12 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
             continue;
         }
         match now {
-            Admission::Waiting { responding, required } if responding < required => output::line(format_args!(
-                "coordinator {own} has an empty data directory and is waiting for all \
+            Admission::Waiting { responding, required } if responding < required => {
+                output::line(format_args!(
+                    "coordinator {own} has an empty data directory and is waiting for all \
                  coordinators to be reachable: {responding} of {required} answer so far"
-            ))?,
+                ))?
+            }
             Admission::Waiting { .. } => output::line(format_args!(
                 "coordinator {own} has an empty data directory and is waiting for the other \
                  coordinators to elect a leader"
@@ -268,7 +270,8 @@ async fn count_reachable(config: &Config, coordinator: &Running) -> anyhow::Resu
     let members = coordinator.members().await?.all;
     let others = members.iter().filter(|one| one.coordinator != config.id).map(|one| {
         let given = config.members.iter().find(|(id, _)| *id == one.coordinator);
-        let place = given.map_or_else(|| HostPort::new(&one.address), |(_, place)| Ok(place.clone()))?;
+        let place =
+            given.map_or_else(|| HostPort::new(&one.address), |(_, place)| Ok(place.clone()))?;
         Ok((one.coordinator, place))
     });
     let others = others.collect::<anyhow::Result<Vec<_>>>()?;

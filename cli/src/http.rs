@@ -8,8 +8,8 @@ use std::fmt::{self, Write as _};
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use allhands_common::caching::{CacheResponse, CacheRequest, CachedNamespace};
-use allhands_common::wire::admin::{AdminResponse, JOBS_SHOWN_MAX, Jobs, AdminRequest, Status};
+use allhands_common::caching::{CacheRequest, CacheResponse, CachedNamespace};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, JOBS_SHOWN_MAX, Jobs, Status};
 use allhands_common::wire::usage::Usage;
 use allhands_coordinator::Observer;
 use axum::Router;

@@ -8,9 +8,9 @@ use std::time::SystemTime;
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, Validity};
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::issuing;
-use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY};
 use allhands_common::net::random;
 use anyhow::{Context, ensure};
 use serde::Serialize;
@@ -85,7 +85,8 @@ fn add(command: &Init) -> anyhow::Result<InitReport> {
     let issuer = Issuer::load(&command.dir, command.days)?;
     let mut identities = Vec::new();
     let is_issuer = |text: &&String| *text == ISSUER;
-    let delegated = command.add.iter().find(is_issuer).map(|_| issuer.create_intermediate()).transpose()?;
+    let delegated =
+        command.add.iter().find(is_issuer).map(|_| issuer.create_intermediate()).transpose()?;
     for text in command.add.iter().filter(|text| !is_issuer(text)) {
         let (role, name) = text
             .split_once(':')
@@ -109,7 +110,8 @@ const ISSUER: &str = "issuer";
 pub(crate) fn initial_identities(coordinators: u32, workers: u32) -> Vec<(Role, String)> {
     let coordinators = (1..=coordinators).map(|n| (Role::Coordinator, coordinator_name(n)));
     let workers = (1..=workers).map(|n| (Role::Worker, worker_name(n)));
-    let people = [(Role::Client, CLIENT_IDENTITY.to_owned()), (Role::Admin, ADMIN_IDENTITY.to_owned())];
+    let people =
+        [(Role::Client, CLIENT_IDENTITY.to_owned()), (Role::Admin, ADMIN_IDENTITY.to_owned())];
     coordinators.chain(workers).chain(people).collect()
 }
 

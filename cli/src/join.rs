@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use allhands_common::net::identity::IdentityFiles;
-use allhands_common::net::join::{JoinToken, JoinClient};
 use allhands_common::net::host_port::{self, CLIENT_IDENTITY};
+use allhands_common::net::identity::IdentityFiles;
+use allhands_common::net::join::{JoinClient, JoinToken};
 use allhands_common::role::Role;
 use allhands_common::trust::NAME_BYTES_MAX;
 use anyhow::{Context, ensure};
@@ -31,7 +31,11 @@ const METADATA_URL: &str = "http://169.254.169.254";
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the directory of a worker's identity, first obtaining it with the token if it is missing. `host` is the machine's name.
-pub(crate) fn ensure_worker_identity(command: &Worker, mode: u32, host: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn ensure_worker_identity(
+    command: &Worker,
+    mode: u32,
+    host: &str,
+) -> anyhow::Result<PathBuf> {
     let directory = command.identity.clone().unwrap_or_else(|| command.dir.join("identity"));
     if directory.exists() {
         return Ok(directory);
@@ -92,7 +96,8 @@ fn obtain_identity(
     mode: u32,
 ) -> anyhow::Result<()> {
     let places = host_port::parse(coordinators)?;
-    let parent = directory.parent().context("cannot use the root directory as an identity's folder")?;
+    let parent =
+        directory.parent().context("cannot use the root directory as an identity's folder")?;
     let is_new = !parent.exists();
     directory::create(parent, mode)?;
     let new = directory.with_added_extension("new");
@@ -226,8 +231,11 @@ mod tests {
         let calm = Router::new().route("/latest/api/token", put("secret"));
         let notice = get(r#"{"action": "terminate"}"#);
         assert!(
-            drains(SpotProvider::Aws, calm.clone().route("/latest/meta-data/spot/instance-action", notice))
-                .await
+            drains(
+                SpotProvider::Aws,
+                calm.clone().route("/latest/meta-data/spot/instance-action", notice)
+            )
+            .await
         );
         assert!(!drains(SpotProvider::Aws, calm).await);
     }
@@ -237,7 +245,8 @@ mod tests {
     fn generated_worker_setup_script_and_its_config_both_parse() {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";
         let token: JoinToken = format!("{}.{}", "0a".repeat(16), "0b".repeat(32)).parse().unwrap();
-        let script = script(coordinators, &token, None, Some(SpotProvider::Aws), toml::Table::new());
+        let script =
+            script(coordinators, &token, None, Some(SpotProvider::Aws), toml::Table::new());
         let (variables, _) = script.split_once("set -eu").unwrap();
         let read = format!("{variables}\nprintf %s \"$configuration\"");
         let read = Command::new("sh").args(["-c", &read]).output().unwrap().stdout;

@@ -24,8 +24,8 @@ mod ports;
 mod query;
 mod reaper;
 mod recover;
-mod systemd;
 mod shutdown;
+mod systemd;
 mod tunnel;
 mod worker;
 
@@ -33,7 +33,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_worker::helper;
 
 use crate::args::{Arguments, Command};

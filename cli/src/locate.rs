@@ -14,11 +14,11 @@
 use std::path::{Path, PathBuf};
 
 use allhands_common::net::access::Role;
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::{
-    ADDRESSES_FILE, ADMIN_IDENTITY, IDENTITY_VARIABLE, cache_directory, client_identity_path, command_of, parse,
-    resolve,
+    ADDRESSES_FILE, ADMIN_IDENTITY, IDENTITY_VARIABLE, cache_directory, client_identity_path,
+    command_of, parse, resolve,
 };
+use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::Gateway;
 use allhands_server::cache::has_results;
 use anyhow::{Context, ensure};
@@ -55,8 +55,8 @@ impl Query {
             "no identity is given: use --identity DIR with an identity's folder (certificate and \
              key), or name the cluster's directory as --cluster or ALLHANDS_CLUSTER",
         )?;
-        let identity =
-            Identity::load(&identity_dir).context("cannot load the identity (certificate and key)")?;
+        let identity = Identity::load(&identity_dir)
+            .context("cannot load the identity (certificate and key)")?;
         let own = identity.own();
         ensure!(
             [Role::Admin, role].contains(&own.role),
@@ -93,8 +93,9 @@ impl QueryCache {
 /// The identity to use if `--identity` is not given.
 fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
     // Users may share a directory in which only root can open `admin`.
-    let admin_in =
-        |directory: &Path| Some(directory.join(ADMIN_IDENTITY)).filter(|admin| admin.read_dir().is_ok());
+    let admin_in = |directory: &Path| {
+        Some(directory.join(ADMIN_IDENTITY)).filter(|admin| admin.read_dir().is_ok())
+    };
     let named =
         std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
     let beside_named = || {

@@ -12,11 +12,13 @@ use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::cause::CloseCode;
 use allhands_common::net::dial::{self, Dialler, LinkDown};
 use allhands_common::net::endpoint::{BindError, ConnectError, Endpoint, ExpectedPeer};
+use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
-use allhands_common::net::host_port::HostPort;
 use allhands_common::net::tunnel::Gateway;
-use allhands_common::wire::admin::{AdminResponse, InspectRequest, InspectResponse, NodeStatusView, AdminRequest};
+use allhands_common::wire::admin::{
+    AdminRequest, AdminResponse, InspectRequest, InspectResponse, NodeStatusView,
+};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -116,7 +118,9 @@ impl CoordinatorError {
     /// The error with its causes, in one line that need not name the address.
     fn text(&self) -> String {
         match self {
-            Self::Down(LinkDown::Connect(ConnectError::Failed { source, .. })) => source.to_string(),
+            Self::Down(LinkDown::Connect(ConnectError::Failed { source, .. })) => {
+                source.to_string()
+            }
             error => chain(error),
         }
     }
@@ -161,7 +165,10 @@ impl Operator {
     }
 
     /// Returns the leader's response. A refusal or an unknown subject becomes an error.
-    pub(crate) async fn request(&self, request: &AdminRequest) -> Result<AdminResponse, AdminError> {
+    pub(crate) async fn request(
+        &self,
+        request: &AdminRequest,
+    ) -> Result<AdminResponse, AdminError> {
         let start = Instant::now();
         let response = self.request_with_retries(start, request).await;
         // The time spent logging in to a gateway does not count towards the timeout.
@@ -179,7 +186,10 @@ impl Operator {
         &self,
         selection: InspectRequest,
     ) -> Result<InspectResponse, AdminError> {
-        self.request(&AdminRequest::Inspect(selection)).await?.into_inspection().ok_or(AdminError::Unexpected)
+        self.request(&AdminRequest::Inspect(selection))
+            .await?
+            .into_inspection()
+            .ok_or(AdminError::Unexpected)
     }
 
     /// Whether any coordinator accepts a connection. Any identity may ask that.
@@ -193,7 +203,11 @@ impl Operator {
         self.endpoint.gateway().await
     }
 
-    async fn request_with_retries(&self, start: Instant, request: &AdminRequest) -> Result<AdminResponse, AdminError> {
+    async fn request_with_retries(
+        &self,
+        start: Instant,
+        request: &AdminRequest,
+    ) -> Result<AdminResponse, AdminError> {
         let deadline = start + self.timeout;
         let mut tried = CoordinatorFailures::default();
         let mut places = self.coordinators.clone();
@@ -206,7 +220,8 @@ impl Operator {
                 let (name, request) = (place.name().to_owned(), request.clone());
                 pending.spawn(async move { (name, request_one(endpoint, place, request).await) });
             }
-            while let Ok(Some(Ok((name, response)))) = timeout_at(deadline, pending.join_next()).await
+            while let Ok(Some(Ok((name, response)))) =
+                timeout_at(deadline, pending.join_next()).await
             {
                 match response {
                     Ok(AdminResponse::Unknown(what)) => return Err(AdminError::NotFound { what }),
@@ -255,7 +270,8 @@ impl Operator {
         others: impl Iterator<Item = HostPort>,
         within: Duration,
     ) -> BTreeMap<CoordinatorId, NodeStatusView> {
-        let responses = self.request_each(&AdminRequest::NodeStatus, others, within).await.into_iter();
+        let responses =
+            self.request_each(&AdminRequest::NodeStatus, others, within).await.into_iter();
         let views = responses.filter_map(|response| match response {
             AdminResponse::NodeStatus(own) => Some((own.coordinator, own)),
             _ => None,
@@ -272,7 +288,8 @@ impl Operator {
     ) -> Vec<AdminResponse> {
         let mut pending = JoinSet::new();
         for place in self.coordinators.iter().cloned().chain(others) {
-            pending.spawn(timeout(within, request_one(self.endpoint.clone(), place, request.clone())));
+            pending
+                .spawn(timeout(within, request_one(self.endpoint.clone(), place, request.clone())));
         }
         pending.join_all().await.into_iter().flatten().flatten().collect()
     }
@@ -300,7 +317,11 @@ pub(crate) async fn reachable(
     probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
-async fn request_one(endpoint: Endpoint, address: HostPort, request: AdminRequest) -> Result<AdminResponse, CoordinatorError> {
+async fn request_one(
+    endpoint: Endpoint,
+    address: HostPort,
+    request: AdminRequest,
+) -> Result<AdminResponse, CoordinatorError> {
     let dialler = Dialler { endpoint, address, purpose: Purpose::Admin, build: BUILD };
     let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
     let request = request.for_protocol(link.version());
@@ -310,7 +331,8 @@ async fn request_one(endpoint: Endpoint, address: HostPort, request: AdminReques
         sender.flush().await?;
         receiver.recv_message().await?.ok_or(LinkDown::Ended)
     };
-    let response = timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| CoordinatorError::TimedOut)??;
+    let response =
+        timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| CoordinatorError::TimedOut)??;
     connection.close(CloseCode::Done, "");
     match response.merge_reports() {
         AdminResponse::NotLeader { leader } => Err(CoordinatorError::NotLeader { leader }),

@@ -63,7 +63,10 @@ mod tests {
     #[test]
     fn reserved_port_cannot_be_reserved_again_until_released() {
         let (address, claim) = find_free([127, 0, 0, 1].into(), 1).unwrap().remove(0);
-        assert!(Claim::acquire(address.port()).is_none(), "nobody listens there yet, but it is taken");
+        assert!(
+            Claim::acquire(address.port()).is_none(),
+            "nobody listens there yet, but it is taken"
+        );
         drop(claim);
         assert!(Claim::acquire(address.port()).is_some());
     }

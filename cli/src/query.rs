@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use allhands_common::caching::{CacheResponse, CacheLimits, CacheRequest, CacheSelection};
+use allhands_common::caching::{CacheLimits, CacheRequest, CacheResponse, CacheSelection};
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::net::host_port::HostPort;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{AdminResponse, InspectRequest, NotesView, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, InspectRequest, NotesView};
 use allhands_common::wire::record::Page;
 use allhands_server::cache::query_directory;
 use tokio::runtime::Builder;
@@ -48,7 +48,7 @@ use running::RunningTasksView;
 pub(crate) use running::stack;
 use source::Source;
 use timeline::Timeline;
-pub(crate) use trust::{add_token, change_trust, identity, join_script, now, token, expiry_after};
+pub(crate) use trust::{add_token, change_trust, expiry_after, identity, join_script, now, token};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
 /// How long to wait for the other coordinators after the leader has responded.
@@ -96,7 +96,10 @@ pub(crate) fn job(command: &QueryJob) -> anyhow::Result<()> {
     if *logs {
         return with_source(query, async |source| {
             let view = fetch_notes(source, *job).await.map(|notes| LogsView::new(*job, notes));
-            output::print(&or_history(source, *job, view, LogsView::from_history).await?, query.json)
+            output::print(
+                &or_history(source, *job, view, LogsView::from_history).await?,
+                query.json,
+            )
         });
     }
     if *timeline || *graph {
@@ -111,7 +114,8 @@ pub(crate) fn job(command: &QueryJob) -> anyhow::Result<()> {
     }
     with_source(query, async |source| match source.request(&AdminRequest::Job(*job)).await {
         Err(error) => {
-            let mut view = FinishedJobView::new(&history::fallback_summary(source, *job, error).await?);
+            let mut view =
+                FinishedJobView::new(&history::fallback_summary(source, *job, error).await?);
             if query.json {
                 view.add_record(fetch_record(source, *job).await?);
             }
@@ -148,7 +152,9 @@ async fn fetch_record(source: &Source<'_>, job: JobId) -> Result<Record, AdminEr
 async fn fetch_pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AdminError> {
     let (mut pages, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let AdminResponse::Record(page) = source.request(&AdminRequest::Record { job, from }).await? else {
+        let AdminResponse::Record(page) =
+            source.request(&AdminRequest::Record { job, from }).await?
+        else {
             return Err(AdminError::Unexpected);
         };
         next = page.next;
@@ -164,7 +170,9 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
             batch: resolve_batch(source, batch).await?,
             index: range.map_or(0, |range| range.start),
         };
-        let AdminResponse::Explanation(lines) = source.request(&AdminRequest::Explain(task)).await? else {
+        let AdminResponse::Explanation(lines) =
+            source.request(&AdminRequest::Explain(task)).await?
+        else {
             return Err(AdminError::Unexpected.into());
         };
         if range.is_none_or(|range| range.len() > 1) {
@@ -180,7 +188,8 @@ async fn resolve_batch(source: &Source<'_>, batch: Batch) -> Result<BatchId, Adm
         Batch::Full(batch) => return Ok(batch),
         Batch::Prefix(prefix) => prefix,
     };
-    let AdminResponse::Batches(found) = source.request(&AdminRequest::Batches(prefix)).await? else {
+    let AdminResponse::Batches(found) = source.request(&AdminRequest::Batches(prefix)).await?
+    else {
         return Err(AdminError::Unexpected);
     };
     let short = prefix.map(|byte| format!("{byte:02x}")).concat();

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
+use allhands_common::net::identity::Identity;
 use allhands_coordinator::Survivor;
 use anyhow::{Context, ensure};
 use tokio::runtime::Builder;

@@ -43,7 +43,9 @@ pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerS
 }
 
 /// Asks a worker's loop for its state. `None` if it has ended.
-pub(crate) async fn worker_status(requests: &mpsc::Sender<oneshot::Sender<WorkerStatus>>) -> Option<WorkerStatus> {
+pub(crate) async fn worker_status(
+    requests: &mpsc::Sender<oneshot::Sender<WorkerStatus>>,
+) -> Option<WorkerStatus> {
     let (reply, status) = oneshot::channel();
     requests.send(reply).await.ok()?;
     status.await.ok()
@@ -55,7 +57,10 @@ async fn report<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L
         return;
     }
     let watchdog = sd_notify::watchdog_enabled();
-    let mut ticks = interval(watchdog.map_or(POLL_INTERVAL, |within| (within / 3).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)));
+    let mut ticks = interval(
+        watchdog
+            .map_or(POLL_INTERVAL, |within| (within / 3).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)),
+    );
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut reported = (false, String::new());
     loop {

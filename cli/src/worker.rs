@@ -14,8 +14,8 @@
 //! socket's path must be short.
 
 mod chunk_transfer;
-mod preflight;
 mod health;
+mod preflight;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ use allhands_common::id::{BootId, WorkerId};
 use allhands_common::net::access::Role;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::{local, host_port, random, renewal};
+use allhands_common::net::{host_port, local, random, renewal};
 use allhands_common::resources::Resources;
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::proc::OWN_EXECUTABLE;
@@ -36,7 +36,7 @@ use allhands_store::scratch::Directory;
 use allhands_transfer::node;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, DataPlane};
-use allhands_worker::pool::{Launch, DaemonLaunch, output};
+use allhands_worker::pool::{DaemonLaunch, Launch, output};
 use allhands_worker::users::Users;
 use allhands_worker::{Config, Coordinators, WorkerStatus, platform};
 use anyhow::{Context, ensure};
@@ -44,9 +44,9 @@ use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::args::{User, Worker};
-use crate::directory::{self, TRAVERSABLE_MODE, PRIVATE_MODE};
+use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
-use crate::{join, systemd, shutdown};
+use crate::{join, shutdown, systemd};
 
 /// Passes this executable's path to executors, which look for Python next to it. An executor of another user cannot read the path from `/proc`.
 const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";

@@ -30,7 +30,9 @@ use allhands_common::wire::note::Note;
 use allhands_protocol::JobKind;
 use allhands_session::Session;
 use allhands_session::blobs::SessionBlobs;
-use allhands_session::thread::{self, SessionTimeouts, JobSpec, RunningSession, ClusterLocation, start};
+use allhands_session::thread::{
+    self, ClusterLocation, JobSpec, RunningSession, SessionTimeouts, start,
+};
 
 use crate::error::{Error, ErrorKind, Result, unknown};
 
@@ -144,10 +146,12 @@ impl Cluster {
         if let Some(cluster) = shared.as_ref().filter(|cluster| !cluster.session().has_ended()) {
             return Ok(cluster.clone());
         }
-        let cluster = match parse_cluster_variables(std::env::var_os(CLUSTER_VARIABLE), identity_variable())? {
-            Some((addresses, identity)) => Self::connect(addresses, identity)?,
-            None => Self::embedded().start()?,
-        };
+        let cluster =
+            match parse_cluster_variables(std::env::var_os(CLUSTER_VARIABLE), identity_variable())?
+            {
+                Some((addresses, identity)) => Self::connect(addresses, identity)?,
+                None => Self::embedded().start()?,
+            };
         *shared = Some(cluster.clone());
         Ok(cluster)
     }
@@ -162,7 +166,11 @@ impl Cluster {
         };
         let (identity, places) = data_plane.identity_and_addresses();
         let job = JobSpec { name, job_kind };
-        let timeouts = if job_kind == JobKind::NamedRuns { self.0.timeouts } else { SessionTimeouts::default() };
+        let timeouts = if job_kind == JobKind::NamedRuns {
+            self.0.timeouts
+        } else {
+            SessionTimeouts::default()
+        };
         Ok(Self::from_session(start(ClusterLocation::Remote { identity, places, job }, timeouts)?))
     }
 
@@ -317,7 +325,8 @@ mod tests {
 
         let directory = tempfile::tempdir().unwrap();
         let name = directory.path().to_str().unwrap().to_owned();
-        let error = parse_cluster_variables(Some(name.clone().into()), None).unwrap_err().to_string();
+        let error =
+            parse_cluster_variables(Some(name.clone().into()), None).unwrap_err().to_string();
         assert!(
             error.contains("cannot read")
                 && error.contains("cluster: ")
@@ -325,7 +334,8 @@ mod tests {
             "{error}"
         );
         std::fs::write(directory.path().join(ADDRESSES_FILE), " \n").unwrap();
-        let error = parse_cluster_variables(Some(name.clone().into()), None).unwrap_err().to_string();
+        let error =
+            parse_cluster_variables(Some(name.clone().into()), None).unwrap_err().to_string();
         assert!(error.contains("cluster is empty"), "{error}");
         std::fs::write(directory.path().join(ADDRESSES_FILE), "c:3\n").unwrap();
         let found = parse_cluster_variables(Some(name.into()), None).unwrap();

@@ -10,9 +10,9 @@ use allhands_executor as executor;
 use allhands_executor::program::{Callable, Program};
 use allhands_session::plan::exit_with;
 
-use crate::init_check;
-use crate::function::entry::Entry;
 use crate::env_settings;
+use crate::function::entry::Entry;
+use crate::init_check;
 use crate::parallel::map::forget_context;
 use crate::payload::clear_decoded;
 

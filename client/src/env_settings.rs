@@ -27,7 +27,8 @@ pub struct EnvSettings {
 impl EnvSettings {
     /// Reads the variables. Relative paths begin at the working directory.
     pub fn from_env() -> Self {
-        let paths = |name| split_variable(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
+        let paths =
+            |name| split_variable(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
         let variable = |name: &PathBuf| Some((name.to_str()?.into(), std::env::var(name).ok()?));
         Self {
             files: paths("ALLHANDS_FILES"),
@@ -61,7 +62,10 @@ impl EnvSettings {
             false => None,
         };
         options.env.extend(settings_digest.as_ref().map(InputsDigest::variable));
-        Ok(ParallelOptions { inputs: settings_digest, ..ParallelOptions::new(CallOptions::UNSET, options, None) })
+        Ok(ParallelOptions {
+            inputs: settings_digest,
+            ..ParallelOptions::new(CallOptions::UNSET, options, None)
+        })
     }
 }
 

@@ -154,10 +154,14 @@ pub struct NotInExecutable {
 pub(crate) fn unknown(unknown: JobRequestError) -> Error {
     match unknown {
         JobRequestError::Refused(reason) => Error::new(ErrorKind::Refused { reason }),
-        JobRequestError::Ended(end) => error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)),
-        JobRequestError::TimedOut => {
-            Error::new(ErrorKind::Leaderless { waited: LEADER_TIMEOUT, reached: true, fatal_error: None })
+        JobRequestError::Ended(end) => {
+            error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))
         }
+        JobRequestError::TimedOut => Error::new(ErrorKind::Leaderless {
+            waited: LEADER_TIMEOUT,
+            reached: true,
+            fatal_error: None,
+        }),
     }
 }
 

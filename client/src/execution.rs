@@ -10,19 +10,19 @@
 //! Nothing here survives the process: the cluster keeps submitted calls only as long as their session lasts.
 
 mod cache_hit;
+mod callbacks;
 mod cancel;
 pub(crate) mod convert;
-mod callbacks;
+pub(crate) mod delivery;
 pub(crate) mod fill;
 mod future;
 pub(crate) mod handle;
-pub(crate) mod delivery;
-pub(crate) mod type_probe;
 mod many;
 mod outcome;
 mod send;
 pub(crate) mod stale;
 mod submit;
+pub(crate) mod type_probe;
 pub(crate) mod watch;
 
 use std::fmt;
@@ -30,7 +30,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_calls::promise::{self, PromiseParams, Promise, Settled, referenced};
+use allhands_calls::promise::{self, Promise, PromiseParams, Settled, referenced};
 use allhands_common::execution::Awaited;
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, FAILED};
@@ -206,7 +206,10 @@ impl<R> Execution<R> {
         R: 'static,
     {
         // The callback holds the promise but not the cluster, so that it does not keep the session open.
-        let own = Self::from_untyped(UntypedExecution { keep_alive: ClusterRef::none(), ..self.untyped.clone() });
+        let own = Self::from_untyped(UntypedExecution {
+            keep_alive: ClusterRef::none(),
+            ..self.untyped.clone()
+        });
         delivery::when_done(
             self.untyped.promise(),
             Box::new(move || callbacks::run(Box::new(move || f(own)))),

@@ -237,7 +237,11 @@ impl<F: Future<Output: Ret<K>>, K> Ret<Async<K>> for F {
 }
 
 #[inline]
-fn decode_argument<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> Result<T, BadArgument> {
+fn decode_argument<T: Arg>(
+    codec: Codec,
+    args: &[&[u8]],
+    position: usize,
+) -> Result<T, BadArgument> {
     match read_argument(codec, args[position]) {
         Ok(value) => Ok(value),
         Err(error) => Err(BadArgument { position: position as u8, message: error.to_string() }),

@@ -21,10 +21,10 @@ use allhands_session::thread;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use crate::env_settings::EnvSettings;
 pub use crate::execution::watch::Watch;
 pub use crate::function::call::{CallOptions, CallResources};
 pub use crate::function::entry::TextFn;
-pub use crate::env_settings::EnvSettings;
 pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
@@ -47,7 +47,6 @@ pub use allhands_store::tree::{Kind as RootKind, Selection};
 
 use crate::cluster::{self, Cluster};
 use crate::entry_point::ThisProgram;
-use crate::init_check;
 use crate::error::{Error, PartialOutcomes, Result, RunError, TaskError, TaskErrorKind};
 use crate::function::call::{ParallelOptions, millis};
 use crate::function::delayed::Delayed;
@@ -55,6 +54,7 @@ use crate::function::entry::{self, Entry, NotATask, extension};
 use crate::function::predicate::RetryWhen;
 use crate::function::registry::{Task, TaskCaching, Version};
 use crate::function::{Args, NoCapture, Value};
+use crate::init_check;
 use crate::job::{Job, Results};
 use crate::parallel::Options;
 use crate::payload;
@@ -275,9 +275,11 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
 
 /// Registers the extension's functions, so that other processes can find them: `function` with its aliases and retry predicate, `other` and `untyped`. The fourth argument of `function` must be its arguments as text.
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
-    let predicate = function.0.task().and_then(|task| task.options.retry_when).map(|predicate| predicate.0);
+    let predicate =
+        function.0.task().and_then(|task| task.options.retry_when).map(|predicate| predicate.0);
     let first = [entry::identity(), function.0];
-    _ = extension::FUNCTIONS.set(first.into_iter().chain(predicate).chain([other.0, untyped.0]).collect());
+    _ = extension::FUNCTIONS
+        .set(first.into_iter().chain(predicate).chain([other.0, untyped.0]).collect());
 }
 
 /// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_calls::promise::{PromiseParams, Outcome, Promise, ReturnType, Settled};
+use allhands_calls::promise::{Outcome, Promise, PromiseParams, ReturnType, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::segment::{FORWARDED, MERGED};
@@ -246,7 +246,10 @@ impl Job {
         if let Some(settled) = settled {
             promise.settle(settled);
         }
-        Execution::from_untyped(UntypedExecution::new(promise, ClusterRef::new(self.cluster.clone())))
+        Execution::from_untyped(UntypedExecution::new(
+            promise,
+            ClusterRef::new(self.cluster.clone()),
+        ))
     }
 }
 
@@ -344,7 +347,11 @@ impl Cluster {
     }
 
     /// Another session with this cluster, for a job.
-    fn open_job_session(&self, name: Option<String>, purpose: JobKind) -> Result<(Self, AttachedJob)> {
+    fn open_job_session(
+        &self,
+        name: Option<String>,
+        purpose: JobKind,
+    ) -> Result<(Self, AttachedJob)> {
         let cluster = self.open_session(name, purpose)?;
         let job = cluster.session().wait_job(LEADER_TIMEOUT).map_err(unknown)?;
         Ok((cluster, job))

@@ -26,17 +26,17 @@
 mod cluster;
 mod context;
 mod entry_point;
-mod init_check;
+mod env_settings;
 mod error;
 mod execution;
 mod failure;
 mod function;
 mod indices;
+mod init_check;
 #[doc(hidden)]
 pub mod interpreter;
 mod job;
 mod memory;
-mod env_settings;
 mod parallel;
 mod payload;
 mod prepare;
@@ -150,7 +150,6 @@ pub mod executor {
 #[doc(hidden)]
 pub mod __private {
     pub use crate::entry_point::{Known, Returned, Unknown, enter_main, enter_test};
-    pub use crate::init_check::TESTS;
     pub use crate::execution::Fallible;
     pub use crate::function::call::{CallOptions, CallResources, TaskResources};
     pub use crate::function::delayed::{Parts, parts, task_call};
@@ -158,6 +157,7 @@ pub mod __private {
         BeginFn, Begins, CallFn, CallFuture, CallStatus, Entry, Marker, Stays, judge_of_output,
     };
     pub use crate::function::registry::{TASKS, Task, TaskCaching, Version, type_id_of};
+    pub use crate::init_check::TESTS;
     pub use crate::payload::Codec;
     pub use crate::source::{Digest, Source};
     pub use crate::uncacheable::{Handles, IsHandle};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::caching::{
-    CacheResponse, CacheLimits, CacheRequest, CacheSelection, CachedFunction, CachedResult, Caching,
+    CacheLimits, CacheRequest, CacheResponse, CacheSelection, CachedFunction, CachedResult, Caching,
 };
 use allhands_session::thread::LEADER_TIMEOUT;
 
@@ -99,7 +99,8 @@ impl Memory {
         let entry = entry::of::<F, A, K, NotATask>(&f);
         state_of(entry).set_call_site(Location::caller());
         let cached =
-            CacheSettings::with_overrides(entry, self.namespace.as_deref(), self.max_age_ms).map(Arc::new);
+            CacheSettings::with_overrides(entry, self.namespace.as_deref(), self.max_age_ms)
+                .map(Arc::new);
         let (cluster, validation) = (self.cluster.clone(), self.validation.clone());
         let settings = MemorySettings { cluster, cached, validation };
         A::taker(move |args: A| Delayed::with_memory(entry, &settings, |writer| args.put(writer)))
@@ -130,9 +131,9 @@ impl Memory {
         let Some(key) = call.call.arguments.key() else { return Ok(None) };
         match self.request(CacheRequest::Find(vec![key]))? {
             CacheResponse::Found(found) => Ok(found.into_iter().next().flatten()),
-            CacheResponse::Functions { .. } | CacheResponse::Evicted(_) | CacheResponse::Failed { .. } => {
-                Err(unexpected_response())
-            }
+            CacheResponse::Functions { .. }
+            | CacheResponse::Evicted(_)
+            | CacheResponse::Failed { .. } => Err(unexpected_response()),
         }
     }
 
@@ -167,9 +168,9 @@ impl Memory {
     pub fn reduce(&self, selection: CacheSelection, limits: CacheLimits) -> Result<u64> {
         match self.request(CacheRequest::Reduce { selection, limits })? {
             CacheResponse::Evicted(gone) => Ok(gone),
-            CacheResponse::Functions { .. } | CacheResponse::Found(_) | CacheResponse::Failed { .. } => {
-                Err(unexpected_response())
-            }
+            CacheResponse::Functions { .. }
+            | CacheResponse::Found(_)
+            | CacheResponse::Failed { .. } => Err(unexpected_response()),
         }
     }
 

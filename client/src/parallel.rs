@@ -18,7 +18,6 @@
 mod backend;
 pub(crate) mod batch;
 mod cached;
-mod previous_results;
 mod feed;
 mod gate;
 mod gather;
@@ -33,6 +32,7 @@ pub(crate) mod map;
 mod on_error;
 mod options;
 mod outcome;
+mod previous_results;
 mod reduce;
 mod resume;
 mod run;
@@ -170,7 +170,9 @@ impl<M: OnError> Parallel<M> {
         let mut values = Vec::with_capacity(results.len());
         for (index, result) in results.into_iter().enumerate() {
             // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
-            values.push(result.map_err(|error| TryError::Failed { error, run: undetected_err(index) })?);
+            values.push(
+                result.map_err(|error| TryError::Failed { error, run: undetected_err(index) })?,
+            );
         }
         Ok(values)
     }

@@ -7,30 +7,31 @@
 //!
 //! The cluster's own messages use `allhands_common::codec` instead.
 
+mod arc_cache;
 mod arg;
 mod arguments;
 pub(crate) mod canonical;
 mod decoder;
 mod described;
-mod error;
 mod detect_err;
+mod error;
 pub(crate) mod handle;
 pub(crate) mod locks;
-mod arc_cache;
 pub(crate) mod released;
 mod text;
 
 pub use allhands_executor::program::Codec;
+pub(crate) use arc_cache::{clear_decoded, read as read_argument};
 pub use arg::{Arg, to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task};
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
 pub(crate) use decoder::{Decoder, result_of};
-pub(crate) use described::{Echo, echo, skip_fallbacks, compact_form_is_lossy, register_echo};
-pub use error::{ArgumentError, DecodeError, EncodeError};
+pub(crate) use described::{Echo, compact_form_is_lossy, echo, register_echo, skip_fallbacks};
 pub(crate) use detect_err::call_status_of;
-pub(crate) use arc_cache::{clear_decoded, read as read_argument};
+pub use error::{ArgumentError, DecodeError, EncodeError};
 pub(crate) use text::{
-    arguments_text, error_text, is_decoded_for_display, array_display_text, stand_ins_text, value_text,
+    arguments_text, array_display_text, error_text, is_decoded_for_display, stand_ins_text,
+    value_text,
 };
 
 use std::any::type_name;

@@ -10,7 +10,9 @@ use allhands_calls::arrays::handles;
 use allhands_calls::caller::Caller;
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
-use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_WEIGHT_DIVISOR};
+use allhands_calls::writer::{
+    ARRAY_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_WEIGHT_DIVISOR,
+};
 use allhands_common::id::ClusterId;
 use allhands_common::limit::DEPENDENCIES_MAX;
 use allhands_executor::calls;

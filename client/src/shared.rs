@@ -155,7 +155,11 @@ impl<T: Pod> Shared<[T]> {
         (self.mapping.content(), self.bytes.start, self.bytes.end)
     }
 
-    pub(crate) const fn from_parts(mapping: Arc<Mapping>, bytes: Range<u64>, shape: Box<[u64]>) -> Self {
+    pub(crate) const fn from_parts(
+        mapping: Arc<Mapping>,
+        bytes: Range<u64>,
+        shape: Box<[u64]>,
+    ) -> Self {
         Self { mapping, bytes, shape, range_map: OnceLock::new(), elements: PhantomData }
     }
 

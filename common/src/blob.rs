@@ -244,7 +244,10 @@ mod tests {
         assert!(Manifest::new(1, one()).is_ok());
         assert!(Manifest::new(CHUNK, one()).is_ok());
         let wrong = Manifest::new(CHUNK + 1, one());
-        assert_eq!(wrong, Err(ManifestError::WrongChunkCount { bytes: CHUNK + 1, wanted: 2, chunks: 1 }));
+        assert_eq!(
+            wrong,
+            Err(ManifestError::WrongChunkCount { bytes: CHUNK + 1, wanted: 2, chunks: 1 })
+        );
         assert!(Manifest::new(0, one()).is_err());
         assert_eq!(Manifest::new(u64::MAX, one()), Err(ManifestError::TooLarge(u64::MAX)));
     }

@@ -10,12 +10,12 @@
 
 extern crate alloc;
 
+pub mod batch_end;
 pub mod blob;
 pub mod bulk;
 pub mod caching;
 pub mod chain;
 pub mod codec;
-pub mod batch_end;
 pub mod execution;
 pub mod failure;
 pub mod findings;
@@ -24,7 +24,6 @@ pub mod function;
 pub mod hash_map;
 pub mod id;
 pub mod limit;
-pub mod result_refs;
 #[cfg(feature = "net")]
 pub mod net;
 pub mod options;
@@ -36,6 +35,7 @@ pub mod program;
 pub mod range;
 pub mod resident;
 pub mod resources;
+pub mod result_refs;
 pub mod role;
 pub mod segment;
 pub mod sorted;

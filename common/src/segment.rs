@@ -22,8 +22,8 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 pub use self::tag::{
-    RUN_AGAIN, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RESIDENT, MERGED, STORED,
-    argument_tag, is_value, split_argument_tag,
+    DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, MERGED, RESIDENT, RUN_AGAIN,
+    STORED, argument_tag, is_value, split_argument_tag,
 };
 use crate::range::TaskRange;
 
@@ -151,7 +151,8 @@ impl SegmentBuilder {
     /// The segment; the builder is empty afterwards.
     pub fn finish(&mut self) -> Bytes {
         let runs = self.runs + u32::from(self.current_run.tasks > 0);
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.finished_runs.len() + self.current_run.bytes());
+        let mut bytes =
+            Vec::with_capacity(HEADER_BYTES + self.finished_runs.len() + self.current_run.bytes());
         bytes.extend_from_slice(&[VERSION, self.codec, 0, 0]);
         bytes.extend_from_slice(&self.tasks.to_le_bytes());
         bytes.extend_from_slice(&runs.to_le_bytes());
@@ -336,7 +337,9 @@ impl Segment {
             let payload_bytes = (end - payload_offset) as u64;
             let fits = match layout {
                 Layout::Ends => true,
-                Layout::Fixed => run.row_bytes(&bytes).checked_mul(length.into()) == Some(payload_bytes),
+                Layout::Fixed => {
+                    run.row_bytes(&bytes).checked_mul(length.into()) == Some(payload_bytes)
+                }
                 Layout::Repeated => run.row_bytes(&bytes) == payload_bytes,
             };
             if !fits {
@@ -500,7 +503,9 @@ impl Segment {
                 Layout::Fixed | Layout::Ends => payload.get(from * row..to * row).ok_or(wrong)?,
             };
             write_run_header(out, run.tag, run.arity as u8, run.layout, part.len(), strings.len());
-            out.extend_from_slice(&self.bytes[run.column_offset..run.column_offset + 4 * run.arity]);
+            out.extend_from_slice(
+                &self.bytes[run.column_offset..run.column_offset + 4 * run.arity],
+            );
             out.extend_from_slice(strings);
             return Ok(());
         }
@@ -523,7 +528,9 @@ impl Segment {
 impl RunLocation {
     /// Bytes of each task of a fixed run.
     fn row_bytes(&self, bytes: &[u8]) -> u64 {
-        (0..self.arity).map(|position| u64::from(u32_at(bytes, self.column_offset + 4 * position))).sum()
+        (0..self.arity)
+            .map(|position| u64::from(u32_at(bytes, self.column_offset + 4 * position)))
+            .sum()
     }
 }
 

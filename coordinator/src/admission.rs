@@ -28,9 +28,9 @@ use tokio::time::sleep;
 use crate::directory::{Directory, LogStatus};
 use crate::peers::QuicPeers;
 use crate::raft::error::{MembershipError, StoppedError};
+use crate::raft::log_status::PeerLogStatus;
 use crate::raft::message::PeerCall;
 use crate::raft::node::Node;
-use crate::raft::log_status::PeerLogStatus;
 use crate::raft::types::{Member, NodeId};
 
 /// Pause between two rounds of requests, and between two checks of the copy's progress.
@@ -104,7 +104,8 @@ fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) ->
         };
     };
     let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };
-    let others = members.all.iter().filter(|one| one.is_voter && one.coordinator != here.coordinator);
+    let others =
+        members.all.iter().filter(|one| one.is_voter && one.coordinator != here.coordinator);
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
     let wait = Step::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
@@ -114,7 +115,10 @@ fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) ->
     }
     let Some(term) = heard.iter().map(|status| status.term).max() else { return wait };
     let leads = heard.iter().filter(|status| status.term == term);
-    leads.filter_map(|leader| leader.leader_last_index).next().map_or(wait, |last_index| Step::Copy { term, last_index })
+    leads
+        .filter_map(|leader| leader.leader_last_index)
+        .next()
+        .map_or(wait, |last_index| Step::Copy { term, last_index })
 }
 
 /// Why a coordinator cannot be admitted.
@@ -215,7 +219,8 @@ impl AdmissionTask {
     async fn request_members(&self, statuses: &PeerStatuses) -> Option<Members> {
         let heard = statuses.iter().filter_map(|(node, status)| Some((*node, (*status)?)));
         let old = heard.filter(|(_, status)| !status.is_new);
-        let (knows_most, _) = old.max_by_key(|(_, one)| (one.leader_last_index.is_some(), one.term))?;
+        let (knows_most, _) =
+            old.max_by_key(|(_, one)| (one.leader_last_index.is_some(), one.term))?;
         let members = self.peers.members(knows_most).await;
         // That coordinator may not know yet what is committed.
         members.filter(|members| !members.all.is_empty())
@@ -243,7 +248,8 @@ mod tests {
 
     use super::*;
 
-    const NEW: Option<PeerLogStatus> = Some(PeerLogStatus { is_new: true, term: 0, leader_last_index: None });
+    const NEW: Option<PeerLogStatus> =
+        Some(PeerLogStatus { is_new: true, term: 0, leader_last_index: None });
 
     const fn old(term: u64, leader_last_index: Option<u64>) -> Option<PeerLogStatus> {
         Some(PeerLogStatus { is_new: false, term, leader_last_index })

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
+use allhands_common::net::identity::Identity;
 use allhands_history::Retention;
 use allhands_server::Durability;
 

@@ -90,8 +90,11 @@ impl Directory {
             None => {
                 let random = random::bytes().map_err(io_error(&path))?;
                 // The first release wrote no such file.
-                let log =
-                    if dir.join("raft/log").exists() { LogStatus::Complete } else { LogStatus::New };
+                let log = if dir.join("raft/log").exists() {
+                    LogStatus::Complete
+                } else {
+                    LogStatus::New
+                };
                 (format!("{:016x}", u64::from_le_bytes(random)), log)
             }
         };

@@ -36,13 +36,20 @@ pub(crate) struct Turn {
 
 impl HandshakePacer {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { next_start: Arc::new(Mutex::new(now)), permits: Arc::new(Semaphore::new(PENDING_CONNECTIONS_MAX)) }
+        Self {
+            next_start: Arc::new(Mutex::new(now)),
+            permits: Arc::new(Semaphore::new(PENDING_CONNECTIONS_MAX)),
+        }
     }
 
     /// A place for a newcomer; `None` if too many wait.
     pub(crate) fn try_enqueue(&self, arrived: Instant) -> Option<Turn> {
         let _permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        Some(Turn { next_start: Arc::clone(&self.next_start), deadline: arrived + WAIT_MAX, _permit })
+        Some(Turn {
+            next_start: Arc::clone(&self.next_start),
+            deadline: arrived + WAIT_MAX,
+            _permit,
+        })
     }
 }
 
@@ -70,7 +77,8 @@ mod tests {
     #[test]
     fn number_of_connections_waiting_for_a_handshake_is_limited() {
         let pace = HandshakePacer::new(Instant::now());
-        let mut turns: Vec<Turn> = (0..1000).filter_map(|_| pace.try_enqueue(Instant::now())).collect();
+        let mut turns: Vec<Turn> =
+            (0..1000).filter_map(|_| pace.try_enqueue(Instant::now())).collect();
         assert_eq!(turns.len(), PENDING_CONNECTIONS_MAX);
         turns.pop();
         assert!(pace.try_enqueue(Instant::now()).is_some());

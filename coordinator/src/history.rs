@@ -64,7 +64,8 @@ pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
             files.retain(|one| *one != theirs);
             continue;
         }
-        let asked = peers.request_quietly(other, PeerFrame::HistoryTail { file: theirs.file, offset });
+        let asked =
+            peers.request_quietly(other, PeerFrame::HistoryTail { file: theirs.file, offset });
         let Some(PeerResponseFrame::HistoryTail(tail)) = asked.await else { return };
         history.extend(theirs, offset, tail.bytes).await;
     }

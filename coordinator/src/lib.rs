@@ -5,11 +5,11 @@
 mod admission;
 pub mod config;
 mod directory;
+mod handshake_pacer;
 mod history;
 mod links;
 mod members;
 mod observer;
-mod handshake_pacer;
 mod peer_service;
 mod peers;
 mod protocol;

@@ -5,21 +5,23 @@ use std::time::Instant;
 
 use allhands_common::chain::chain;
 use allhands_common::net::access::{Purpose, Role};
-use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{AcceptError, AcceptedConnection, PendingConnection, Endpoint};
+use allhands_common::net::endpoint::{
+    AcceptError, AcceptedConnection, Endpoint, PendingConnection,
+};
 use allhands_common::net::handshake::{AdmitError, IncomingLink, Refusal, accept_link};
 use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
 use allhands_common::net::link::Link;
+use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::net::renewal;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
-use crate::members::MembershipChanger;
 use crate::handshake_pacer::{HandshakePacer, Turn};
+use crate::members::MembershipChanger;
 use crate::peer_service::PeerService;
 use crate::peers::{PeerFrame, PeerResponseFrame};
 use crate::threads::Threads;
@@ -91,7 +93,9 @@ impl Acceptor {
                 (request, _) => observer.respond(requester.clone(), request).await,
             };
             let Some(response) = response else { return };
-            if sender.feed_message(response.attach_reports()).await.is_err() || sender.flush().await.is_err() {
+            if sender.feed_message(response.attach_reports()).await.is_err()
+                || sender.flush().await.is_err()
+            {
                 return;
             }
         }
@@ -181,8 +185,11 @@ impl Acceptor {
             },
             Purpose::Admin => match applicant.welcome(BUILD).await {
                 Ok(link) => {
-                    let requester =
-                        if peer.role == Role::Admin { Requester::Operator } else { Requester::Owner };
+                    let requester = if peer.role == Role::Admin {
+                        Requester::Operator
+                    } else {
+                        Requester::Owner
+                    };
                     self.serve_admin(requester(peer.name), link).await;
                     Ok(())
                 }

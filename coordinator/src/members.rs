@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
+use allhands_common::net::identity::Identity;
 use allhands_common::trust;
-use allhands_common::wire::admin::{AdminResponse, MemberChange, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, MemberChange};
 use allhands_server::peers::certificate_name;
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Mutex;
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::peers::QuicPeers;
 use crate::raft::error::MembershipError;
-use crate::raft::node::{Node, FOLLOWER_TIMEOUT};
+use crate::raft::node::{FOLLOWER_TIMEOUT, Node};
 use crate::raft::transport::PeerError;
 use crate::raft::types::{Member, Membership, NodeId};
 
@@ -174,11 +174,17 @@ impl MembershipChanger {
                 ),
                 MembershipError::Refused { cause } => AdminResponse::Refused(cause),
             },
-            Err(_) => AdminResponse::InProgress("a majority of the coordinators is slow to answer".into()),
+            Err(_) => {
+                AdminResponse::InProgress("a majority of the coordinators is slow to answer".into())
+            }
         }
     }
 
-    async fn step(&self, operator: &str, change: &MemberChange) -> Result<AdminResponse, MembershipError> {
+    async fn step(
+        &self,
+        operator: &str,
+        change: &MemberChange,
+    ) -> Result<AdminResponse, MembershipError> {
         let deadline = Instant::now() + FOLLOWER_RESPONSE_TIMEOUT;
         let (membership, step) = loop {
             let leadership = *self.node.leader().borrow();
@@ -227,8 +233,10 @@ impl MembershipChanger {
     /// The coordinators that have responded recently, and this one. A newcomer counts only if it has the log.
     async fn reachable(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
-        let is_heard = |heard: Option<Duration>| heard.is_some_and(|heard| heard < FOLLOWER_TIMEOUT);
-        let heard = followers.iter().filter(|(_, one)| is_heard(one.since_response)).map(|(id, _)| *id);
+        let is_heard =
+            |heard: Option<Duration>| heard.is_some_and(|heard| heard < FOLLOWER_TIMEOUT);
+        let heard =
+            followers.iter().filter(|(_, one)| is_heard(one.since_response)).map(|(id, _)| *id);
         let mut heard: BTreeSet<NodeId> = heard.chain([self.node.id()]).collect();
         if let Some((CoordinatorId(id), _)) = change.add {
             let last = self.node.progress().last_index.unwrap_or(0);
@@ -242,7 +250,11 @@ impl MembershipChanger {
     }
 
     /// Checks that a newcomer is really new, and starts sending it the log.
-    async fn add_learner(&self, id: CoordinatorId, at: &str) -> Result<AdminResponse, MembershipError> {
+    async fn add_learner(
+        &self,
+        id: CoordinatorId,
+        at: &str,
+    ) -> Result<AdminResponse, MembershipError> {
         let refused = |why: String| Ok(AdminResponse::Refused(why));
         let Ok(place) = HostPort::new(at) else {
             return refused(format!("the address `{at}` does not have the form HOST:PORT"));
@@ -274,7 +286,9 @@ impl MembershipChanger {
         let last = self.node.progress().last_index.unwrap_or(0);
         let has = self.node.followers().get(&id.0).and_then(|one| one.last_index).unwrap_or(0);
         let lacks = last.saturating_sub(has);
-        AdminResponse::InProgress(format!("coordinator {id} is catching up: it is {lacks} entries behind"))
+        AdminResponse::InProgress(format!(
+            "coordinator {id} is catching up: it is {lacks} entries behind"
+        ))
     }
 
     /// Revokes a removed coordinator, so that it cannot return, and reports the new membership.
@@ -290,7 +304,8 @@ impl MembershipChanger {
             return Err(MembershipError::Busy);
         }
         if let Some(gone) = change.remove {
-            let revoke = AdminRequest::Trust(trust::TrustChange::Revoke { name: certificate_name(gone) });
+            let revoke =
+                AdminRequest::Trust(trust::TrustChange::Revoke { name: certificate_name(gone) });
             match self.server.request(Requester::Operator(operator.to_owned()), revoke).await {
                 Some(AdminResponse::Done(_)) => {}
                 Some(response @ AdminResponse::Refused(_)) => return Ok(response),

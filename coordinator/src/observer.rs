@@ -4,7 +4,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{AdminResponse, BatchPrefix, JOBS_SHOWN_MAX, NodeStatusView, AdminRequest};
+use allhands_common::wire::admin::{
+    AdminRequest, AdminResponse, BatchPrefix, JOBS_SHOWN_MAX, NodeStatusView,
+};
 use allhands_common::wire::history::{Excerpt, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
@@ -113,8 +115,9 @@ impl Observer {
 
     /// Asks the leader on behalf of `name`; `None` if no leader answers.
     pub async fn ask_leader(&self, name: &str, request: AdminRequest) -> Option<AdminResponse> {
-        let response =
-            self.ask_coordinator(CoordinatorId(self.node.live_leader().await?), name, request).await;
+        let response = self
+            .ask_coordinator(CoordinatorId(self.node.live_leader().await?), name, request)
+            .await;
         response.filter(|response| !matches!(response, AdminResponse::NotLeader { .. }))
     }
 
@@ -148,14 +151,19 @@ impl Observer {
         self.tickets.redeem(ticket)
     }
 
-    pub(crate) async fn respond(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
+    pub(crate) async fn respond(
+        &self,
+        requester: Requester,
+        request: AdminRequest,
+    ) -> Option<AdminResponse> {
         Some(match request {
             AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.own_view().await),
             AdminRequest::Dashboard { login } => {
                 let link = self.url.get().and_then(|url| match login {
-                    true => {
-                        Some(format!("{url}/login/{}", self.tickets.issue(requester, TICKET_LIFETIME)?))
-                    }
+                    true => Some(format!(
+                        "{url}/login/{}",
+                        self.tickets.issue(requester, TICKET_LIFETIME)?
+                    )),
                     false => Some(url.clone()),
                 });
                 AdminResponse::Dashboard { coordinator: self.id(), link }
@@ -175,14 +183,16 @@ impl Observer {
 
     /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
     async fn batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<AdminResponse> {
-        let response = self.server.request(requester.clone(), AdminRequest::Batches(prefix)).await?;
+        let response =
+            self.server.request(requester.clone(), AdminRequest::Batches(prefix)).await?;
         if response != AdminResponse::Batches(Vec::new()) {
             return Some(response);
         }
         let Some((job, batch)) = self.history.find(prefix).await else { return Some(response) };
-        let is_seen =
-            matches!(self.server.request(requester.clone(), AdminRequest::Job(job)).await?, AdminResponse::Job(_))
-                || self.excerpt(requester, job, u64::MAX).await?.summary.is_some();
+        let is_seen = matches!(
+            self.server.request(requester.clone(), AdminRequest::Job(job)).await?,
+            AdminResponse::Job(_)
+        ) || self.excerpt(requester, job, u64::MAX).await?.summary.is_some();
         Some(if is_seen { AdminResponse::Batches(vec![batch]) } else { response })
     }
 
@@ -200,7 +210,8 @@ impl Observer {
         };
         let stored = self.history.locate_job(job).await;
         let excerpt = spawn_blocking(move || stored.excerpt(from)).await.ok()?;
-        let is_seen = excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.may_access(&job.owner));
+        let is_seen =
+            excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.may_access(&job.owner));
         Some(if is_seen {
             excerpt
         } else {
@@ -209,14 +220,19 @@ impl Observer {
     }
 
     /// Explains a task. Falls back to the history if the leader has forgotten the task.
-    pub(crate) async fn explain(&self, requester: Requester, task: TaskId) -> Option<AdminResponse> {
+    pub(crate) async fn explain(
+        &self,
+        requester: Requester,
+        task: TaskId,
+    ) -> Option<AdminResponse> {
         let response = self.respond(requester.clone(), AdminRequest::Explain(task)).await?;
         let AdminResponse::Unknown(_) = response else { return Some(response) };
         let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(response) };
         let live = self.ask(AdminRequest::LiveJob(job)).await?.into_live();
         let stored = self.history.locate_job(job).await;
-        let explain =
-            move || stored.run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task);
+        let explain = move || {
+            stored.run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task)
+        };
         Some(spawn_blocking(explain).await.ok()?.map_or(response, AdminResponse::Explanation))
     }
 

@@ -38,7 +38,9 @@ impl PeerService {
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(frame)) = receiver.recv_message().await {
             let reply = match frame {
-                PeerFrame::Log { request, .. } if certificate_name(CoordinatorId(request.from)) != peer => {
+                PeerFrame::Log { request, .. }
+                    if certificate_name(CoordinatorId(request.from)) != peer =>
+                {
                     tracing::warn!(
                         peer,
                         claims = request.from,
@@ -62,7 +64,9 @@ impl PeerService {
                 }
                 PeerFrame::Results { from } => {
                     let results = self.server.cache_page(from).await;
-                    PeerResponseFrame::Results(results.map(|(applied, page)| (applied, page.into())))
+                    PeerResponseFrame::Results(
+                        results.map(|(applied, page)| (applied, page.into())),
+                    )
                 }
                 PeerFrame::LogStatus => {
                     let Some(CoordinatorId(caller)) = parse_certificate_name(peer) else { return };

@@ -18,10 +18,10 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::dial;
 use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::open_link;
-use allhands_common::net::link::Link;
 use allhands_common::net::host_port::{self, HostPort};
+use allhands_common::net::link::Link;
 use allhands_common::program::{Piece, ProgramId};
-use allhands_common::wire::admin::{AdminResponse, NodeStatusView, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, NodeStatusView};
 use allhands_common::wire::members::Members;
 use allhands_history::{FileId, FileInfo};
 use allhands_server::peers::{PeerResponse, Peers, certificate_name};
@@ -32,8 +32,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::config::BUILD;
-use crate::raft::message::{PeerReply, PeerRequest};
 use crate::raft::log_status::PeerLogStatus;
+use crate::raft::message::{PeerReply, PeerRequest};
 use crate::raft::transport::{PeerError, PeerTransport, TrafficClass};
 use crate::raft::types::{Member, NodeId};
 use crate::silence::SilenceTracker;
@@ -174,7 +174,11 @@ struct PeerConnection {
 }
 
 impl QuicPeers {
-    pub(crate) fn new(endpoint: Endpoint, listen: IpAddr, configured: BTreeMap<NodeId, HostPort>) -> Self {
+    pub(crate) fn new(
+        endpoint: Endpoint,
+        listen: IpAddr,
+        configured: BTreeMap<NodeId, HostPort>,
+    ) -> Self {
         Self {
             endpoint,
             listen,
@@ -219,7 +223,9 @@ impl QuicPeers {
     pub(crate) fn is_coordinator_port(&self, port: u16) -> bool {
         let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut places = self.configured.values().chain(learned.values());
-        places.any(|place| host_port::split_host_port(place.name()).is_ok_and(|(_, other)| other == port))
+        places.any(|place| {
+            host_port::split_host_port(place.name()).is_ok_and(|(_, other)| other == port)
+        })
     }
 
     /// Waits until another coordinator says that this one was removed from the cluster.
@@ -256,7 +262,11 @@ impl QuicPeers {
     }
 
     /// The connection of a traffic class, and an idle link on it if there is one.
-    fn peer_connection(&self, node: NodeId, class: TrafficClass) -> (ConnectAttempt, Option<PeerLink>) {
+    fn peer_connection(
+        &self,
+        node: NodeId,
+        class: TrafficClass,
+    ) -> (ConnectAttempt, Option<PeerLink>) {
         let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop failed and closed connections, so that they are dialled again.
         connections.retain(|_, peer_connection| match peer_connection.connection.peek() {
@@ -294,7 +304,12 @@ impl QuicPeers {
 }
 
 impl Peers for QuicPeers {
-    fn fetch_program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> PeerResponse<'_, Bytes> {
+    fn fetch_program(
+        &self,
+        of: CoordinatorId,
+        program: ProgramId,
+        piece: Piece,
+    ) -> PeerResponse<'_, Bytes> {
         let asked = async move {
             let frame = PeerFrame::Program { program, piece };
             match self.exchange(of.0, TrafficClass::Snapshot, frame, PROGRAM_TIMEOUT).await? {
@@ -305,7 +320,11 @@ impl Peers for QuicPeers {
         asked.boxed()
     }
 
-    fn fetch_cache_page(&self, of: CoordinatorId, from: Bound<CacheKey>) -> PeerResponse<'_, (LogIndex, Bytes)> {
+    fn fetch_cache_page(
+        &self,
+        of: CoordinatorId,
+        from: Bound<CacheKey>,
+    ) -> PeerResponse<'_, (LogIndex, Bytes)> {
         let asked = async move {
             let frame = PeerFrame::Results { from };
             match self.exchange(of.0, TrafficClass::Snapshot, frame, RESULTS_TIMEOUT).await? {
@@ -345,7 +364,8 @@ impl QuicPeers {
     /// # Errors
     /// The node does not respond.
     pub(crate) async fn own_view(&self, node: NodeId) -> Result<NodeStatusView, PeerError> {
-        let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::OwnView, STATUS_TIMEOUT);
+        let asking =
+            self.exchange(node, TrafficClass::Snapshot, PeerFrame::OwnView, STATUS_TIMEOUT);
         match asking.await? {
             PeerResponseFrame::OwnView(own) => Ok(own),
             _ => Err(unexpected_response(node)),

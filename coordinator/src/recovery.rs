@@ -18,8 +18,8 @@ use openraft::RaftLogReader as _;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 
 use crate::directory::{Directory, DirectoryError, LogStatus};
-use crate::raft::error::StartError;
 use crate::raft::directory_lock::DirectoryLock;
+use crate::raft::error::StartError;
 use crate::raft::log::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::{
@@ -90,7 +90,9 @@ impl Survivor {
     ) -> Result<Self, RecoveryError> {
         let own = identity.own();
         let name = own.name.clone();
-        let Some(id) = parse_certificate_name(&name) else { return Err(RecoveryError::Identity { name }) };
+        let Some(id) = parse_certificate_name(&name) else {
+            return Err(RecoveryError::Identity { name });
+        };
         let (raft, empty) = (dir.join("raft"), || RecoveryError::Empty { dir: dir.to_owned() });
         if !raft.join("log").exists() {
             return Err(empty());

@@ -29,16 +29,28 @@ pub(crate) struct SilenceTracker {
 
 impl SilenceTracker {
     /// Notes an answered call. Returns `true` if the end of a silence should be logged.
-    pub(crate) fn record_success(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
+    pub(crate) fn record_success(
+        &mut self,
+        node: NodeId,
+        class: TrafficClass,
+        now: Instant,
+    ) -> bool {
         self.failing_since.remove(&(node, class));
         match self.reported.get(&node) {
-            Some((_, failed)) if now - *failed > RECOVERY_PERIOD => self.reported.remove(&node).is_some(),
+            Some((_, failed)) if now - *failed > RECOVERY_PERIOD => {
+                self.reported.remove(&node).is_some()
+            }
             _ => false,
         }
     }
 
     /// Notes an unanswered call. Returns `true` if the silence should be logged.
-    pub(crate) fn record_failure(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
+    pub(crate) fn record_failure(
+        &mut self,
+        node: NodeId,
+        class: TrafficClass,
+        now: Instant,
+    ) -> bool {
         let since = *self.failing_since.entry((node, class)).or_insert(now);
         if let Some((_, failed)) = self.reported.get_mut(&node) {
             *failed = now;
@@ -46,7 +58,8 @@ impl SilenceTracker {
         if now - since < SILENCE_TIMEOUT {
             return false;
         }
-        let (complaint, _) = self.reported.entry(node).or_insert_with(|| (LogThrottle::default(), now));
+        let (complaint, _) =
+            self.reported.entry(node).or_insert_with(|| (LogThrottle::default(), now));
         complaint.should_log("silent", now)
     }
 }
@@ -112,6 +125,9 @@ mod tests {
             }
         }
         assert_eq!(reports, [1000]);
-        assert!(!silence.record_failure(2, TrafficClass::Append, after(start, 3000)), "each for himself");
+        assert!(
+            !silence.record_failure(2, TrafficClass::Append, after(start, 3000)),
+            "each for himself"
+        );
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::endpoint::{BindError, Endpoint};
-use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::host_port::{self, HostPort};
+use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::renewal;
 use allhands_common::wire::members::Members;
 use allhands_history::History;
@@ -186,8 +186,10 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let node = Node::start(raft, segments.clone(), Arc::clone(&peers), core).await?;
     // If the loop no longer waits for this, it has stopped, which `Coordinator::stopped` reports.
     let _ = up.send(Arc::new(node.clone()));
-    let (told, admission) = watch::channel(Admission::Waiting { responding: 1, required: places.len() });
-    let copying = tokio::spawn(history::replicate(history.clone(), node.clone(), Arc::clone(&peers)));
+    let (told, admission) =
+        watch::channel(Admission::Waiting { responding: 1, required: places.len() });
+    let copying =
+        tokio::spawn(history::replicate(history.clone(), node.clone(), Arc::clone(&peers)));
     let observer = Observer {
         node: node.clone(),
         server: entrance.clone(),

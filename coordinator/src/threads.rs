@@ -30,7 +30,10 @@ impl Threads {
         let runtime =
             builder.worker_threads(1).thread_name("allhands-links").enable_all().build()?;
         let first_thread_permits = Arc::new(Semaphore::new(FIRST_THREAD_CONNECTIONS_MAX));
-        Ok((Self { first_thread_permits, second: runtime.handle().clone() }, SecondThread(Some(runtime))))
+        Ok((
+            Self { first_thread_permits, second: runtime.handle().clone() },
+            SecondThread(Some(runtime)),
+        ))
     }
 
     /// Runs a connection from its handshake on. QUIC drives a connection on the thread that has accepted it. Must be called on

@@ -6,7 +6,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
-use crate::execution::{Execution, ParcelFromPython, Outcome, Parcel, Raised};
+use crate::execution::{Execution, Outcome, Parcel, ParcelFromPython, Raised};
 use crate::function::Function;
 use crate::options::Options;
 use crate::wait::run_interruptibly;
@@ -68,7 +68,8 @@ impl Results {
     }
 
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        let settings = Settings::new(CallOptions::UNSET, Vec::new(), None).map_err(from_cluster_error)?;
+        let settings =
+            Settings::new(CallOptions::UNSET, Vec::new(), None).map_err(from_cluster_error)?;
         let call = self.call(cache_miss(), key, &settings);
         py.detach(|| memory()?.forget(&call)).map_err(from_cluster_error)
     }

@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-use crate::execution::{ParcelFromPython, Handles, Outcome, Parcel, Raised, ParcelToPython};
+use crate::execution::{Handles, Outcome, Parcel, ParcelFromPython, ParcelToPython, Raised};
 use crate::{outcome, plain};
 
 /// The runner, and the namespace of `sys`.
@@ -204,7 +204,8 @@ fn finish<'py>(
 ) -> PyResult<CallStatus> {
     let (Ok(object) | Err(object)) = &ended;
     let py = object.py();
-    if ended.is_ok() && is_silent && plain::Writer::new(out, None).write_value(object, 0).is_some() {
+    if ended.is_ok() && is_silent && plain::Writer::new(out, None).write_value(object, 0).is_some()
+    {
         return Ok(CallStatus::Done);
     }
     out.clear();

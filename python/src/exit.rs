@@ -66,7 +66,9 @@ fn call_at_exit() -> bool {
 }
 
 extern "C" fn exits(status: c_int, _: *mut c_void) {
-    let Some(error) = pending_exit().take().filter(ProcessLocal::is_from_this_process) else { return };
+    let Some(error) = pending_exit().take().filter(ProcessLocal::is_from_this_process) else {
+        return;
+    };
     let exit = match (status & 0xff, error.get().ok().cloned().flatten()) {
         (0, _) => Exit::Succeeded,
         (INTERRUPTED, _) => Exit::Interrupted,

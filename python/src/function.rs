@@ -6,7 +6,7 @@ use allhands::interpreter::{self, Alias, Cache, UntypedFunction};
 use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
-use crate::execution::{Execution, ParcelFromPython, Handle, Outcome, Parcel, Raised, handles};
+use crate::execution::{Execution, Handle, Outcome, Parcel, ParcelFromPython, Raised, handles};
 use crate::executor::{row_text, run_row, run_single};
 use crate::job::Detached;
 use crate::options::Options;

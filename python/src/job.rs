@@ -7,20 +7,24 @@ use std::thread;
 use allhands::{Cluster, JobId, interpreter};
 use pyo3::prelude::*;
 
-use crate::error::{from_cluster_error, cluster_error};
+use crate::error::{cluster_error, from_cluster_error};
 use crate::execution::{Execution, Handle};
 use crate::fork::ProcessLocal;
-use crate::wait::{run_interruptibly, duration, interruptible};
+use crate::wait::{duration, interruptible, run_interruptibly};
 
 /// A detached job to which this program can still submit calls.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Detached(ProcessLocal<Mutex<Option<allhands::Detached>>>, #[pyo3(get, name = "id")] u64);
+pub(crate) struct Detached(
+    ProcessLocal<Mutex<Option<allhands::Detached>>>,
+    #[pyo3(get, name = "id")] u64,
+);
 
 #[pymethods]
 impl Detached {
     #[new]
     fn new(py: Python<'_>, name: String, seconds: f64) -> PyResult<Self> {
-        let job = run_interruptibly(py, move || Cluster::from_env()?.detached(name, duration(seconds)))?;
+        let job =
+            run_interruptibly(py, move || Cluster::from_env()?.detached(name, duration(seconds)))?;
         let id = job.id().0;
         Ok(Self(ProcessLocal::new(Mutex::new(Some(job))), id))
     }

@@ -6,6 +6,7 @@ mod array;
 mod cache;
 mod context;
 mod delayed;
+mod environment;
 mod error;
 mod execution;
 mod executor;
@@ -19,7 +20,6 @@ mod plain;
 mod plan;
 mod run;
 mod session;
-mod environment;
 mod trees;
 mod wait;
 
@@ -33,6 +33,12 @@ mod _native {
     use crate::context::{Context, log};
     #[pymodule_export]
     use crate::delayed::{Delayed, delayed};
+    #[pymodule_export]
+    use crate::environment::{
+        add_module, assigned, assignments, enter_view, follow_loader, is_of_machine,
+        named_by_variables, note_command, note_miss, note_pattern, note_variable, skip_listing,
+        take_warnings,
+    };
     #[pymodule_export]
     use crate::execution::{Execution, Watch};
     #[pymodule_export]
@@ -55,12 +61,6 @@ mod _native {
     use crate::run::{Part, Run};
     #[pymodule_export]
     use crate::session::{Lines, directory, resize, round_trip, shutdown, slots, start, wait_all};
-    #[pymodule_export]
-    use crate::environment::{
-        add_module, assigned, assignments, enter_view, follow_loader, is_of_machine,
-        named_by_variables, note_command, note_miss, note_pattern, note_variable, skip_listing,
-        take_warnings,
-    };
     #[pymodule_export]
     use crate::trees::{digest_files, name_environment, name_files};
     #[pymodule_export]

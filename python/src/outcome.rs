@@ -17,7 +17,7 @@ use pyo3::types::PyBytes;
 
 use crate::array::{Map, byte_array, bytes_of};
 use crate::error::result_lost;
-use crate::execution::{ParcelFromPython, Handles, Outcome, Parcel, Raised};
+use crate::execution::{Handles, Outcome, Parcel, ParcelFromPython, Raised};
 use crate::plain;
 
 const PICKLED: u8 = 0;
@@ -26,7 +26,8 @@ const PICKLED: u8 = 0;
 const ALIGNMENT: usize = 64;
 
 /// The runner's result for a call: a parcel, its buffers and, for an exception, its text and whether the call may be retried.
-pub(crate) type PickledOutcome<'py> = (ParcelFromPython<'py>, Vec<PyBuffer<u8>>, Option<(String, bool)>);
+pub(crate) type PickledOutcome<'py> =
+    (ParcelFromPython<'py>, Vec<PyBuffer<u8>>, Option<(String, bool)>);
 
 /// An outcome as the program reads it.
 pub(crate) enum DecodedOutcome<'py> {
@@ -70,7 +71,11 @@ const fn piece_offset(index: usize, end: usize) -> usize {
 }
 
 #[inline]
-pub(crate) fn read<'py>(py: Python<'py>, bytes: &[u8], map: MapValue<'_>) -> PyResult<DecodedOutcome<'py>> {
+pub(crate) fn read<'py>(
+    py: Python<'py>,
+    bytes: &[u8],
+    map: MapValue<'_>,
+) -> PyResult<DecodedOutcome<'py>> {
     match bytes.first() {
         Some(plain::FIRST_TAG..) => plain::read(py, &mut &*bytes).map(DecodedOutcome::Plain),
         Some(&PICKLED) => read_pickled(py, bytes, map).map(DecodedOutcome::Pickled),
@@ -101,7 +106,9 @@ fn read_pickled<'py>(
             .ok_or_else(plain::invalid_encoding)?;
         pieces.push(start..end);
     }
-    let [handles, pickle, buffers @ ..] = &pieces[..] else { return Err(plain::invalid_encoding()) };
+    let [handles, pickle, buffers @ ..] = &pieces[..] else {
+        return Err(plain::invalid_encoding());
+    };
     let (arrays, executions) = match &bytes[handles.clone()] {
         [] => Default::default(),
         handles => interpreter::decode::<Handles>(handles).map_err(result_lost)?.into_python(),

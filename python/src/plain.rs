@@ -37,7 +37,10 @@ pub(crate) struct Writer<'a, 'py> {
 }
 
 impl<'a, 'py> Writer<'a, 'py> {
-    pub(crate) const fn new(out: &'a mut Vec<u8>, shared_objects: Option<&'a Bound<'py, PyDict>>) -> Self {
+    pub(crate) const fn new(
+        out: &'a mut Vec<u8>,
+        shared_objects: Option<&'a Bound<'py, PyDict>>,
+    ) -> Self {
         Self { out, shared_objects, seen: Vec::new() }
     }
 

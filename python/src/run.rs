@@ -11,8 +11,8 @@ use pyo3::sync::MutexExt;
 use pyo3::types::{PyDict, PyList, PyTuple};
 
 use crate::delayed;
-use crate::error::{from_cluster_error, from_task_error, cluster_error};
-use crate::execution::{ParcelFromPython, Handles, Parcel, Watch};
+use crate::error::{cluster_error, from_cluster_error, from_task_error};
+use crate::execution::{Handles, Parcel, ParcelFromPython, Watch};
 use crate::fork::ProcessLocal;
 use crate::function::row_function;
 use crate::options::Options;
@@ -106,7 +106,10 @@ impl Run {
     ) -> PyResult<Option<bool>> {
         let py = args.py();
         buffer.clear();
-        if plain::Writer::new(buffer, Some(part.shared_objects.bind(py))).write_call(args, kwargs).is_none() {
+        if plain::Writer::new(buffer, Some(part.shared_objects.bind(py)))
+            .write_call(args, kwargs)
+            .is_none()
+        {
             return Ok(None);
         }
         if digest.is_none() && !may_queue && !is_executor() {
@@ -142,7 +145,12 @@ impl Run {
         let mut run = py.detach(open).map_err(from_cluster_error)?;
         run.update_window();
         let (run, queue) = (Some(run), VecDeque::new());
-        Ok(Self(ProcessLocal::new(Mutex::new(State { run, queue, is_paused: false, is_complete: false }))))
+        Ok(Self(ProcessLocal::new(Mutex::new(State {
+            run,
+            queue,
+            is_paused: false,
+            is_complete: false,
+        }))))
     }
 
     fn part(
@@ -193,7 +201,9 @@ impl Run {
         digest: Option<&Bound<'_, PyAny>>,
         may_queue: bool,
     ) -> PyResult<bool> {
-        Ok(self.try_append_plain(part, (args, kwargs), digest, may_queue, &mut Vec::new())?.is_some())
+        Ok(self
+            .try_append_plain(part, (args, kwargs), digest, may_queue, &mut Vec::new())?
+            .is_some())
     }
 
     fn append(

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use allhands::interpreter::is_executor;
 use pyo3::prelude::*;
 
-use crate::error::{from_cluster_error, cluster_error};
+use crate::error::{cluster_error, from_cluster_error};
 
 /// How often a waiting program checks for Ctrl-C.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,7 +26,12 @@ pub(crate) fn interruptible<T: Send>(
     wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
 ) -> PyResult<Option<T>> {
     // A task does not wake to check for signals, because each wake-up takes a slot.
-    wait_in_steps(py, timeout, if is_executor() { Duration::MAX } else { SIGNAL_CHECK_INTERVAL }, wait)
+    wait_in_steps(
+        py,
+        timeout,
+        if is_executor() { Duration::MAX } else { SIGNAL_CHECK_INTERVAL },
+        wait,
+    )
 }
 
 /// Like [`interruptible`], but checks for signals after each `step`.
@@ -74,9 +79,9 @@ pub(crate) fn run_interruptibly<T: Send + 'static>(
     let wait = |time| match receiver.lock().map(|receiver| receiver.recv_timeout(time)) {
         Ok(Ok(done)) => done.map(Some).map_err(from_cluster_error),
         Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
-        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => {
-            Err(cluster_error("a background thread of allhands has panicked; this is a bug in allhands"))
-        }
+        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => Err(cluster_error(
+            "a background thread of allhands has panicked; this is a bug in allhands",
+        )),
     };
     Ok(interruptible(py, None, wait)?.expect("there is no timeout"))
 }

@@ -4,8 +4,8 @@ mod corpus;
 mod files;
 mod joining;
 mod log;
-mod server;
 mod mutate;
+mod server;
 mod values;
 
 use allhands_common::blob::Manifest;
@@ -32,8 +32,8 @@ pub use corpus::corpus;
 pub use files::{segment_files, state_files};
 pub use joining::joining;
 pub use log::log;
-pub use server::server;
 pub use mutate::spoil;
+pub use server::server;
 pub use values::values;
 
 /// Reads any bytes.

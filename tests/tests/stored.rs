@@ -16,7 +16,7 @@ use allhands_common::wire::worker::WorkerBatch;
 use allhands_store::scratch::Directory;
 use allhands_worker::blobs::{Blobs, StoreConfig};
 use allhands_worker::helper;
-use allhands_worker::pool::{Launch, Pool, PoolConfig, DaemonLaunch};
+use allhands_worker::pool::{DaemonLaunch, Launch, Pool, PoolConfig};
 
 /// An unprivileged user, where the test is root.
 const NOBODY: (u32, u32) = (65534, 65534);
@@ -110,8 +110,16 @@ async fn stored_programs_run_as_they_should() {
     let load = Load {
         attempt: AttemptId::default(),
         range: TaskRange::new(0, 1),
-        shared: WorkerBatch { batch, job, owner, program, spec: spec.into(), context, keeps_outcomes: false }
-            .into(),
+        shared: WorkerBatch {
+            batch,
+            job,
+            owner,
+            program,
+            spec: spec.into(),
+            context,
+            keeps_outcomes: false,
+        }
+        .into(),
         segments: vec![builder.finish()],
         chained: false,
         inputs: Vec::new(),

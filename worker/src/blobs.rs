@@ -120,7 +120,9 @@ impl Blobs {
         let store_full = self.0.store_full.clone();
         store.set_full_callback(move || store_full.send_replace(()));
         let blobs = Arc::downgrade(&self.0);
-        store.set_wait_callback(move || blobs.upgrade().is_some_and(|blobs| Self(blobs).will_free_space()));
+        store.set_wait_callback(move || {
+            blobs.upgrade().is_some_and(|blobs| Self(blobs).will_free_space())
+        });
     }
 
     /// Changes whenever executors should drop their cached memory maps.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use allhands_agent::{AgentEvent, ClientEvent, JobClient, ReplicaEvent, PeerLink};
+use allhands_agent::{AgentEvent, ClientEvent, JobClient, PeerLink, ReplicaEvent};
 use allhands_common::chain::chain;
 use allhands_common::id::WorkerId;
 use allhands_common::net::access::Purpose;

@@ -63,7 +63,10 @@ impl Reporter {
             }
         };
         let error = written.ok()?.err()?;
-        Some(DiskFault { description: format!("its disk fails: {error}, in {directory}"), hangs: false })
+        Some(DiskFault {
+            description: format!("its disk fails: {error}, in {directory}"),
+            hangs: false,
+        })
     }
 
     async fn report(&mut self, fault: Option<DiskFault>) {
@@ -72,7 +75,9 @@ impl Reporter {
         }
         match &fault {
             Some(DiskFault { description, .. }) => {
-                tracing::warn!("this worker gets no tasks that another can run, because {description}");
+                tracing::warn!(
+                    "this worker gets no tasks that another can run, because {description}"
+                );
             }
             None => tracing::info!("the disk works again"),
         }

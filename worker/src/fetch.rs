@@ -16,9 +16,9 @@
 //! After a crash the store keeps the chunks that had arrived, and the next registration reports them.
 
 mod error;
+mod holder_requests;
 mod program;
 mod reporter;
-mod holder_requests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,9 +45,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use error::FetchError;
+use holder_requests::HolderRequests;
 pub(crate) use program::ProgramFetch;
 use reporter::BlobReporter;
-use holder_requests::HolderRequests;
 
 use crate::direct::DirectLinks;
 
@@ -151,8 +151,13 @@ impl Fetcher {
         length: u64,
         range: Range<u64>,
     ) -> Result<BlobGuard, FetchError> {
-        let fetch =
-            Fetch { blob, length, bytes: Some(range.clone()), holders: Vec::new(), timeout: FETCH_TIMEOUT };
+        let fetch = Fetch {
+            blob,
+            length,
+            bytes: Some(range.clone()),
+            holders: Vec::new(),
+            timeout: FETCH_TIMEOUT,
+        };
         if self.is_in_store(&fetch).await {
             match self.transfer.fetch(fetch.clone()).await {
                 Ok(fetched) => return Ok(fetched.hold),

@@ -46,7 +46,15 @@ pub(crate) struct IdleTracker {
 impl IdleTracker {
     pub(crate) fn new(timeout: Duration, leaderless_timeout: Duration, now: Instant) -> Self {
         let (leaderless_timeout, decision) = (leaderless_timeout.max(timeout), IdleDecision::Stay);
-        Self { timeout, leaderless_timeout, had_leader_at: now, busy_at: now, had_reason_to_stay_at: now, checked_at: now, decision }
+        Self {
+            timeout,
+            leaderless_timeout,
+            had_leader_at: now,
+            busy_at: now,
+            had_reason_to_stay_at: now,
+            checked_at: now,
+            decision,
+        }
     }
 
     pub(crate) fn next_check_at(&self) -> Instant {
@@ -58,7 +66,9 @@ impl IdleTracker {
         self.checked_at = now;
         match reason {
             StayReason::NoLeader => (self.busy_at, self.had_reason_to_stay_at) = (now, now),
-            StayReason::Tasks => (self.had_leader_at, self.busy_at, self.had_reason_to_stay_at) = (now, now, now),
+            StayReason::Tasks => {
+                (self.had_leader_at, self.busy_at, self.had_reason_to_stay_at) = (now, now, now)
+            }
             StayReason::Data => (self.had_leader_at, self.had_reason_to_stay_at) = (now, now),
             StayReason::Nothing => self.had_leader_at = now,
         }
@@ -83,7 +93,9 @@ mod tests {
     fn decisions(checks: &[(u64, StayReason)]) -> Vec<(u64, IdleDecision)> {
         let (start, seconds) = (Instant::now(), Duration::from_secs);
         let mut idle = IdleTracker::new(seconds(10), seconds(60), start);
-        let check = |(at, reason): &(u64, StayReason)| Some((*at, idle.check(*reason, start + seconds(*at))?));
+        let check = |(at, reason): &(u64, StayReason)| {
+            Some((*at, idle.check(*reason, start + seconds(*at))?))
+        };
         checks.iter().filter_map(check).collect()
     }
 
@@ -102,15 +114,23 @@ mod tests {
             (911, StayReason::Data),
             (912, StayReason::Nothing),
         ];
-        let expected =
-            [(10, IdleDecision::HandOver), (901, IdleDecision::Stay), (911, IdleDecision::HandOver), (912, IdleDecision::Leave)];
+        let expected = [
+            (10, IdleDecision::HandOver),
+            (901, IdleDecision::Stay),
+            (911, IdleDecision::HandOver),
+            (912, IdleDecision::Leave),
+        ];
         assert_eq!(decisions(&looks), expected);
     }
 
     #[test]
     fn idle_worker_waits_out_an_election_but_exits_if_the_cluster_is_gone() {
-        let looks =
-            [(59, StayReason::NoLeader), (60, StayReason::Nothing), (119, StayReason::NoLeader), (120, StayReason::NoLeader)];
+        let looks = [
+            (59, StayReason::NoLeader),
+            (60, StayReason::Nothing),
+            (119, StayReason::NoLeader),
+            (120, StayReason::NoLeader),
+        ];
         assert_eq!(decisions(&looks), [(120, IdleDecision::Leave)]);
     }
 }

@@ -30,5 +30,5 @@ pub mod users;
 mod workspace;
 
 pub use session::Coordinators;
-pub use shell::{Config, SHUTDOWN_TIMEOUT, RunError, run};
+pub use shell::{Config, RunError, SHUTDOWN_TIMEOUT, run};
 pub use status::WorkerStatus;

@@ -68,12 +68,18 @@ impl OutputForwarder {
     }
 
     /// Has the program of a job print `piece`. Returns `false` if it cannot be reached.
-    pub(crate) async fn print(&self, to: &JobClient, is_detached: bool, piece: &PrintedOutput) -> bool {
+    pub(crate) async fn print(
+        &self,
+        to: &JobClient,
+        is_detached: bool,
+        piece: &PrintedOutput,
+    ) -> bool {
         match self {
             Self::InProcess(printer) => {
                 let PrintedOutput { stream, is_stderr, is_last, ref bytes, .. } = *piece;
                 let (done, is_done) = oneshot::channel();
-                let piece = Piece { stream, is_error: is_stderr, is_last, bytes: bytes.bytes.to_vec() };
+                let piece =
+                    Piece { stream, is_error: is_stderr, is_last, bytes: bytes.bytes.to_vec() };
                 printer.print(piece, move || _ = done.send(()));
                 is_done.await.is_ok()
             }
@@ -113,10 +119,14 @@ impl Links {
                     return Some(ack);
                 }
                 program.is_given_up |= is_detached && program.disconnected_at.is_some()
-                    || program.disconnected_at.map_or(begun, |away| away.max(begun)).elapsed() > DIAL_TIMEOUT
+                    || program.disconnected_at.map_or(begun, |away| away.max(begun)).elapsed()
+                        > DIAL_TIMEOUT
                     || begun.elapsed() > DISCONNECTED_TIMEOUT;
-                let asks = program.dial_requested_at.is_none_or(|asked| asked.elapsed() >= DIAL_REQUEST_INTERVAL);
-                program.dial_requested_at = if asks { Some(Instant::now()) } else { program.dial_requested_at };
+                let asks = program
+                    .dial_requested_at
+                    .is_none_or(|asked| asked.elapsed() >= DIAL_REQUEST_INTERVAL);
+                program.dial_requested_at =
+                    if asks { Some(Instant::now()) } else { program.dial_requested_at };
                 (asks, program.is_given_up)
             };
             let changed = self.changed.notified();
@@ -133,14 +143,19 @@ impl Links {
 
     /// Notes the new link of a program, or that it has none any more.
     pub(crate) fn set(&self, of: &JobClient, link: Option<mpsc::UnboundedSender<WorkerToClient>>) {
-        self.programs.borrow_mut().insert(of.clone(), ProgramLink { link, ..ProgramLink::default() });
+        self.programs
+            .borrow_mut()
+            .insert(of.clone(), ProgramLink { link, ..ProgramLink::default() });
         self.changed.notify_waiters();
     }
 
     /// Notes that a program has printed the last piece of `stream`.
     pub(crate) fn printed(&self, by: &JobClient, stream: u64) {
-        let waiting =
-            self.programs.borrow_mut().get_mut(by).and_then(|program| program.waiting.remove(&stream));
+        let waiting = self
+            .programs
+            .borrow_mut()
+            .get_mut(by)
+            .and_then(|program| program.waiting.remove(&stream));
         waiting.into_iter().for_each(|tell| _ = tell.send(()));
     }
 

@@ -51,7 +51,7 @@ use tokio::sync::mpsc;
 use crate::blobs::Blobs;
 use crate::output_forwarder::OutputForwarder;
 use crate::trees::Trees;
-pub use command::{Environment, ExecutorCommand, Launch, DaemonLaunch};
+pub use command::{DaemonLaunch, Environment, ExecutorCommand, Launch};
 use handle::ExecutorHandle;
 use spawner::Spawner;
 use template::Templates;
@@ -112,8 +112,16 @@ impl Pool {
         let spawner = Spawner::start(&config.launch)?;
         let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
         let (config, templates) = (Rc::new(config), Templates::default());
-        let pool =
-            Self { config, spawner, handles, jobs, templates, trees: None, forwarder: None, events };
+        let pool = Self {
+            config,
+            spawner,
+            handles,
+            jobs,
+            templates,
+            trees: None,
+            forwarder: None,
+            events,
+        };
         Ok((pool, receiver))
     }
 

@@ -87,8 +87,15 @@ impl Programs {
         self.downloads.insert(id, sender);
         let (steps, reachability) = (self.steps.0.clone(), self.reachability.clone());
         let fetcher = self.fetcher.clone();
-        let download =
-            Download { id, bytes, directory, fetcher, reachability, steps: steps.clone(), from_leader };
+        let download = Download {
+            id,
+            bytes,
+            directory,
+            fetcher,
+            reachability,
+            steps: steps.clone(),
+            from_leader,
+        };
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(async move {
             // This fails only if the worker's loop has ended.

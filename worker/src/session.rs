@@ -106,7 +106,8 @@ impl Session {
             }
             Coordinators::Remote { endpoint, places } => {
                 let roster = Roster::new(&places);
-                let mut remotes = Remotes { roster, endpoint, event_sender, link_tasks: Vec::new() };
+                let mut remotes =
+                    Remotes { roster, endpoint, event_sender, link_tasks: Vec::new() };
                 for (number, place) in places.into_iter().enumerate() {
                     remotes.spawn_link(number, place, &mut tasks);
                 }
@@ -179,7 +180,8 @@ impl Session {
         let change = match event {
             Event::Up { coordinator, out, .. } => {
                 let remotes = self.remotes.as_mut().zip(coordinator);
-                let double = remotes.and_then(|(remotes, id)| remotes.roster.record_coordinator(peer.0, id));
+                let double =
+                    remotes.and_then(|(remotes, id)| remotes.roster.record_coordinator(peer.0, id));
                 if double == Some(peer.0) {
                     return self.end_link(peer).map(SessionEvent::Leader);
                 }
@@ -201,7 +203,9 @@ impl Session {
                 }
                 self.tracker.link_down(peer)
             }
-            Event::Received(ToWorker::Leader { term, leader }) => self.tracker.set_leader(term, leader),
+            Event::Received(ToWorker::Leader { term, leader }) => {
+                self.tracker.set_leader(term, leader)
+            }
             Event::Received(ToWorker::Members(members)) => self.update_members(&members),
             Event::Received(message) => {
                 return (self.tracker.current() == Some(peer))

@@ -29,12 +29,12 @@ use crate::blobs::Blobs;
 use crate::direct::DirectLinks;
 use crate::disk;
 use crate::fetch::DataPlane;
-use crate::idle::{IdleTracker, StayReason, IdleDecision};
+use crate::idle::{IdleDecision, IdleTracker, StayReason};
 use crate::output_forwarder::OutputForwarder;
 use crate::pool::meter::Meter;
 use crate::pool::output::OutputLines;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
-use crate::programs::{LeaderMessage, Holders, Programs, Step};
+use crate::programs::{Holders, LeaderMessage, Programs, Step};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::status::WorkerStatus;
 use crate::trees::Trees;
@@ -162,7 +162,8 @@ pub async fn run(
     let programs =
         Programs::open(store, agent.platform.clone(), data_plane.as_ref().map(DataPlane::fetcher));
     let programs = programs.map_err(RunError::Programs)?;
-    let disk = data_plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
+    let disk =
+        data_plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
     let worker: WorkerId = agent.worker;
     let (shared, meter) = (blobs.clone(), Meter::new(&launch));
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
@@ -185,8 +186,9 @@ pub async fn run(
         disk,
         leaderless_timeout,
         leaderless_deadline: None,
-        idle: idle_timeout
-            .map(|timeout| IdleTracker::new(timeout, leaderless_timeout, tokio::time::Instant::now())),
+        idle: idle_timeout.map(|timeout| {
+            IdleTracker::new(timeout, leaderless_timeout, tokio::time::Instant::now())
+        }),
         status_requests,
         slots,
         started_at: tokio::time::Instant::now(),
@@ -272,7 +274,13 @@ impl Shell {
             let deadline = self.agent.next_deadline();
             let deadline = deadline.map(|at| self.started_at + Duration::from_micros(at.0));
             let idle_check = self.idle.as_ref().map(IdleTracker::next_check_at);
-            let deadlines = [deadline, self.keep_list_expires_at, self.leave_by, self.leaderless_deadline, idle_check];
+            let deadlines = [
+                deadline,
+                self.keep_list_expires_at,
+                self.leave_by,
+                self.leaderless_deadline,
+                idle_check,
+            ];
             self.meter.advance(self.agent.wants_samples(), || self.pool.sample_targets());
             let deadline = deadlines.into_iter().flatten().chain(self.meter.due()).min();
             let event = tokio::select! {
@@ -342,7 +350,8 @@ impl Shell {
                 AgentEvent::Leaving(true)
             }
             IdleDecision::Leave => {
-                let why = if reason == StayReason::NoLeader { "cannot find a leader" } else { "is idle" };
+                let why =
+                    if reason == StayReason::NoLeader { "cannot find a leader" } else { "is idle" };
                 tracing::info!("the worker is leaving because it {why}");
                 self.drain()
             }
@@ -395,7 +404,8 @@ impl Shell {
     fn handle(&mut self, mut events: Vec<AgentEvent>) -> ControlFlow<()> {
         let mut actions = Vec::new();
         while !events.is_empty() {
-            let now = Instant(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX));
+            let now =
+                Instant(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX));
             self.agent.handle(now, events.drain(..), &mut actions);
             for action in actions.drain(..) {
                 if matches!(action, AgentAction::Exit) && self.may_leave() {
@@ -469,11 +479,19 @@ impl Shell {
             }
             AgentAction::Kill { executor } => self.pool.kill(executor),
             AgentAction::Stop { executor } => self.pool.stop(executor),
-            AgentAction::DeliverOutcome { executor, given } => self.pool.deliver_outcome(executor, given),
-            AgentAction::OutcomeNotReady { executor, of } => self.pool.notify_not_ready(executor, of),
-            AgentAction::CallsCommitted { executor, batches } => self.pool.notify_calls_committed(executor, batches),
+            AgentAction::DeliverOutcome { executor, given } => {
+                self.pool.deliver_outcome(executor, given)
+            }
+            AgentAction::OutcomeNotReady { executor, of } => {
+                self.pool.notify_not_ready(executor, of)
+            }
+            AgentAction::CallsCommitted { executor, batches } => {
+                self.pool.notify_calls_committed(executor, batches)
+            }
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
-            AgentAction::ReleaseBlobs { attempt, range } => self.blobs.release_unreferenced(attempt, range),
+            AgentAction::ReleaseBlobs { attempt, range } => {
+                self.blobs.release_unreferenced(attempt, range)
+            }
             AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),
             AgentAction::Warn(text) => {
                 tracing::warn!("{text}");
@@ -593,10 +611,16 @@ impl Shell {
                     }
                     ToWorker::Jobs(jobs) => {
                         self.pool.retain_jobs(jobs);
-                        self.forwarder.links().into_iter().for_each(|links| links.retain_jobs(jobs));
+                        self.forwarder
+                            .links()
+                            .into_iter()
+                            .for_each(|links| links.retain_jobs(jobs));
                     }
                     ToWorker::NoLink { job } => {
-                        self.forwarder.links().into_iter().for_each(|links| links.mark_disconnected(*job));
+                        self.forwarder
+                            .links()
+                            .into_iter()
+                            .for_each(|links| links.mark_disconnected(*job));
                     }
                     // Only a leader that knows measurements sends this, once.
                     ToWorker::AllowDirect => {
@@ -645,7 +669,9 @@ impl Shell {
             Order::Keep { blobs, needed_by } => self.blobs.keep_all(blobs.clone(), *needed_by),
             Order::Release { blobs } => self.blobs.release(blobs),
             Order::Fetched { batch, tasks } => self.blobs.release_tasks(*batch, tasks),
-            Order::Committed { attempt, range } => self.blobs.release_unreferenced(*attempt, *range),
+            Order::Committed { attempt, range } => {
+                self.blobs.release_unreferenced(*attempt, *range)
+            }
             Order::Batch(_) => self.meter.expect_change(),
             Order::Run(_)
             | Order::Retract { .. }
@@ -698,7 +724,10 @@ impl Shell {
     }
 }
 
-async fn next_link_event(links: &mut Option<DirectLinks>, forwarder: &OutputForwarder) -> Option<AgentEvent> {
+async fn next_link_event(
+    links: &mut Option<DirectLinks>,
+    forwarder: &OutputForwarder,
+) -> Option<AgentEvent> {
     links.as_mut()?.next(forwarder.links()?).await
 }
 

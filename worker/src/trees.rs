@@ -207,7 +207,9 @@ impl Trees {
                 Err(TreeError::Unusable(cause)) if variable != FILES_TREE => {
                     spawn.options.env.push((error_variable(variable), say(cause)));
                 }
-                Err(TreeError::SendFailed(cause)) => return Err(Cause::Unlent { message: say(cause) }),
+                Err(TreeError::SendFailed(cause)) => {
+                    return Err(Cause::Unlent { message: say(cause) });
+                }
                 Err(error) => return Err(Cause::Program { message: say(error.to_string()) }),
             }
         }
@@ -220,8 +222,10 @@ impl Trees {
         let path = variable(DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
         let (stamp, user) =
             (variable(DIRECTORY_STAMP)?.to_owned(), self.users.of(&spawn.owner).ok()?);
-        let check =
-            move || ProgramDirectory { is_shared: stamp::is_path_shared(&stamp, &path, user), path };
+        let check = move || ProgramDirectory {
+            is_shared: stamp::is_path_shared(&stamp, &path, user),
+            path,
+        };
         Some(blocking(check).await)
     }
 
@@ -263,7 +267,8 @@ impl Trees {
         style: PathStyle,
         may_be_equal: bool,
     ) -> Result<TreeLocation, TreeError> {
-        let (user, tree) = (self.users.of(&spawn.owner)?, stamp::tree_id(&stamp).unwrap_or_default());
+        let (user, tree) =
+            (self.users.of(&spawn.owner)?, stamp::tree_id(&stamp).unwrap_or_default());
         if blocking(move || stamp::is_shared(&stamp, user)).await {
             return Ok(None);
         }

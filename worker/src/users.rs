@@ -92,7 +92,8 @@ impl UserIds {
         let (first, last) = (*self.range.start(), *self.range.end());
         let start =
             first + (u128::from_le_bytes(digest(&owner)) % u128::from(last - first + 1)) as u32;
-        let is_free = |id: &u32| !assigned.values().any(|other| other == id) && !(self.is_in_use)(*id);
+        let is_free =
+            |id: &u32| !assigned.values().any(|other| other == id) && !(self.is_in_use)(*id);
         let id = (start..=last).chain(first..start).find(is_free).ok_or_else(|| {
             io::Error::other(format!(
                 "no Unix user id is free to run the tasks of {owner}: widen the worker's \

@@ -35,7 +35,7 @@ use allhands_store::scratch::Directory;
 use allhands_store::tree::stamp::User;
 use allhands_store::tree::{PathStyle, is_system_path, under_root};
 
-use crate::trees::{TreeCopy, ProvidedFiles, blocking};
+use crate::trees::{ProvidedFiles, TreeCopy, blocking};
 use layout::Layout;
 use requirements::{Requirement, Requirements};
 
@@ -121,8 +121,13 @@ impl Workspace {
         outputs.iter().try_for_each(|path| requirements.add_output(path))?;
         if !relocates {
             // The store of blobs, the trees and this workspace are beside the programs.
-            let own = [worker_directories[0].parent().unwrap_or(&worker_directories[0]), &worker_directories[1]];
-            own.iter().try_for_each(|path| requirements.add(&path.canonicalize()?, Requirement::WorkerDirectory))?;
+            let own = [
+                worker_directories[0].parent().unwrap_or(&worker_directories[0]),
+                &worker_directories[1],
+            ];
+            own.iter().try_for_each(|path| {
+                requirements.add(&path.canonicalize()?, Requirement::WorkerDirectory)
+            })?;
         }
         let mut layout = Layout::new(&root, &requirements, *user, *relocates);
         if !relocates || !private.is_empty() {
@@ -166,7 +171,9 @@ impl Drop for Workspace {
     fn drop(&mut self) {
         if let Some(directory) = self.directory.take() {
             // Removing it takes time, and the runtime may be shutting down.
-            _ = std::thread::Builder::new().name("allhands-remove".into()).spawn(|| drop(directory));
+            _ = std::thread::Builder::new()
+                .name("allhands-remove".into())
+                .spawn(|| drop(directory));
         }
     }
 }

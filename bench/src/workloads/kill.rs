@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use allhands::prelude::*;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -84,7 +84,8 @@ fn worker(dev: &Dev) -> anyhow::Result<Pid> {
 
 /// The coordinator process that leads.
 fn leader(dev: &Dev) -> anyhow::Result<Pid> {
-    let AdminResponse::Status(status) = allhands_cli::ask(&dev.directory(), AdminRequest::Status)? else {
+    let AdminResponse::Status(status) = allhands_cli::ask(&dev.directory(), AdminRequest::Status)?
+    else {
         anyhow::bail!("no leader says how the cluster is");
     };
     let flag = format!(" --id {} ", status.leader);

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use allhands::prelude::*;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use anyhow::Context as _;
 
 use super::noop;
@@ -103,7 +103,9 @@ fn calls(coordinator: u32, tasks: u64) -> Result<(u64, f64), String> {
 fn wait_queued(dev: &Dev, tasks: u64) -> anyhow::Result<()> {
     let begun = Instant::now();
     loop {
-        let AdminResponse::Status(status) = allhands_cli::ask(&dev.directory(), AdminRequest::Status)? else {
+        let AdminResponse::Status(status) =
+            allhands_cli::ask(&dev.directory(), AdminRequest::Status)?
+        else {
             anyhow::bail!("no leader says how the cluster is");
         };
         if status.pending == tasks {

@@ -10,7 +10,7 @@ use allhands_common::id::{BootId, WorkerId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{
-    RangeReport, FromWorker, Order, RangeEnd, Registration, Run, ToWorker,
+    FromWorker, Order, RangeEnd, RangeReport, Registration, Run, ToWorker,
 };
 use allhands_scheduler::Event;
 

@@ -7,7 +7,7 @@ use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::trust::is_valid_name;
 use clap::{Args, Subcommand};
 
-use super::{NAME_VARIABLE, days, units, coordinator_count};
+use super::{NAME_VARIABLE, coordinator_count, days, units};
 
 /// The longest name of a Helm release. Pod names start with the names of the release and the pool, and must be valid identity names.
 const RELEASE_BYTES_MAX: usize = 20;

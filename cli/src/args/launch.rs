@@ -7,7 +7,7 @@ use std::time::Duration;
 use allhands_common::net::host_port;
 use clap::{Args, Subcommand};
 
-use super::{units, coordinator_count};
+use super::{coordinator_count, units};
 
 #[derive(Debug, Args)]
 pub(crate) struct Up {
@@ -69,7 +69,9 @@ impl FromStr for Destination {
         if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_odd) {
             return Err("expected HOST or USER@HOST; give each host as a separate argument");
         }
-        if address.is_some_and(|address| host_port::split_host_port(&format!("{address}:1")).is_err()) {
+        if address
+            .is_some_and(|address| host_port::split_host_port(&format!("{address}:1")).is_err())
+        {
             return Err(
                 "expected a host name or IP address without a port after `=`, as in 10.0.0.1 or [fd00::1]",
             );

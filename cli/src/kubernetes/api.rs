@@ -39,7 +39,10 @@ pub(super) fn call(
         let kind = if method == Method::PATCH { "merge-patch+json" } else { "json" };
         let request = Request::builder()
             .method(method)
-            .uri(format!("/{group}/namespaces/{}/{resource}", read_account_file("namespace")?.trim()))
+            .uri(format!(
+                "/{group}/namespaces/{}/{resource}",
+                read_account_file("namespace")?.trim()
+            ))
             .header(HOST, "kubernetes.default.svc")
             .header(AUTHORIZATION, format!("Bearer {}", read_account_file("token")?.trim()))
             .header(CONTENT_TYPE, format!("application/{kind}"))

@@ -16,10 +16,17 @@ const FINISHED_TTL_SECONDS: u32 = 900;
 
 pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> anyhow::Result<()> {
     // Delete overdue Jobs, which `scale` no longer counts. If they were scheduled after all, the pool would exceed its maximum.
-    let jobs =
-        api::call(&Method::GET, BATCH, &format!("jobs?labelSelector={TEMPLATE_LABEL}%3D{template}"), None)?;
-    for late in
-        jobs["items"].as_array().into_iter().flatten().filter_map(|job| overdue_job_name(job, *start_timeout))
+    let jobs = api::call(
+        &Method::GET,
+        BATCH,
+        &format!("jobs?labelSelector={TEMPLATE_LABEL}%3D{template}"),
+        None,
+    )?;
+    for late in jobs["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|job| overdue_job_name(job, *start_timeout))
     {
         let pods = format!("pods?labelSelector=batch.kubernetes.io/job-name%3D{late}");
         if !has_started(&api::call(&Method::GET, CORE, &pods, None)?) {
@@ -67,7 +74,11 @@ mod tests {
             let metadata =
                 json!({"name": "a", "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
             let job = json!({"metadata": metadata, "status": status});
-            assert_eq!(overdue_job_name(&job, Duration::from_secs(600)).is_some(), is_late, "{job}");
+            assert_eq!(
+                overdue_job_name(&job, Duration::from_secs(600)).is_some(),
+                is_late,
+                "{job}"
+            );
         }
     }
 

@@ -14,10 +14,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use allhands_common::net::access::Role;
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::issuing::TOKEN_FILE;
 use allhands_common::net::join::JoinToken;
-use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY};
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -49,7 +49,8 @@ struct Release {
 pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
     let dir = &command.dir;
     let saved = (!init::is_missing_or_empty(dir)?).then(|| Release::load(dir)).transpose()?;
-    let defaults = saved.clone().map_or_else(|| Release::defaults(command.context.as_deref()), Ok)?;
+    let defaults =
+        saved.clone().map_or_else(|| Release::defaults(command.context.as_deref()), Ok)?;
     let release = Release {
         name: command.release.clone().unwrap_or(defaults.name),
         context: command.context.clone().unwrap_or(defaults.context),

@@ -8,9 +8,9 @@ use std::future::Future;
 use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::net::identity::Identity;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use anyhow::{Context, bail, ensure};
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
@@ -75,7 +75,10 @@ async fn serve(
     }
 }
 
-async fn wait_until_ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
+async fn wait_until_ready(
+    dev_dir: &DevDir,
+    supervisor: &mut Supervisor,
+) -> anyhow::Result<CoordinatorId> {
     let identity = Identity::load(&dev_dir.dir().join(ADMIN_IDENTITY))
         .context("cannot load the identity (certificate and key)")?;
     let coordinators = host_port::resolve(&dev_dir.addresses().join(","))?;
@@ -92,7 +95,10 @@ async fn wait_until_ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyh
 }
 
 /// Waits for a leader that knows all `workers`.
-async fn wait_for_workers(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<CoordinatorId> {
+async fn wait_for_workers(
+    operator: &Operator,
+    workers: &BTreeSet<String>,
+) -> anyhow::Result<CoordinatorId> {
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         if let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? {

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
+use allhands_common::net::identity::Identity;
 use allhands_common::wire::admin::AdminRequest;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
@@ -33,9 +33,9 @@ use crate::operator::Operator;
 use crate::{output, ports};
 
 mod idle;
-mod supervision;
 mod logout;
 mod orphans;
+mod supervision;
 
 /// The prefix of each line that a host sends to `allhands up`. Other lines are output of the login shell.
 pub(crate) const LINE_PREFIX: &str = "allhands: ";
@@ -84,10 +84,12 @@ pub(crate) struct Report {
 
 pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Result<()> {
     match command {
-        HostCommand::Answer { dir, address } => serve_requests(dir, address.clone()).inspect_err(|error| {
-            // Nobody may be listening any more.
-            _ = output::line(format_args!("\n{LINE_PREFIX}failed {error:#}"));
-        }),
+        HostCommand::Answer { dir, address } => {
+            serve_requests(dir, address.clone()).inspect_err(|error| {
+                // Nobody may be listening any more.
+                _ = output::line(format_args!("\n{LINE_PREFIX}failed {error:#}"));
+            })
+        }
         HostCommand::Keep { dir } => supervision::run(dir, invocation),
         HostCommand::End { dir } => {
             if supervision::is_running(dir) {
@@ -102,7 +104,9 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
 /// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the identity for that.
 fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        operator(dir, &read_plan(dir)?, ADMIN_IDENTITY)?.request(&AdminRequest::DismissWorkers).await?;
+        operator(dir, &read_plan(dir)?, ADMIN_IDENTITY)?
+            .request(&AdminRequest::DismissWorkers)
+            .await?;
         // Give the pools time to notice, which they do at their next poll.
         tokio::time::sleep(3 * scale::POLL_INTERVAL).await;
         Ok(())
@@ -130,7 +134,12 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
     let address = address.map_or_else(own_address, Ok)?;
     let (free, _claim) = ports::find_free(listen_ip(&address), 1)?.remove(0);
     let before = read_plan(dir).ok();
-    send_response(&HostInfo { dir: dir.to_owned(), address, port: free.port(), has_plan: before.is_some() })?;
+    send_response(&HostInfo {
+        dir: dir.to_owned(),
+        address,
+        port: free.port(),
+        has_plan: before.is_some(),
+    })?;
     let mut lines = stdin().lines();
     let Some(line) = lines.next() else { return Ok(()) };
     let plan: Plan = serde_json::from_str(&line?)?;
@@ -140,7 +149,9 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
     }
     // The file exists only after a failure.
     _ = fs::remove_file(dir.join(FAILURE_FILE));
-    let started = (!supervision::is_running(dir)).then(|| start_supervisor(dir, &mut launcher)).transpose()?;
+    let started = (!supervision::is_running(dir))
+        .then(|| start_supervisor(dir, &mut launcher))
+        .transpose()?;
     for () in std::iter::once(()).chain(lines.map_while(|line| line.ok().map(drop))) {
         send_response(&Report { trouble: fs::read_to_string(dir.join(FAILURE_FILE)).ok() })?;
     }

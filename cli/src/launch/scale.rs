@@ -13,8 +13,8 @@ use allhands_common::net::join::JoinToken;
 use allhands_common::net::random;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
-use allhands_common::trust::{TrustChange, Token};
-use allhands_common::wire::admin::{AdminResponse, Demand, InspectRequest, AdminRequest};
+use allhands_common::trust::{Token, TrustChange};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, Demand, InspectRequest};
 use allhands_store::scratch::Directory;
 use anyhow::{Context, anyhow};
 use humantime::format_duration;
@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::args::{NAME_VARIABLE, Resource, Scale};
 use crate::operator::{AdminError, Operator};
-use crate::output::{quote, notice};
-use crate::query::{add_token, change_trust, now, expiry_after, with_operator};
+use crate::output::{notice, quote};
+use crate::query::{add_token, change_trust, expiry_after, now, with_operator};
 use crate::{directory, join, shutdown};
 
 mod census;
@@ -102,7 +102,9 @@ impl Pool<'_> {
                     ));
                     return Ok(());
                 }
-                Err(error) if !matches!(error.downcast_ref(), Some(AdminError::NoLeader { .. })) => {
+                Err(error)
+                    if !matches!(error.downcast_ref(), Some(AdminError::NoLeader { .. })) =>
+                {
                     return Err(error);
                 }
                 Err(error) => {
@@ -194,7 +196,8 @@ impl Pool<'_> {
 
     /// The resources that each worker of the pool offers.
     fn offer(&self) -> Resources {
-        let found = Resources::cpus(self.command.slots.unwrap_or(self.worker_size.0)).memory(self.worker_size.1);
+        let found = Resources::cpus(self.command.slots.unwrap_or(self.worker_size.0))
+            .memory(self.worker_size.1);
         let given = self.command.resources.iter().filter_map(|text| text.parse::<Resource>().ok());
         given.fold(found, |all, one| one.apply_to(all))
     }

@@ -19,8 +19,8 @@ pub(crate) fn current_job() -> Option<String> {
 
 /// The nodes of that job, each with the number of GPUs that the job has there.
 pub(crate) fn nodes(job: &str) -> anyhow::Result<Vec<(String, u32)>> {
-    let nodes =
-        run_command(&["scontrol", "show", "hostnames"]).context("cannot list the Slurm job's nodes")?;
+    let nodes = run_command(&["scontrol", "show", "hostnames"])
+        .context("cannot list the Slurm job's nodes")?;
     if std::env::var("SLURM_HET_SIZE").is_ok_and(|components| components != "1") {
         tracing::warn!(target: LOG_TARGET,
             "Slurm job {job} is heterogeneous, and only its first component gets workers; ask for all their nodes in that one"
@@ -32,7 +32,9 @@ pub(crate) fn nodes(job: &str) -> anyhow::Result<Vec<(String, u32)>> {
         );
         BTreeMap::new()
     });
-    let with_gpus = |node: &str| (node.to_owned(), allocations.get(node).map_or(0, |allocation| allocation.gpus));
+    let with_gpus = |node: &str| {
+        (node.to_owned(), allocations.get(node).map_or(0, |allocation| allocation.gpus))
+    };
     Ok(nodes.split_whitespace().map(with_gpus).collect())
 }
 
@@ -56,7 +58,8 @@ pub(crate) fn time_left() -> Option<Duration> {
 
 /// A field of `job` in `squeue`, if it is listed. An id may also be that of a whole array, whose tasks are all listed then.
 fn squeue_field(job: &str, field: &str) -> anyhow::Result<Option<String>> {
-    let lines = run_command(&["squeue", "--noheader", &format!("--format=%A {field}"), "--jobs", job])?;
+    let lines =
+        run_command(&["squeue", "--noheader", &format!("--format=%A {field}"), "--jobs", job])?;
     let mut lines = lines.lines().filter_map(|line| line.trim().split_once(' '));
     Ok(lines.find(|(id, _)| *id == job).map(|(_, value)| value.to_owned()))
 }
@@ -108,7 +111,9 @@ fn node_allocations(shown: &str) -> anyhow::Result<BTreeMap<String, NodeAllocati
         let memory_bytes = field("Mem=").parse::<u64>().unwrap_or(0).saturating_mul(1 << 20);
         let allocation = NodeAllocation { memory_bytes, gpus: count_gpus(field("GRES=")) };
         let nodes = match field("Nodes=") {
-            list if list.contains(['[', ',']) => run_command(&["scontrol", "show", "hostnames", list])?,
+            list if list.contains(['[', ',']) => {
+                run_command(&["scontrol", "show", "hostnames", list])?
+            }
             node => node.to_owned(),
         };
         allocations.extend(nodes.split_whitespace().map(|node| (node.to_owned(), allocation)));
@@ -144,7 +149,11 @@ fn run_command(words: &[&str]) -> anyhow::Result<String> {
     let ended = command.arg(TIMEOUT_SECONDS).args(words).stdin(Stdio::null()).output()?;
     let stderr = String::from_utf8_lossy(&ended.stderr);
     // `timeout` exits with 124 at the deadline.
-    ensure!(ended.status.code() != Some(124), "`{}` did not answer within {TIMEOUT_SECONDS} s", words[0]);
+    ensure!(
+        ended.status.code() != Some(124),
+        "`{}` did not answer within {TIMEOUT_SECONDS} s",
+        words[0]
+    );
     let stderr = stderr.trim_start_matches("timeout: ");
     ensure!(ended.status.success(), "`{}` failed ({}): {}", words[0], ended.status, stderr.trim());
     Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
@@ -170,7 +179,8 @@ mod tests {
 
     #[test]
     fn slurm_job_memory_is_read_per_node_or_per_core() {
-        let of = |field| requested_memory_bytes(&format!("JobId=7\n   MinCPUsNode=1 {field} Nice=0"), 4);
+        let of =
+            |field| requested_memory_bytes(&format!("JobId=7\n   MinCPUsNode=1 {field} Nice=0"), 4);
         assert_eq!(of("MinMemoryNode=500M"), Some(500 << 20));
         assert_eq!(of("MinMemoryCPU=1.50G"), Some(6 << 30));
         assert_eq!((of("MinMemoryNode=0"), of("")), (None, None));

@@ -95,7 +95,8 @@ impl Supervisor {
             .append(true)
             .open(&daemon.log)
             .with_context(unusable)?;
-        writeln!(log, "$ {}", shell_line(&executable, &command_arguments)).with_context(unusable)?;
+        writeln!(log, "$ {}", shell_line(&executable, &command_arguments))
+            .with_context(unusable)?;
         let log_offset = log.seek(SeekFrom::End(0)).with_context(unusable)?;
         let child = Command::new(&executable)
             .args(&command_arguments)
@@ -108,7 +109,13 @@ impl Supervisor {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", daemon.name))?;
-        self.processes.push(RunningDaemon { daemon, executable, command_arguments, child, log_offset });
+        self.processes.push(RunningDaemon {
+            daemon,
+            executable,
+            command_arguments,
+            child,
+            log_offset,
+        });
         Ok(())
     }
 

@@ -89,7 +89,9 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     // Save the hosts before writing any file to them, so that `down` can clean up all of them.
     cluster_dir.save()?;
     let connected = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
-        connect(cluster_dir, &host, &builds).inspect_err(|error| report_failure("start", &host, error)).ok()
+        connect(cluster_dir, &host, &builds)
+            .inspect_err(|error| report_failure("start", &host, error))
+            .ok()
     });
     let mut connected: Vec<ConnectedHost> = connected.into_iter().flatten().collect();
     let wanted = decide_membership(command, cluster_dir, &mut connected, &named, last_saved_number);
@@ -101,7 +103,10 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
     let started = map_concurrently(connected.iter_mut().zip(plans).collect(), |(one, plan)| {
         let started = one.login.request::<Report>(&plan);
-        started.inspect_err(|error| report_failure("start", &one.host, error)).is_ok().then_some(one)
+        started
+            .inspect_err(|error| report_failure("start", &one.host, error))
+            .is_ok()
+            .then_some(one)
     });
     let joined = ready::wait(cluster_dir, started.into_iter().flatten().collect())?;
     map_concurrently(connected, drop);
@@ -143,7 +148,11 @@ fn add_hosts(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u
     Ok(named)
 }
 
-fn connect(cluster_dir: &ClusterDir, host: &Host, builds: &Builds) -> anyhow::Result<ConnectedHost> {
+fn connect(
+    cluster_dir: &ClusterDir,
+    host: &Host,
+    builds: &Builds,
+) -> anyhow::Result<ConnectedHost> {
     let table = builds
         .iter()
         .map(|(machine, build)| format!("{machine} {} {} ", build.hash, build.bytes.len()));
@@ -154,9 +163,11 @@ fn connect(cluster_dir: &ClusterDir, host: &Host, builds: &Builds) -> anyhow::Re
         ("address", host.address.as_deref().unwrap_or_default()),
     ];
     let script = include_str!("up/up.sh");
-    let mut login = Login::run(host, &cluster_dir.saved.id, &cluster_dir.logs(), &variables, script)?;
-    let build =
-        builds.get(&login.receive::<String>(&[])?).context("the host names an unknown processor")?;
+    let mut login =
+        Login::run(host, &cluster_dir.saved.id, &cluster_dir.logs(), &variables, script)?;
+    let build = builds
+        .get(&login.receive::<String>(&[])?)
+        .context("the host names an unknown processor")?;
     Ok(ConnectedHost {
         host: host.clone(),
         info: login.receive(&build.bytes)?,
@@ -223,7 +234,9 @@ fn decide_membership(
             "the cluster from the previous `allhands up` is no longer running; starting a new one"
         ));
     }
-    cluster_dir.create_cluster(&connected[..count].iter().map(|one| (&one.host, &one.info)).collect::<Vec<_>>())?;
+    cluster_dir.create_cluster(
+        &connected[..count].iter().map(|one| (&one.host, &one.info)).collect::<Vec<_>>(),
+    )?;
     Ok(wanted)
 }
 
@@ -231,7 +244,8 @@ fn decide_membership(
 fn drop_aliases(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
     let is_known = |one: &ConnectedHost| one.host.number <= last_saved_number;
     let named = |one: &ConnectedHost| (one.login.machine.clone(), one.host.name.clone());
-    let mut names: BTreeMap<_, _> = connected.iter().filter(|one| is_known(one)).map(named).collect();
+    let mut names: BTreeMap<_, _> =
+        connected.iter().filter(|one| is_known(one)).map(named).collect();
     connected.retain(|one| {
         let (machine, name) = named(one);
         let first = names.entry(machine).or_insert(name);
@@ -248,7 +262,9 @@ fn drop_aliases(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
 fn check_addresses(command: &Up, cluster_dir: &ClusterDir) -> anyhow::Result<()> {
     for Destination { name, address } in &command.hosts {
         let host = cluster_dir.saved.hosts.iter().find(|host| host.name == *name);
-        let Some((_, at)) = host.and_then(|host| cluster_dir.coordinator_on(host)) else { continue };
+        let Some((_, at)) = host.and_then(|host| cluster_dir.coordinator_on(host)) else {
+            continue;
+        };
         let stays = address.as_ref().is_none_or(|address| at.starts_with(&format!("{address}:")))
             && command.port.is_none_or(|port| at.ends_with(&format!(":{port}")));
         ensure!(
@@ -262,7 +278,9 @@ fn check_addresses(command: &Up, cluster_dir: &ClusterDir) -> anyhow::Result<()>
 
 /// Writes the gateways file, which lists the coordinator hosts that `ssh` currently reaches.
 fn write_gateways(cluster_dir: &ClusterDir, connected: &[ConnectedHost]) -> anyhow::Result<()> {
-    let usable = |one: &&ConnectedHost| one.host.job.is_none() && cluster_dir.coordinator_on(&one.host).is_some();
+    let usable = |one: &&ConnectedHost| {
+        one.host.job.is_none() && cluster_dir.coordinator_on(&one.host).is_some()
+    };
     let lines = connected.iter().filter(usable).map(|one| {
         let command = output::quote_path(&one.info.dir.join("allhands"));
         format!("{}\n", Gateway { host: Some(one.host.name.clone()), command })
@@ -286,7 +304,8 @@ pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     let left = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
         let end = || {
             let script = include_str!("up/down.sh");
-            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs(), &[], script)?.receive::<()>(&[])
+            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs(), &[], script)?
+                .receive::<()>(&[])
         };
         let is_gone = host.job.as_deref().is_some_and(slurm::has_ended);
         let failed = (!is_gone).then(end)?.err()?;

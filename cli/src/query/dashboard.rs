@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use tokio::runtime::Builder;
@@ -36,7 +36,8 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
     let (view, route) = with_role(query, Role::Client, async |operator| {
         let request = AdminRequest::Dashboard { login: true };
         let first = operator.request(&request).await?;
-        let all = operator.request_each(&request, std::iter::empty(), OTHER_COORDINATORS_TIMEOUT).await;
+        let all =
+            operator.request_each(&request, std::iter::empty(), OTHER_COORDINATORS_TIMEOUT).await;
         let links = all.into_iter().chain([first]).filter_map(|response| match response {
             AdminResponse::Dashboard { coordinator, link } => Some((coordinator.0, link?)),
             _ => None,
@@ -79,7 +80,10 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
 }
 
 /// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the cluster.
-async fn forwarding_route(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u64, Gateway)>> {
+async fn forwarding_route(
+    operator: &Operator,
+    view: &LinksView,
+) -> anyhow::Result<Option<(u64, Gateway)>> {
     let (Some(gateway), Some((id, link))) =
         (operator.gateway().await, view.links.first_key_value())
     else {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use allhands_common::wire::admin::{AdminResponse, AdminRequest, WorkerView};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, WorkerView};
 use anyhow::bail;
 use tokio::time::{Instant, sleep};
 
@@ -31,12 +31,16 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
                     let done = format!("worker {name} {what}");
                     return output::print(&DoneView { done }, query.json);
                 }
-                AdminResponse::InProgress(why) | AdminResponse::WaitingForNode(why) if Instant::now() > until => {
+                AdminResponse::InProgress(why) | AdminResponse::WaitingForNode(why)
+                    if Instant::now() > until =>
+                {
                     bail!(
                         "{why}: stop it on its machine, or ban it with `allhands identity revoke`"
                     )
                 }
-                AdminResponse::InProgress(_) | AdminResponse::WaitingForNode(_) => sleep(POLL_INTERVAL).await,
+                AdminResponse::InProgress(_) | AdminResponse::WaitingForNode(_) => {
+                    sleep(POLL_INTERVAL).await
+                }
                 _ => return Err(AdminError::Unexpected.into()),
             }
         }

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::{Counts, Details, Excerpt, Summary};
 use allhands_common::wire::report::Exit;
-use allhands_history::progress::exit_text;
 use allhands_history::formatting::duration;
+use allhands_history::progress::exit_text;
 use allhands_history::{Run, trace};
 use anyhow::Context as _;
 use serde::Serialize;
@@ -73,7 +73,9 @@ pub(super) async fn fallback_summary(
     error: AdminError,
 ) -> Result<Summary, AdminError> {
     match error {
-        AdminError::NotFound { .. } => fetch_excerpt(source, job, u64::MAX).await?.summary.ok_or(error),
+        AdminError::NotFound { .. } => {
+            fetch_excerpt(source, job, u64::MAX).await?.summary.ok_or(error)
+        }
         error => Err(error),
     }
 }
@@ -154,7 +156,8 @@ struct FinishedJobDetails {
 impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(source: &Source<'_>) -> Self {
-        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::FinishedJobs).await else {
+        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::FinishedJobs).await
+        else {
             output::notice("finished jobs are not listed: the job history is not available");
             return Self { over: Vec::new(), more_over: 0 };
         };

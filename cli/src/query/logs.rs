@@ -39,7 +39,12 @@ impl LogsView {
             // Dropped lines are counted in `forgotten`.
             TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => None,
         });
-        Self { job: job.0, now_us: notes.now.0, lines: lines.collect(), forgotten: notes.dropped_lines }
+        Self {
+            job: job.0,
+            now_us: notes.now.0,
+            lines: lines.collect(),
+            forgotten: notes.dropped_lines,
+        }
     }
 
     pub(crate) fn from_history(run: Run) -> Self {
@@ -74,9 +79,9 @@ impl Display for LogsView {
             let seconds = (at_us - first_us) as f64 / 1e6;
             let origin = fields.get(PRINTED_FIELD).map_or(*level, String::as_str);
             write!(f, "{seconds:>+12.3} s  {origin:<6}  {task}  {}", printable(text))?;
-            fields.iter().filter(|(name, _)| *name != PRINTED_FIELD).try_for_each(|(name, value)| {
-                write!(f, " {}={}", printable(name), printable(value))
-            })?;
+            fields.iter().filter(|(name, _)| *name != PRINTED_FIELD).try_for_each(
+                |(name, value)| write!(f, " {}={}", printable(name), printable(value)),
+            )?;
             writeln!(f)?;
         }
         Ok(())

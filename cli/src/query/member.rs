@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::wire::admin::{AdminResponse, MemberChange, AdminRequest, Status};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, MemberChange, Status};
 use allhands_common::wire::members::Members;
 use anyhow::ensure;
 use serde::Serialize;
@@ -100,7 +100,9 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
         let verdict = loop {
             let (status, members) = fetch_status_and_members(operator).await?;
             match check_safe_to_stop(&status, &members, names) {
-                Err(AdminError::NotSafe { .. }) if Instant::now() < until => sleep(POLL_INTERVAL).await,
+                Err(AdminError::NotSafe { .. }) if Instant::now() < until => {
+                    sleep(POLL_INTERVAL).await
+                }
                 verdict => break verdict,
             }
         };
@@ -117,14 +119,21 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
 }
 
 async fn fetch_status_and_members(operator: &Operator) -> Result<(Status, Members), AdminError> {
-    match (operator.request(&AdminRequest::Status).await?, operator.request(&AdminRequest::Members).await?) {
+    match (
+        operator.request(&AdminRequest::Status).await?,
+        operator.request(&AdminRequest::Members).await?,
+    ) {
         (AdminResponse::Status(status), AdminResponse::Members(members)) => Ok((status, members)),
         _ => Err(AdminError::Unexpected),
     }
 }
 
 /// Checks that the cluster keeps working without `names`, and describes what would be left.
-fn check_safe_to_stop(status: &Status, members: &Members, names: &[String]) -> Result<String, AdminError> {
+fn check_safe_to_stop(
+    status: &Status,
+    members: &Members,
+    names: &[String],
+) -> Result<String, AdminError> {
     let (mut coordinators, mut workers) = (BTreeSet::new(), BTreeSet::new());
     for name in names {
         let number = name.strip_prefix("coordinator-").and_then(|id| id.parse().ok());

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::Summary;
+use allhands_history::formatting::duration;
 use allhands_history::now_ms;
 use allhands_history::progress::remaining_us;
-use allhands_history::formatting::duration;
 use serde::Serialize;
 
 use super::source::Source;
@@ -33,7 +33,8 @@ impl Progress {
 
     /// Fetches the progress of all running jobs. The result is empty if the request fails.
     pub(super) async fn fetch_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
-        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::RunningJobs).await else {
+        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::RunningJobs).await
+        else {
             return BTreeMap::new();
         };
         all.jobs.iter().map(|job| (job.job, Self::new(job, now_ms()))).collect()

@@ -4,10 +4,10 @@ use std::fmt::{self, Display};
 
 use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
-use allhands_history::running::{NO_STACK, straggler_note, fetch_stacks};
 use allhands_history::formatting::{duration, short_name};
+use allhands_history::running::{NO_STACK, fetch_stacks, straggler_note};
 use serde::Serialize;
 
 use super::source::Source;
@@ -60,7 +60,10 @@ impl RunningTasksView {
             memory_bytes: task.running.load.memory_bytes,
             stack: task.running.stack.map(|(_, text)| text),
         };
-        Self { running_now: tasks.into_iter().map(view).collect(), running_now_is_cut: is_truncated }
+        Self {
+            running_now: tasks.into_iter().map(view).collect(),
+            running_now_is_cut: is_truncated,
+        }
     }
 }
 

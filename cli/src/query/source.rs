@@ -1,7 +1,7 @@
 //! The source of information about jobs: a cluster or, if none is named, the local history of programs that ran without one.
 
 use allhands_common::net::host_port::history_directory;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_history::programs::LocalPrograms;
 use anyhow::{Context as _, ensure};
 
@@ -15,7 +15,10 @@ pub(super) enum Source<'a> {
 
 impl Source<'_> {
     /// Sends a request to the source. A refusal or an unknown subject becomes an error.
-    pub(super) async fn request(&self, request: &AdminRequest) -> Result<AdminResponse, AdminError> {
+    pub(super) async fn request(
+        &self,
+        request: &AdminRequest,
+    ) -> Result<AdminResponse, AdminError> {
         match self {
             Self::Cluster(operator) => operator.request(request).await,
             Self::LocalHistory(programs) => match programs.ask(request.clone()).await {

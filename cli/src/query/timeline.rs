@@ -4,8 +4,8 @@ use std::fmt::{self, Display};
 
 use allhands_common::wire::admin::BatchPrefix;
 use allhands_common::wire::history::Span;
-use allhands_history::phase::{Bar, Phase, bars};
 use allhands_history::formatting::duration;
+use allhands_history::phase::{Bar, Phase, bars};
 use allhands_history::{Run, State};
 
 use super::record::{Record, is_waiting};
@@ -128,7 +128,11 @@ impl Scale {
             fill(self.column(during.start, false), self.column(during.end, true), sign);
             // Rounded inwards, so that short runs between two pauses stay visible.
             if phase == Phase::Blocked {
-                fill(self.column(during.start, true), self.column(during.end, false), BLOCKED_GLYPH);
+                fill(
+                    self.column(during.start, true),
+                    self.column(during.end, false),
+                    BLOCKED_GLYPH,
+                );
             }
         }
         if let Some(started) = span.stretch.started.filter(|_| !bar.contains(&RUNNING_GLYPH)) {
@@ -144,7 +148,7 @@ pub(super) mod tests {
     use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
     use allhands_common::range::TaskRange;
     use allhands_common::wire::history::Details;
-    use allhands_common::wire::record::{EndReason, Moment, Page, Pause, PageBatch, Stretch};
+    use allhands_common::wire::record::{EndReason, Moment, Page, PageBatch, Pause, Stretch};
 
     use super::*;
 

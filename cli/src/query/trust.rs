@@ -7,8 +7,8 @@ use allhands_common::id::TokenId;
 use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
-use allhands_common::trust::{TrustChange, Token as TokenRecord, UnixSeconds};
-use allhands_common::wire::admin::{AdminResponse, Identities, IdentityView, AdminRequest};
+use allhands_common::trust::{Token as TokenRecord, TrustChange, UnixSeconds};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, Identities, IdentityView};
 use anyhow::Context;
 use serde::Serialize;
 
@@ -22,12 +22,14 @@ use crate::output::{self, Table, notice};
 pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
     match command {
         Token::Create(create) => self::create(create),
-        Token::Ls(query) => {
-            with_operator(query, async |operator| match operator.request(&AdminRequest::Tokens).await? {
-                AdminResponse::Tokens(tokens) => output::print(&TokensView::new(&tokens), query.json),
+        Token::Ls(query) => with_operator(query, async |operator| {
+            match operator.request(&AdminRequest::Tokens).await? {
+                AdminResponse::Tokens(tokens) => {
+                    output::print(&TokensView::new(&tokens), query.json)
+                }
                 _ => Err(AdminError::Unexpected.into()),
-            })
-        }
+            }
+        }),
         Token::Revoke(RevokeToken { id, query }) => with_operator(query, async |operator| {
             let done = change_trust(operator, TrustChange::RemoveToken { id: *id }).await?;
             output::print(&DoneView { done }, query.json)
@@ -39,20 +41,26 @@ pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
     match command {
         Identity::Ls(query) => with_operator(query, async |operator| {
             match operator.request(&AdminRequest::Identities).await? {
-                AdminResponse::Identities(all) => output::print(&IdentitiesView::new(all), query.json),
+                AdminResponse::Identities(all) => {
+                    output::print(&IdentitiesView::new(all), query.json)
+                }
                 _ => Err(AdminError::Unexpected.into()),
             }
         }),
         Identity::Revoke(RevokeIdentity { name, query }) => {
             with_operator(query, async |operator| {
-                let done = change_trust(operator, TrustChange::Revoke { name: name.clone() }).await?;
+                let done =
+                    change_trust(operator, TrustChange::Revoke { name: name.clone() }).await?;
                 output::print(&DoneView { done }, query.json)
             })
         }
     }
 }
 
-pub(crate) async fn change_trust(operator: &Operator, change: TrustChange) -> anyhow::Result<String> {
+pub(crate) async fn change_trust(
+    operator: &Operator,
+    change: TrustChange,
+) -> anyhow::Result<String> {
     match operator.request(&AdminRequest::Trust(change)).await? {
         AdminResponse::Done(done) => Ok(done),
         _ => Err(AdminError::Unexpected.into()),
@@ -79,10 +87,18 @@ pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
     let JoinScript { uses, ttl, archive, spot, query } = command;
     with_operator(query, async |operator| {
         let (role, expires_at, validity_days) = (Role::Worker, expiry_after(*ttl), IDENTITY_DAYS);
-        let token =
-            add_token(operator, TokenRecord { role, name: None, uses: *uses, expires_at, validity_days }).await?;
-        let text =
-            join::script(&operator.addresses(), &token, archive.as_deref(), *spot, toml::Table::new());
+        let token = add_token(
+            operator,
+            TokenRecord { role, name: None, uses: *uses, expires_at, validity_days },
+        )
+        .await?;
+        let text = join::script(
+            &operator.addresses(),
+            &token,
+            archive.as_deref(),
+            *spot,
+            toml::Table::new(),
+        );
         output::print(&Script { id: token.id().to_string(), text }, query.json)
     })
 }
@@ -112,7 +128,10 @@ fn create(create: &CreateToken) -> anyhow::Result<()> {
         let token = TokenView::new(secret.id(), &token);
         let made = NewToken { token, secret: secret.to_string(), line };
         if !query.json {
-            notice(format_args!("On the other machine, within {}:", rough_duration(1000 * ttl.as_secs())));
+            notice(format_args!(
+                "On the other machine, within {}:",
+                rough_duration(1000 * ttl.as_secs())
+            ));
         }
         output::print(&made, query.json)
     })
@@ -150,9 +169,19 @@ struct TokenView {
 }
 
 impl TokenView {
-    fn new(id: TokenId, TokenRecord { role, name, uses, expires_at, validity_days }: &TokenRecord) -> Self {
+    fn new(
+        id: TokenId,
+        TokenRecord { role, name, uses, expires_at, validity_days }: &TokenRecord,
+    ) -> Self {
         let (name, role) = (name.clone(), role.as_str());
-        Self { id: id.to_string(), role, name, uses: *uses, until: expires_at.0, days: *validity_days }
+        Self {
+            id: id.to_string(),
+            role,
+            name,
+            uses: *uses,
+            until: expires_at.0,
+            days: *validity_days,
+        }
     }
 }
 
@@ -241,7 +270,8 @@ impl Display for IdentitiesView {
                 (false, true) => "connected",
                 (false, false) => "absent",
             };
-            let valid = one.until.map(|until| format_time_left(UnixSeconds(until))).unwrap_or_default();
+            let valid =
+                one.until.map(|until| format_time_left(UnixSeconds(until))).unwrap_or_default();
             table.row([one.name.clone(), one.role.unwrap_or("").into(), state.into(), valid]);
         }
         write!(f, "{table}")?;

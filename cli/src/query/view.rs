@@ -190,7 +190,8 @@ impl Display for StatusView {
         writeln!(f, "jobs {jobs}  tasks pending {pending}  assigned {running}\n")?;
         let mut table = Table::new(["coordinator", "address", "state", "last seen", "lag"]);
         for one in &self.coordinators {
-            let heard = one.heard_ms.map_or_else(String::new, |ms| format!("{} ago", rough_duration(ms)));
+            let heard =
+                one.heard_ms.map_or_else(String::new, |ms| format!("{} ago", rough_duration(ms)));
             let behind = one.behind.map_or_else(String::new, |entries| match entries {
                 0 => "0".into(),
                 1 => "1 entry".into(),

@@ -10,10 +10,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use allhands_common::chain::chain;
-use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
+use allhands_common::net::identity::Identity;
+use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::wire::data::ADDRESSES_MAX;
 use allhands_store::blobs::Store;
 use allhands_worker::fetch::TransferConfig;
@@ -57,7 +57,10 @@ pub(super) fn open(
 
 /// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:
 /// at boot the network and DNS may not be up yet.
-pub(super) async fn local_ip_towards(coordinators: &[HostPort], listen: Option<SocketAddr>) -> IpAddr {
+pub(super) async fn local_ip_towards(
+    coordinators: &[HostPort],
+    listen: Option<SocketAddr>,
+) -> IpAddr {
     let mut complaint = LogThrottle::default();
     loop {
         let mut cause = String::from("there is no route to any coordinator");
@@ -171,7 +174,8 @@ mod tests {
         let two = announced_addresses(&given, bound("0.0.0.0:71"), local_ip).unwrap();
         assert_eq!(two, [bound("10.0.0.8:72"), bound("127.0.0.1:73")]);
         let many: Vec<String> = (1..=9).map(|port| format!("127.0.0.1:{port}")).collect();
-        let error = announced_addresses(&many, bound("127.0.0.1:71"), local_ip).unwrap_err().to_string();
+        let error =
+            announced_addresses(&many, bound("127.0.0.1:71"), local_ip).unwrap_err().to_string();
         assert!(error.contains("resolves to 9 addresses"), "{error}");
     }
 

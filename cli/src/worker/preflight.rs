@@ -45,7 +45,7 @@ pub(super) fn check_ids(
     let lacks_ptrace =
         |own: rustix::thread::CapabilitySets| !own.effective.contains(CapabilitySet::SYS_PTRACE);
     if is_other && capabilities(None).is_ok_and(lacks_ptrace) {
-        tracing::warn!(target: LOG_TARGET, 
+        tracing::warn!(target: LOG_TARGET,
             "the worker lacks CAP_SYS_PTRACE, so with {flag} the daemons of a cancelled task survive, and memory that forks \
              share counts for each; add it to CapabilityBoundingSet= of its unit, or use `docker run --cap-add SYS_PTRACE`"
         );

@@ -6,12 +6,12 @@ use allhands_agent::AgentConfig;
 use allhands_common::id::{BlobId, BootId, ClusterId, WorkerId};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::{local, host_port};
+use allhands_common::net::{host_port, local};
 use allhands_common::resources::Resources;
 use allhands_store::blobs::Store;
 use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, TransferConfig};
-use allhands_worker::pool::{Launch, DaemonLaunch};
+use allhands_worker::pool::{DaemonLaunch, Launch};
 use allhands_worker::{Config, Coordinators, platform};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -90,8 +90,13 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
     local::run(async move {
         let endpoint = Endpoint::bind_bulk(identity.clone(), ([127, 0, 0, 1], 0).into()).unwrap();
         let addresses = vec![endpoint.local_address().unwrap()];
-        let bulk =
-            TransferConfig { endpoint, addresses, store: store.clone(), programs: None, scratch: None };
+        let bulk = TransferConfig {
+            endpoint,
+            addresses,
+            store: store.clone(),
+            programs: None,
+            scratch: None,
+        };
         let (fetcher, plane) = fetch::start(bulk);
         let blobs = Blobs::for_daemon(store.clone(), fetcher.clone());
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();

@@ -7,11 +7,11 @@ mod support;
 
 mod blobs;
 mod containers;
-mod many_workers;
 mod daemons;
 mod dev;
 mod init;
 mod joining;
+mod many_workers;
 mod refusals;
 mod scale;
 mod up;

@@ -6,7 +6,7 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::dial::{Dialler, Event};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::{local, host_port};
+use allhands_common::net::{host_port, local};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

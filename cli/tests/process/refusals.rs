@@ -84,7 +84,10 @@ fn error_names_an_invalid_credentials_directory() {
     let mut status = allhands(["status", "--cluster", "127.0.0.1:1", "--identity"]);
     let (code, _, error) = run(status.arg(&directory));
     assert_eq!(code, Some(1));
-    assert!(error.contains(directory.to_str().unwrap()) && error.contains("allhands init"), "{error}");
+    assert!(
+        error.contains(directory.to_str().unwrap()) && error.contains("allhands init"),
+        "{error}"
+    );
 }
 
 #[test]

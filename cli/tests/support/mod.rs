@@ -181,7 +181,8 @@ impl Dev {
     #[expect(clippy::print_stderr, reason = "it is read beside the failure")]
     fn fatal_error(&self) {
         let directories = [self.dir.clone(), self.dir.join("logs")];
-        let files = directories.iter().filter_map(|directory| std::fs::read_dir(directory).ok()).flatten();
+        let files =
+            directories.iter().filter_map(|directory| std::fs::read_dir(directory).ok()).flatten();
         for path in files.flatten().map(|entry| entry.path()) {
             if path.extension().is_some_and(|extension| extension == "log") {
                 let logged = std::fs::read(&path).unwrap_or_default();

@@ -90,7 +90,11 @@ impl TaskAttribute {
         Ok(parsed)
     }
 
-    fn parse_argument(&mut self, meta: &ParseNestedMeta<'_>, seen: &mut Vec<String>) -> syn::Result<()> {
+    fn parse_argument(
+        &mut self,
+        meta: &ParseNestedMeta<'_>,
+        seen: &mut Vec<String>,
+    ) -> syn::Result<()> {
         let key = meta.path.get_ident().map(ToString::to_string).unwrap_or_default();
         if seen.contains(&key) {
             return Err(meta.error(format!("`{key}` is given twice")));
@@ -303,7 +307,8 @@ impl TaskAttribute {
             }
             _ => None,
         });
-        let group = quote_option(self.group.as_ref().map(|name| quote!(#private::Cow::Borrowed(#name))));
+        let group =
+            quote_option(self.group.as_ref().map(|name| quote!(#private::Cow::Borrowed(#name))));
         let delay_ms = quote_option(self.delay_ms.map(|n| quote!(#n)));
         let deadline_ms = quote_option(self.deadline_ms.map(|n| quote!(#n)));
         let retries = quote_option(self.retries.map(|n| quote!(#n)));
@@ -427,7 +432,9 @@ mod tests {
     #[test]
     fn omitted_task_attribute_options_stay_unset() {
         let parsed = TaskAttribute::parse(Tokens::new()).unwrap();
-        assert!(parsed.retries.is_none() && parsed.resources.is_none() && parsed.idempotent.is_none());
+        assert!(
+            parsed.retries.is_none() && parsed.resources.is_none() && parsed.idempotent.is_none()
+        );
     }
 
     #[test]

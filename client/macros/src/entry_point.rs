@@ -69,8 +69,8 @@ pub(crate) fn test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
 }
 
 fn function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
-    let function: ItemFn =
-        syn::parse2(item).map_err(|error| Error::new(error.span(), format!("{message}: {error}")))?;
+    let function: ItemFn = syn::parse2(item)
+        .map_err(|error| Error::new(error.span(), format!("{message}: {error}")))?;
     match function.sig.inputs.first() {
         Some(parameter) => Err(Error::new_spanned(parameter, message)),
         None => Ok(function),

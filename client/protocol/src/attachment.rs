@@ -75,11 +75,18 @@ impl Client {
         let Config { program, name, job_kind, .. } = &self.config;
         let (program, name) = (program.clone(), name.clone());
         let message = match *job_kind {
-            JobKind::Ordinary => FromClient::OpenJob { request, program, name, detached_retention_ms: None },
-            JobKind::Detached { retention_ms } => {
-                FromClient::OpenJob { request, program, name, detached_retention_ms: Some(retention_ms) }
+            JobKind::Ordinary => {
+                FromClient::OpenJob { request, program, name, detached_retention_ms: None }
             }
-            JobKind::NamedRuns => FromClient::OpenJob { request, program, name, detached_retention_ms: Some(0) },
+            JobKind::Detached { retention_ms } => FromClient::OpenJob {
+                request,
+                program,
+                name,
+                detached_retention_ms: Some(retention_ms),
+            },
+            JobKind::NamedRuns => {
+                FromClient::OpenJob { request, program, name, detached_retention_ms: Some(0) }
+            }
             JobKind::Attach(job) => FromClient::AttachJob { request, job },
         };
         self.send(peer, message, out);
@@ -103,7 +110,12 @@ impl Client {
     }
 
     /// Records that the coordinator `peer` has stored the program.
-    pub(crate) fn on_program_stored(&mut self, peer: Peer, program: ProgramId, out: &mut Vec<Action>) {
+    pub(crate) fn on_program_stored(
+        &mut self,
+        peer: Peer,
+        program: ProgramId,
+        out: &mut Vec<Action>,
+    ) {
         if program == self.config.program.id && self.attachment.program_holders.insert(peer) {
             out.push(Action::ProgramStored(self.attachment.program_holders.len()));
             if self.attachment.program_holders.len() == 1 {
@@ -187,7 +199,8 @@ impl Client {
         let waits = self.attachment.wants_summary
             || !self.attachment.reading.is_empty()
             || self.job == JobState::Requested;
-        let attaches = self.config.job_kind != JobKind::Ordinary && self.attachment.refusal.is_none();
+        let attaches =
+            self.config.job_kind != JobKind::Ordinary && self.attachment.refusal.is_none();
         (attaches && waits).then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
@@ -206,7 +219,12 @@ impl Client {
     }
 
     /// Ends one batch that is being read.
-    pub(crate) fn end_attached_batch(&mut self, batch: BatchId, end: BatchEnd, out: &mut Vec<Action>) {
+    pub(crate) fn end_attached_batch(
+        &mut self,
+        batch: BatchId,
+        end: BatchEnd,
+        out: &mut Vec<Action>,
+    ) {
         self.attachment.reading.remove(&batch);
         out.push(Action::End { batch, end });
         self.read_more(out);
@@ -224,9 +242,13 @@ impl Client {
                 );
                 self.lose_job(reason, out);
             }
-            (JobKind::Ordinary | JobKind::NamedRuns | JobKind::Detached { .. } | JobKind::Attach(_), _) => {
-                self.job = JobState::Idle
-            }
+            (
+                JobKind::Ordinary
+                | JobKind::NamedRuns
+                | JobKind::Detached { .. }
+                | JobKind::Attach(_),
+                _,
+            ) => self.job = JobState::Idle,
         }
     }
 

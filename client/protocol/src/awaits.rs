@@ -20,18 +20,26 @@ pub(crate) struct AwaitedOutcomes {
 
 impl Client {
     pub(crate) fn await_outcomes(&mut self, more: Vec<Awaited>, out: &mut Vec<Action>) {
-        self.awaited.to_request.extend(more.into_iter().filter(|one| !self.awaited.requested.contains(one)));
+        self.awaited
+            .to_request
+            .extend(more.into_iter().filter(|one| !self.awaited.requested.contains(one)));
         self.request_more_awaited(out);
     }
 
     pub(crate) fn stop_awaiting(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
-        gone.retain(|one| !self.awaited.to_request.remove(one) && self.awaited.requested.remove(one));
+        gone.retain(|one| {
+            !self.awaited.to_request.remove(one) && self.awaited.requested.remove(one)
+        });
         if let Some(peer) = self.leader.filter(|_| !gone.is_empty()) {
             self.send(peer, FromClient::Unawait(gone), out);
         }
     }
 
-    pub(crate) fn on_awaited_outcomes(&mut self, mut given: Vec<OutcomeReply>, out: &mut Vec<Action>) {
+    pub(crate) fn on_awaited_outcomes(
+        &mut self,
+        mut given: Vec<OutcomeReply>,
+        out: &mut Vec<Action>,
+    ) {
         given.retain(|one| self.awaited.requested.remove(&one.awaited));
         if !given.is_empty() {
             out.push(Action::AwaitedOutcomes(given));
@@ -57,7 +65,9 @@ impl Client {
 
     /// Asks for more outcomes, up to `AWAITED_MAX` at a time.
     fn request_more_awaited(&mut self, out: &mut Vec<Action>) {
-        let Some(peer) = self.leader.filter(|_| !self.awaited.to_request.is_empty()) else { return };
+        let Some(peer) = self.leader.filter(|_| !self.awaited.to_request.is_empty()) else {
+            return;
+        };
         let is_known = |one: &&Awaited| {
             let own = self.batches.get(&one.task.batch);
             // If the batch is over, all its tasks are committed, even if no confirmation came.

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use allhands_common::caching::{CacheResponse, CacheRequest};
+use allhands_common::caching::{CacheRequest, CacheResponse};
 use allhands_common::wire::client::FromClient;
 
 use super::{Action, Client, Peer};

@@ -30,7 +30,11 @@ impl Client {
             self.send(peer, message.clone(), out);
             self.now
         });
-        self.cancels.push_back(PendingCancel { message, segments_before: self.queue.appended_segments, sent_at });
+        self.cancels.push_back(PendingCancel {
+            message,
+            segments_before: self.queue.appended_segments,
+            sent_at,
+        });
     }
 
     /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is dropped if one of those is

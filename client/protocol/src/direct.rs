@@ -21,7 +21,7 @@ use allhands_common::wire::resident::FromReplica;
 use bytes::Bytes;
 
 use super::batch::{Batch, PendingSegment};
-use super::{Action, Client, JobState, Peer, JobKind};
+use super::{Action, Client, JobKind, JobState, Peer};
 
 /// The maximum size of all arguments that stay here. Further ones go to the coordinators' disks.
 const ARGUMENT_BYTES_MAX: usize = 256 << 20;
@@ -182,8 +182,10 @@ impl DirectLinks {
             if batches.get(batch).is_some_and(|batch_state| !batch_state.inbox.has_ended) {
                 return true;
             }
-            self.argument_bytes -= segments.arguments.values().map(StoredSegment::bytes).sum::<usize>();
-            self.outcome_bytes -= segments.outcomes.values().map(StoredSegment::bytes).sum::<usize>();
+            self.argument_bytes -=
+                segments.arguments.values().map(StoredSegment::bytes).sum::<usize>();
+            self.outcome_bytes -=
+                segments.outcomes.values().map(StoredSegment::bytes).sum::<usize>();
             false
         });
     }
@@ -243,7 +245,8 @@ impl Client {
                 }
                 out.push(Action::Send { peer, message: FromClient::WantWorker });
             }
-            if direct.first_link_deadline.is_some() && pending.segment.len() >= LINK_WAIT_BYTES_MIN {
+            if direct.first_link_deadline.is_some() && pending.segment.len() >= LINK_WAIT_BYTES_MIN
+            {
                 return false;
             }
         }

@@ -5,9 +5,9 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::blob::BlobRef;
-use allhands_common::caching::{CacheResponse, CacheRequest};
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::blob::BlobRef;
+use allhands_common::caching::{CacheRequest, CacheResponse};
 use allhands_common::execution::{Awaited, Dependency, OutcomeReply};
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::policy::BatchSpec;
@@ -15,7 +15,9 @@ use allhands_common::program::{Piece, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Resident, ValueId};
 use allhands_common::wire::admin::JobSummary;
-use allhands_common::wire::client::{FromClient, KeepRequest, Offer, PersistRequest, Placement, ToClient};
+use allhands_common::wire::client::{
+    FromClient, KeepRequest, Offer, PersistRequest, Placement, ToClient,
+};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
 use allhands_common::wire::needs::SegmentNeeds;

@@ -15,29 +15,29 @@
 extern crate alloc;
 
 mod acknowledge;
-mod resubmission;
 mod attachment;
 mod awaits;
 mod batch;
+mod batch_ids;
+mod blob_requests;
 mod cache;
 mod cancels;
 mod direct;
 mod event;
-mod pins;
-mod batch_ids;
 mod no_workers;
 mod offers;
 mod persist;
+mod pins;
 mod receive;
 mod resident;
+mod resubmission;
 mod send;
-mod blob_requests;
 
-pub use resubmission::Resubmission;
 pub use attachment::{AttachedJob, JobKind};
+pub use batch_ids::BatchIdGenerator;
 pub use direct::{WorkerEvent, WorkerLink};
 pub use event::{Action, Event, Peer};
-pub use batch_ids::BatchIdGenerator;
+pub use resubmission::Resubmission;
 
 use self::resident::ResidentValues;
 
@@ -48,8 +48,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::caching::CacheRequest;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::caching::CacheRequest;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{
     BatchId, BlobId, ClusterId, CoordinatorId, JobId, RequestId, SessionId, Term,
@@ -69,9 +69,9 @@ use awaits::AwaitedOutcomes;
 use batch::{Batch, Inbox, Outbox, PendingSegment, SendState};
 use cancels::PendingCancel;
 use direct::DirectLinks;
-use pins::Pins;
 use no_workers::NoWorkersWarning;
-use send::{SendQueue, QueueEntry};
+use pins::Pins;
+use send::{QueueEntry, SendQueue};
 
 use allhands_common::sorted::SortedMap;
 
@@ -222,7 +222,8 @@ impl Client {
 
     /// When fetches of resident values stop waiting for a leader.
     fn value_fetch_deadline(&self) -> Option<Instant> {
-        (!self.residents.fetcher.is_idle()).then(|| self.leaderless_since + self.config.leader_timeout)
+        (!self.residents.fetcher.is_idle())
+            .then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
     /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
@@ -291,7 +292,9 @@ impl Client {
             Event::DropValue { task, bytes } => self.drop_value(task, bytes),
             Event::Await(outcomes) => self.await_outcomes(outcomes, out),
             Event::StopAwaiting(outcomes) => self.stop_awaiting(outcomes, out),
-            Event::Seal { batch } => self.change(batch, |outbox| outbox.seal_state = SendState::Due),
+            Event::Seal { batch } => {
+                self.change(batch, |outbox| outbox.seal_state = SendState::Due)
+            }
             Event::Consumed { batch, segments } => match self.batches.contains_key(&batch) {
                 true => self.consume(batch, segments),
                 false => self.consume_attached(batch, segments, out),
@@ -317,7 +320,9 @@ impl Client {
             Event::Unpin { blobs } => self.unpin(blobs, out),
             Event::Fetched { batch, tasks } => self.note_fetched(batch, tasks),
             Event::WantBlob { blob, via_relay } => self.request_blob(blob, via_relay, out),
-            Event::CacheRequest { request_id, request: query } => self.send_cache_request(request_id, query, out),
+            Event::CacheRequest { request_id, request: query } => {
+                self.send_cache_request(request_id, query, out)
+            }
             Event::UnwantBlob { blob } => self.cancel_blob_request(blob, out),
             Event::Read { batches } => self.read(batches, out),
             Event::StopReading => self.stop_reading(),

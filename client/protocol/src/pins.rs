@@ -62,7 +62,12 @@ impl Client {
     }
 
     /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be recomputed.
-    pub(crate) fn on_recomputed(&mut self, blob: BlobId, by: Option<WorkerId>, out: &mut Vec<Action>) {
+    pub(crate) fn on_recomputed(
+        &mut self,
+        blob: BlobId,
+        by: Option<WorkerId>,
+        out: &mut Vec<Action>,
+    ) {
         let Some(entry) = self.pins.blobs.get_mut(&blob) else { return };
         entry.keep.known_holder = by;
         entry.keep.is_recomputable &= by.is_some();
@@ -106,7 +111,13 @@ impl Client {
         }
     }
 
-    fn send_pins(&mut self, peer: Peer, keeps: &[KeepRequest], is_complete: bool, out: &mut Vec<Action>) {
+    fn send_pins(
+        &mut self,
+        peer: Peer,
+        keeps: &[KeepRequest],
+        is_complete: bool,
+        out: &mut Vec<Action>,
+    ) {
         let mut chunks = keeps.chunks(BLOB_UPDATES_MAX).peekable();
         if chunks.peek().is_none() && is_complete {
             self.send(peer, FromClient::Keep { blobs: Vec::new(), is_complete }, out);

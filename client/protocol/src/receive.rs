@@ -47,7 +47,13 @@ impl Client {
                 self.on_job_opened(request, job, out);
             }
             ToClient::JobAttached { request, job, name, batches, has_more } => {
-                self.on_job_attached(request, AttachedJob { job, name, batches }, has_more, peer, out);
+                self.on_job_attached(
+                    request,
+                    AttachedJob { job, name, batches },
+                    has_more,
+                    peer,
+                    out,
+                );
             }
             ToClient::HasProgram(program) => self.on_program_stored(peer, program, out),
             ToClient::JobProgress(summary) => {
@@ -96,7 +102,9 @@ impl Client {
                     false => self.end_if_complete(id, out),
                 }
             }
-            ToClient::Ended { batch, segments, remaining_failure } => self.on_batch_ended(batch, segments, remaining_failure, out),
+            ToClient::Ended { batch, segments, remaining_failure } => {
+                self.on_batch_ended(batch, segments, remaining_failure, out)
+            }
             ToClient::WantProgram { program, piece } => {
                 out.push(Action::SendProgram { peer, program, piece });
             }
@@ -110,7 +118,9 @@ impl Client {
             }
             ToClient::Refused { batch: None, request: None, reason } => {
                 let ids: Vec<BatchId> = self.batches.keys().copied().collect();
-                ids.into_iter().for_each(|id| self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out));
+                ids.into_iter().for_each(|id| {
+                    self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out)
+                });
             }
             ToClient::SessionExpired => self.expire(peer, out),
             ToClient::SegmentUnreadable { batch, segment, reason } => {
@@ -132,7 +142,9 @@ impl Client {
             ToClient::CacheHits { batch, range, segment } => {
                 out.push(Action::CacheHits { batch, range, segment: segment.bytes });
             }
-            ToClient::CacheResponse { request, response } => self.on_cache_response(request, response, out),
+            ToClient::CacheResponse { request, response } => {
+                self.on_cache_response(request, response, out)
+            }
             ToClient::BlobLost { blob } => self.on_blob_lost(blob, out),
             ToClient::Placements(news) => self.on_placements(news, out),
             ToClient::Hold(blobs) => self.set_held(blobs, true, out),
@@ -168,7 +180,13 @@ impl Client {
         self.request_awaited_in(id, out);
     }
 
-    fn on_batch_ended(&mut self, id: BatchId, segments: u32, rest: Option<Failed>, out: &mut Vec<Action>) {
+    fn on_batch_ended(
+        &mut self,
+        id: BatchId,
+        segments: u32,
+        rest: Option<Failed>,
+        out: &mut Vec<Action>,
+    ) {
         let Some(batch) = self.batches.get_mut(&id) else {
             let Some(inbox) = self.attached_inbox(id) else { return };
             inbox.end = Some((segments, rest));

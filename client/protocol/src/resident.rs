@@ -6,11 +6,11 @@ use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::resident::fetch::{Fetcher, FetchAction};
+use allhands_common::resident::fetch::{FetchAction, Fetcher};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
-use allhands_common::wire::resident::{FromReader, ToReplica, ToReader, Value};
+use allhands_common::wire::resident::{FromReader, ToReader, ToReplica, Value};
 
 use crate::{Action, Client, JobState, Peer, WorkerLink};
 
@@ -68,7 +68,12 @@ impl Client {
         }
     }
 
-    pub(crate) fn on_replica_value(&mut self, link: WorkerLink, value: &Value, out: &mut Vec<Action>) {
+    pub(crate) fn on_replica_value(
+        &mut self,
+        link: WorkerLink,
+        value: &Value,
+        out: &mut Vec<Action>,
+    ) {
         for worker in self.residents.workers_on_link(link) {
             self.residents.fetcher.count_response(self.now, worker);
             self.take_value(Some(worker), value, out);

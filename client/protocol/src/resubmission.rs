@@ -54,7 +54,8 @@ mod tests {
         unfinished.remove(TaskRange::new(4, 8));
         let planned = Resubmission::plan(&policy, AGE, &unfinished, Some(10)).unwrap();
         assert!(planned.iter().all(|again| again.policy.deadline_ms == Some(1000)));
-        let shown = |it: &Resubmission| (it.tasks.start, it.tasks.end, it.policy.batch_size, it.is_sealed);
+        let shown =
+            |it: &Resubmission| (it.tasks.start, it.tasks.end, it.policy.batch_size, it.is_sealed);
         let shown: Vec<_> = planned.iter().map(shown).collect();
         assert_eq!(shown, [(0, 4, Some(4), true), (8, 10, Some(4), true), (10, 10, None, false)]);
     }
@@ -62,7 +63,10 @@ mod tests {
     #[test]
     fn client_resubmits_a_non_idempotent_task_only_if_it_cannot_have_started() {
         let policy = Policy { idempotent: false, ..Policy::default() };
-        assert_eq!(Resubmission::plan(&policy, AGE, &RangeSet::of(TaskRange::new(3, 4)), None), None);
+        assert_eq!(
+            Resubmission::plan(&policy, AGE, &RangeSet::of(TaskRange::new(3, 4)), None),
+            None
+        );
         assert_eq!(Resubmission::plan(&policy, AGE, &RangeSet::new(), Some(4)).unwrap().len(), 1);
     }
 }

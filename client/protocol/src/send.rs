@@ -13,7 +13,7 @@ use allhands_common::wire::client::FromClient;
 use bytes::Bytes;
 
 use super::batch::PendingSegment;
-use super::{Action, Batch, Client, JobState, Peer, JobKind, SendState};
+use super::{Action, Batch, Client, JobKind, JobState, Peer, SendState};
 
 /// How long to keep asking a leader that does not list a committed batch. Its response may predate the batch or be a duplicate, but no response is delayed for this long.
 pub(crate) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
@@ -124,7 +124,13 @@ impl Client {
     }
 
     /// Sends one queue entry. Returns `false` if the credit ran out first.
-    fn send_entry(&mut self, entry: QueueEntry, job: JobId, peer: Peer, out: &mut Vec<Action>) -> bool {
+    fn send_entry(
+        &mut self,
+        entry: QueueEntry,
+        job: JobId,
+        peer: Peer,
+        out: &mut Vec<Action>,
+    ) -> bool {
         let id = entry.batch();
         let Some(batch) = self.batches.get_mut(&id) else {
             return true;
@@ -164,8 +170,9 @@ impl Client {
                 self.queue.sent_bytes += pending.cost();
                 outbox.sent += 1;
             }
-            let sealed =
-                outbox.seal_state == SendState::Due && tasks == outbox.appended && cancel_reason.is_none();
+            let sealed = outbox.seal_state == SendState::Due
+                && tasks == outbox.appended
+                && cancel_reason.is_none();
             if sealed {
                 outbox.seal_state = SendState::Sent;
             }
@@ -191,7 +198,9 @@ impl Client {
             outbox.queued = false;
             return true;
         }
-        while let Some(pending) = outbox.uncommitted.get(outbox.sent).filter(|pending| has_turn(pending)) {
+        while let Some(pending) =
+            outbox.uncommitted.get(outbox.sent).filter(|pending| has_turn(pending))
+        {
             if !has_room(self.queue.sent_bytes, pending) {
                 return false;
             }
@@ -284,8 +293,9 @@ impl Client {
 /// The send queue for a new leader: first the segments of kept batches, in their original order, then all the rest.
 fn resend_queue(batches: &SortedMap<BatchId, Batch>) -> VecDeque<QueueEntry> {
     let kept = batches.iter().filter(|(_, batch)| batch.is_kept);
-    let segments =
-        kept.flat_map(|(id, batch)| batch.outbox.uncommitted.iter().map(|pending| (pending.order, *id)));
+    let segments = kept.flat_map(|(id, batch)| {
+        batch.outbox.uncommitted.iter().map(|pending| (pending.order, *id))
+    });
     let mut segments: Vec<(u64, BatchId)> = segments.collect();
     segments.sort_unstable();
     let segments = segments.into_iter().map(|(order, id)| QueueEntry::Segment(id, order));

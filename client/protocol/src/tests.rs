@@ -1,13 +1,13 @@
 //! Tests the client against a small model of a cluster: three coordinators that share the committed state, one of which leads.
 
 mod attaching;
+mod blob_requests;
 mod cancels;
 mod direct;
-mod pins;
 mod kept_batches;
 mod model;
 mod needs;
-mod blob_requests;
+mod pins;
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -156,8 +156,11 @@ fn appended(batch: BatchId, tasks: u32, sealed: bool) -> ToClient {
 fn client_tells_each_new_leader_which_blobs_it_can_serve() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
-    let one =
-        |number| Offer { blob: BlobRef { id: blob(number), bytes: 9 }, changed_path: None, held: false };
+    let one = |number| Offer {
+        blob: BlobRef { id: blob(number), bytes: 9 },
+        changed_path: None,
+        held: false,
+    };
     let offer = |blobs: &[u8]| FromClient::Offer { blobs: blobs.iter().map(|n| one(*n)).collect() };
     assert_eq!(bench.step(Event::Offer { blobs: vec![one(1)] }), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
@@ -197,8 +200,11 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
 fn client_tells_a_new_leader_which_blobs_the_previous_leader_asked_it_to_retain() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
-    let one =
-        |number| Offer { blob: BlobRef { id: blob(number), bytes: 9 }, changed_path: None, held: false };
+    let one = |number| Offer {
+        blob: BlobRef { id: blob(number), bytes: 9 },
+        changed_path: None,
+        held: false,
+    };
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     bench.hear(attached(1));
@@ -262,7 +268,10 @@ fn client_reports_the_end_of_a_batch_only_after_delivering_its_results() {
     let batch = bench.one_task();
     let cause = Cause::DeadlinePassed { limit_ms: 1 };
     let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-    assert_eq!(bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: rest.clone() }), []);
+    assert_eq!(
+        bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: rest.clone() }),
+        []
+    );
     let actions = bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
     assert_eq!(actions[1], Action::End { batch, end: BatchEnd::Complete { rest } });
 }
@@ -405,7 +414,8 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_000_000)));
     assert_eq!(bench.pass(Duration::from_secs(29)), []);
-    let end = BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
+    let end =
+        BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(1)), [Action::End { batch, end }]);
     assert_eq!(bench.core.next_deadline(), None);
 
@@ -468,7 +478,8 @@ fn client_times_out_waiting_for_a_leader_even_if_the_batch_has_a_later_deadline(
     let context = Bytes::new();
     bench.step(Event::Open { batch, sequence, call: sequence, spec, context, kept: false });
     bench.step(Event::LinkDown { peer: LEADER });
-    let end = BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
+    let end =
+        BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(30)), [Action::End { batch, end }]);
 }
 
@@ -505,17 +516,25 @@ fn client_ends_its_batches_and_starts_a_new_session_when_its_session_expires() {
     let batch = bench.one_task();
     let actions = bench.hear(ToClient::SessionExpired);
     assert_eq!(actions[0], Action::End { batch, end: BatchEnd::Expired });
-    let [FromClient::Attach { session, low_water_mark, batches }] = sent_messages(&actions)[..] else {
+    let [FromClient::Attach { session, low_water_mark, batches }] = sent_messages(&actions)[..]
+    else {
         panic!("{actions:?}")
     };
     assert_ne!(*session, SessionId([2; 16]));
-    assert_eq!((*low_water_mark, batches.len()), (RequestId(0), 0), "who has heard nothing names nothing");
+    assert_eq!(
+        (*low_water_mark, batches.len()),
+        (RequestId(0), 0),
+        "who has heard nothing names nothing"
+    );
     assert_eq!(bench.hear(ToClient::SessionExpired), [], "something was on its way");
     bench.attach();
     bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(1), job: JobId(8) });
     let actions = bench.step(Event::LinkUp { peer: LEADER, coordinator: None });
-    assert!(matches!(sent_messages(&actions)[..], [FromClient::Attach { low_water_mark: RequestId(2), .. }]));
+    assert!(matches!(
+        sent_messages(&actions)[..],
+        [FromClient::Attach { low_water_mark: RequestId(2), .. }]
+    ));
 }
 
 #[test]

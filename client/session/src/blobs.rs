@@ -67,7 +67,8 @@ impl SessionBlobs {
     fn put(&self, put: impl FnOnce(&Store) -> Result<Blob, PutError>) -> Result<Stored> {
         match &self.workers {
             WorkerAccess::Local(worker) => {
-                let blob = put(&worker.store()?).map_err(LocalPutError::from).map_err(Error::data)?;
+                let blob =
+                    put(&worker.store()?).map_err(LocalPutError::from).map_err(Error::data)?;
                 Ok(Stored::local(self.cluster, blob))
             }
             WorkerAccess::Remote(data_plane) => {

@@ -5,8 +5,8 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
-use allhands_common::caching::{CacheResponse, CacheRequest};
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::caching::{CacheRequest, CacheResponse};
 use allhands_protocol::Event;
 
 use super::Session;

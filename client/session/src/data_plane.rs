@@ -19,8 +19,8 @@ use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
+use allhands_common::net::identity::Identity;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;
@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 
 use super::Session;
 use super::direct::{LinkRequest, WorkerLinks};
-use super::fetching::{LoadError, FetchOrder, Fetching};
+use super::fetching::{FetchOrder, Fetching, LoadError};
 use super::holdings::Holdings;
 use crate::notice::notice;
 use trees::Trees;
@@ -277,8 +277,11 @@ async fn serve(
     }
     drop((fetching, links));
     drop(transfer);
-    _ = tokio::time::timeout(SHUTDOWN_TIMEOUT / 2, endpoint.close("the client program is disconnecting"))
-        .await;
+    _ = tokio::time::timeout(
+        SHUTDOWN_TIMEOUT / 2,
+        endpoint.close("the client program is disconnecting"),
+    )
+    .await;
 }
 
 /// Why a worker cannot be reached, with one cause for each of its addresses.
@@ -334,7 +337,11 @@ impl Connections {
         None
     }
 
-    fn finish_dial(&mut self, worker: &str, dialled: Result<Connection, Causes>) -> Option<Connection> {
+    fn finish_dial(
+        &mut self,
+        worker: &str,
+        dialled: Result<Connection, Causes>,
+    ) -> Option<Connection> {
         let wants_chunks = self.dialling.remove(worker) == Some(true);
         match dialled {
             Ok(connection) => {

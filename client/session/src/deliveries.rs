@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::outcomes::{large_result_rows, large_result_of, replace_outcome};
-use allhands_common::blob::{BlobId, BlobRef};
+use allhands_calls::outcomes::{large_result_of, large_result_rows, replace_outcome};
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 
 /// The maximum number of concurrent fetches: enough to keep that many workers busy, and few enough for the leader to track.
@@ -161,7 +161,8 @@ impl<T: Clone> Deliveries<T> {
         outcome: &Segment,
         arrays: Vec<Arc<Mapping>>,
     ) -> Result<Vec<(BatchId, Delivery<T>)>, SegmentError> {
-        let Some(by) = self.blobs.get(blob).and_then(|needed| needed.waiters.first().copied()) else {
+        let Some(by) = self.blobs.get(blob).and_then(|needed| needed.waiters.first().copied())
+        else {
             return Ok(Vec::new());
         };
         let (batch, number) = by;

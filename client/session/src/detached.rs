@@ -270,7 +270,8 @@ impl Session {
     /// The wait timed out, or the job or the session is gone.
     pub fn wait_program(&self, timeout: Duration) -> Result<(), JobRequestError> {
         let coordinators = self.state().coordinators;
-        self.detached.wait(Some(timeout), |table| (2 * table.program_copies > coordinators).then_some(()))
+        self.detached
+            .wait(Some(timeout), |table| (2 * table.program_copies > coordinators).then_some(()))
     }
 
     /// Asks the leader for the job's progress.
@@ -315,7 +316,10 @@ impl Session {
     /// Starts reading batches of the job, each given with its number of tasks. See [`next_read`](Self::next_read).
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
         self.update_job_table(|table| {
-            let read = |tasks| BatchReader { missing: RangeSet::of(TaskRange::new(0, tasks)), consumed: 0 };
+            let read = |tasks| BatchReader {
+                missing: RangeSet::of(TaskRange::new(0, tasks)),
+                consumed: 0,
+            };
             let batches: Vec<_> = batches.map(|(id, tasks)| (id, read(tasks))).collect();
             let named = batches.iter().map(|(id, _)| *id).collect();
             table.to_read.extend(batches);

@@ -10,7 +10,7 @@ use allhands_common::chain::chain;
 use allhands_common::id::JobId;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::dial::{self, LinkDown, Event};
+use allhands_common::net::dial::{self, Event, LinkDown};
 use allhands_common::net::handshake::open_link;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
 use allhands_protocol::WorkerLink;
@@ -81,8 +81,12 @@ impl WorkerLinks {
             let link = WorkerLink(self.last_link_id);
             match connection {
                 Some(connection) => self.open(link, connection.clone(), order),
-                None if order.is_relayed => self.session.queue_direct_event(link, DirectEvent::Down),
-                None => self.session.queue_direct_event(link, DirectEvent::Unreachable(order.worker)),
+                None if order.is_relayed => {
+                    self.session.queue_direct_event(link, DirectEvent::Down)
+                }
+                None => {
+                    self.session.queue_direct_event(link, DirectEvent::Unreachable(order.worker))
+                }
             }
         }
     }

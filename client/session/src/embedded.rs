@@ -37,7 +37,8 @@ use crate::program::SCRIPT;
 use history::History;
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
-const SHUTDOWN_TIMEOUT: Duration = allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_millis(300));
+const SHUTDOWN_TIMEOUT: Duration =
+    allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_millis(300));
 
 /// The owner of this process's jobs and results. There is no certificate to name one.
 const OWNER: &str = "embedded";
@@ -182,8 +183,15 @@ pub(super) fn start(
         }
     });
     let directories = [data, scratch];
-    let embedded =
-        EmbeddedCluster { coordinator, worker, blobs, cache_directory, local_store, history, _directories: directories };
+    let embedded = EmbeddedCluster {
+        coordinator,
+        worker,
+        blobs,
+        cache_directory,
+        local_store,
+        history,
+        _directories: directories,
+    };
     Ok((embedded, client, why))
 }
 

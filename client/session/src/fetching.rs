@@ -17,7 +17,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_transfer::inquiry::{HolderUpdates, Inquiry, NoHolder, FETCH_TIMEOUT};
+use allhands_transfer::inquiry::{FETCH_TIMEOUT, HolderUpdates, Inquiry, NoHolder};
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
 use allhands_transfer::obtain::{self, HolderLookup};
@@ -307,7 +307,9 @@ async fn obtain(
 }
 
 /// Returns `Ok(Ok(_))` if the whole blob is in the store. Otherwise hands `received` back as `Ok(Err(_))`.
-async fn complete(mut received: ReceivedBlob) -> Result<Result<Arc<ReceivedBlob>, ReceivedBlob>, FetchError> {
+async fn complete(
+    mut received: ReceivedBlob,
+) -> Result<Result<Arc<ReceivedBlob>, ReceivedBlob>, FetchError> {
     let checked = spawn_blocking(move || {
         Ok(match received.complete()?.is_some() {
             true => Ok(Arc::new(received)),

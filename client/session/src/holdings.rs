@@ -24,7 +24,7 @@ use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map};
 use allhands_store::scratch::{Directory, usable_bytes};
 use allhands_transfer::neighbours::{Lender, LentBlob};
-use allhands_transfer::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
+use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 
 use super::Session;
 

@@ -9,9 +9,9 @@
 //! Nothing here survives the process. A program's state in the cluster ends with its lease.
 
 mod append;
+pub mod blobs;
 mod cache_requests;
 pub mod caller;
-pub mod blobs;
 pub mod data_plane;
 mod deliveries;
 pub mod detached;
@@ -65,8 +65,8 @@ use cache_requests::CacheRequests;
 use data_plane::DialRequest;
 use detached::DetachedJobs;
 use direct::DirectEvent;
-pub use fetching::LoadError;
 use fetching::FetchOrder;
+pub use fetching::LoadError;
 use holdings::ReceivedBlob;
 use listeners::Listeners;
 pub use shell::{LoopParameters, run};
@@ -344,14 +344,20 @@ impl Session {
 
     /// Looks up a result directly in the cache of an embedded cluster.
     #[cfg(feature = "embedded")]
-    pub fn find_cached(&self, cluster: ClusterId, caching: &Caching, key: &CacheKey) -> Option<Outcome> {
+    pub fn find_cached(
+        &self,
+        cluster: ClusterId,
+        caching: &Caching,
+        key: &CacheKey,
+    ) -> Option<Outcome> {
         let lookup = self.lookup.get()?;
         let found = lookup.find(caching, key);
         if found.is_none() {
             self.warn_without_cache();
         }
         let CacheHit { tag, codec, value: bytes, blobs } = found?;
-        let arrays = blobs.into_iter().map(|blob| Mapping::from_task_result(Stored::local(cluster, blob)));
+        let arrays =
+            blobs.into_iter().map(|blob| Mapping::from_task_result(Stored::local(cluster, blob)));
         Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error: None })
     }
 

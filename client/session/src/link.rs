@@ -92,7 +92,8 @@ impl Links {
             let duplicate = match &event {
                 Event::Up { coordinator, .. } => {
                     is_connected.set(true);
-                    coordinator.and_then(|id| self.roster.borrow_mut().record_coordinator(peer.0, id))
+                    coordinator
+                        .and_then(|id| self.roster.borrow_mut().record_coordinator(peer.0, id))
                 }
                 Event::Down(_) => {
                     is_connected.set(false);

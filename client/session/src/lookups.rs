@@ -49,7 +49,8 @@ pub(crate) fn file_warning(
                 Kind::Searched => format!("a task has searched {whole}, and cannot have found"),
                 _ => "tasks have missed too many files to check each. One of them may be".into(),
             };
-            let what = format!("{what} {}, which only this machine has", display_path(one).display());
+            let what =
+                format!("{what} {}, which only this machine has", display_path(one).display());
             Some(with_advice(one, what))
         }
         Kind::Relocated if has_other => Some((

@@ -14,7 +14,7 @@ use allhands_os::command_line;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_store::program::builds::Builds;
 use allhands_store::program::compression::compress;
-use allhands_store::program::{read_chunk, encode_manifest, id_of, manifest_of};
+use allhands_store::program::{encode_manifest, id_of, manifest_of, read_chunk};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
 

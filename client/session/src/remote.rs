@@ -99,8 +99,9 @@ impl RemoteArray {
             loaded => loaded,
         };
         match loaded {
-            Ok(_hold) => find(&received)
-                .ok_or_else(|| self.download_failure("the local copy has disappeared: was TMPDIR cleaned?")),
+            Ok(_hold) => find(&received).ok_or_else(|| {
+                self.download_failure("the local copy has disappeared: was TMPDIR cleaned?")
+            }),
             Err(LoadError::Lost(why)) => Err(lost(&why)),
             Err(LoadError::Transient(why)) => Err(self.download_failure(&why)),
         }

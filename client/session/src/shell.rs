@@ -3,8 +3,8 @@
 mod calls;
 mod direct;
 mod lineage;
-mod pinning;
 mod outputs;
+mod pinning;
 mod report;
 mod results;
 mod single_calls;
@@ -167,7 +167,10 @@ impl Drop for Shell {
 }
 
 impl Shell {
-    fn new(session: Arc<Session>, parameters: LoopParameters) -> (Self, UnboundedReceiver<LinkEvent>) {
+    fn new(
+        session: Arc<Session>,
+        parameters: LoopParameters,
+    ) -> (Self, UnboundedReceiver<LinkEvent>) {
         let LoopParameters { config, executable, data, peers, links } = parameters;
         {
             let mut state = session.state();
@@ -208,7 +211,12 @@ impl Shell {
     fn next_alarm(&self) -> Instant {
         let deadline = self.client.next_deadline().into_iter();
         let submits = self.session.submits_due_at();
-        deadline.chain(self.next_flush_at).chain(submits).chain(self.reporting.due_at()).min().unwrap_or(NEVER)
+        deadline
+            .chain(self.next_flush_at)
+            .chain(submits)
+            .chain(self.reporting.due_at())
+            .min()
+            .unwrap_or(NEVER)
     }
 
     fn set_alarm(&self, alarm: std::pin::Pin<&mut Sleep>, at: Instant) {
@@ -356,7 +364,9 @@ impl Shell {
                 self.events.push(Event::LinkDown { peer });
             }
             LinkEvent::Lost { cause } => self.end = Some(BatchEnd::Lost(cause)),
-            LinkEvent::CoordinatorCount(coordinators) => self.session.state().coordinators = coordinators,
+            LinkEvent::CoordinatorCount(coordinators) => {
+                self.session.state().coordinators = coordinators
+            }
         }
     }
 
@@ -383,7 +393,9 @@ impl Shell {
                     }
                     self.send(peer, message);
                 }
-                Action::Deliver { batch, range, segment } => self.on_outcomes(batch, range, segment),
+                Action::Deliver { batch, range, segment } => {
+                    self.on_outcomes(batch, range, segment)
+                }
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
                         Some(ActiveBatch::Call(PartBatch { outbox, first, .. })) => {
@@ -399,7 +411,9 @@ impl Shell {
                     self.end_in_order(batch, BatchEnd::Leaderless { waited, reached, fatal_error });
                 }
                 // `SessionReplaced` follows, and its handler resubmits or ends the batch.
-                Action::End { batch, end: BatchEnd::Expired } if self.batches.contains_key(&batch) => {
+                Action::End { batch, end: BatchEnd::Expired }
+                    if self.batches.contains_key(&batch) =>
+                {
                     self.session.close_batch(batch);
                 }
                 Action::End { batch, end: end @ BatchEnd::Complete { .. } } => {
@@ -453,7 +467,9 @@ impl Shell {
                     self.events.extend(self.session.persist_again());
                     self.resubmit();
                 }
-                Action::BlobRequestsResent => _ = self.session.send_to_fetcher(FetchOrder::RequestsResent),
+                Action::BlobRequestsResent => {
+                    _ = self.session.send_to_fetcher(FetchOrder::RequestsResent)
+                }
                 Action::NoWorkers => notice(
                     "no worker is connected, so calls are waiting: start `allhands worker` on \
                      some machine, unless `allhands scale` does that (`allhands status` lists the workers)",

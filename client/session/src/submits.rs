@@ -11,8 +11,8 @@
 //! `open` decides which batch a call joins.
 
 mod batch;
-mod requested;
 mod open_batches;
+mod requested;
 mod resident;
 mod unobserved;
 
@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outbox::TaskArguments;
-use allhands_calls::promise::{PromiseParams, Promise, Settled};
+use allhands_calls::promise::{Promise, PromiseParams, Settled};
 use allhands_calls::submission::Submission;
-use allhands_common::blob::BlobId;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::blob::BlobId;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
@@ -44,8 +44,8 @@ use super::Session;
 use crate::notice::notice;
 
 pub(super) use batch::copy_or_share;
-use requested::RequestedOutcomes;
 use open_batches::OpenBatch;
+use requested::RequestedOutcomes;
 
 /// The maximum number of uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
 const UNCOMMITTED_CALLS_MAX: usize = 1 << 17;
@@ -166,8 +166,8 @@ impl Submits {
     }
 
     fn notify_if_room(&self, table: MutexGuard<'_, Table>) {
-        let rings =
-            table.waiting_for_room > 0 && (table.ended.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
+        let rings = table.waiting_for_room > 0
+            && (table.ended.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
         drop(table);
         if rings {
             self.room_available.notify_all();
@@ -179,8 +179,8 @@ impl Table {
     /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is accepted alone.
     const fn has_room(&self, bytes: usize) -> bool {
         let alone = self.uncommitted_calls == 0;
-        let fits =
-            self.uncommitted_bytes + bytes <= SUBMIT_BYTES_MAX && self.uncommitted_calls < UNCOMMITTED_CALLS_MAX;
+        let fits = self.uncommitted_bytes + bytes <= SUBMIT_BYTES_MAX
+            && self.uncommitted_calls < UNCOMMITTED_CALLS_MAX;
         (alone || fits) && self.unfinished_batches < KEPT_BATCHES_MAX
     }
 
@@ -223,11 +223,17 @@ impl Session {
     /// Waits until the cache hits that were delivered early are committed too. Returns `false` after `timeout`.
     pub(super) fn wait_for_hits(&self, timeout: Duration) -> bool {
         let mut table = self.submits.table();
-        let early = table.batches.iter().flat_map(|(id, of)| of.uncommitted_hits.iter().map(|run| (*id, run)));
+        let early = table
+            .batches
+            .iter()
+            .flat_map(|(id, of)| of.uncommitted_hits.iter().map(|run| (*id, run)));
         let early: Vec<(BatchId, TaskRange)> = early.collect();
         let is_open = |table: &mut Table| {
             early.iter().any(|(id, run)| {
-                table.batches.get(id).is_some_and(|of| of.uncommitted_hits.intersection(*run).next().is_some())
+                table
+                    .batches
+                    .get(id)
+                    .is_some_and(|of| of.uncommitted_hits.intersection(*run).next().is_some())
             })
         };
         table.waiting_for_hits += 1;
@@ -250,7 +256,10 @@ impl Session {
 
     /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first call has an effect.
     pub(super) fn begin_submits(&self, cluster: ClusterId, session: SessionId) {
-        self.submits.table().batch_ids.get_or_insert_with(|| BatchIdGenerator::new(cluster, session));
+        self.submits
+            .table()
+            .batch_ids
+            .get_or_insert_with(|| BatchIdGenerator::new(cluster, session));
     }
 
     /// Wakes the loop, unless it was already woken.
@@ -343,7 +352,8 @@ impl Session {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return 0 };
         batch.delivered += 1;
-        let (delivered, mut arrived) = (batch.delivered, batch.record_outcomes(id, range, segment, &arrays));
+        let (delivered, mut arrived) =
+            (batch.delivered, batch.record_outcomes(id, range, segment, &arrays));
         let is_awaited = table.end_calls(range.len() as usize);
         table.unobserved.add_all(std::mem::take(&mut arrived.unobserved));
         table.unobserved.observe(&arrived.root_causes);

@@ -8,9 +8,9 @@ use allhands_common::id::{ClusterId, SessionId};
 #[cfg(any(test, feature = "played"))]
 use allhands_common::net::channel::Channel;
 use allhands_common::net::endpoint::Endpoint;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
-use allhands_common::net::host_port::HostPort;
 
 pub use allhands_common::net::random::bytes as random_id;
 #[cfg(any(test, feature = "played"))]
@@ -21,7 +21,7 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::data_plane::DataPlane;
 use super::program::{Executable, JOB_NAME, SCRIPT, program_name};
-use super::{LoopParameters, EmbeddedConfig, Session, link, run};
+use super::{EmbeddedConfig, LoopParameters, Session, link, run};
 use crate::blobs::SessionBlobs;
 use crate::notice::notice;
 
@@ -33,7 +33,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The shutdown timeout for an interpreter, whose executors also run exit handlers.
 #[cfg(feature = "embedded")]
-const SCRIPT_SHUTDOWN_TIMEOUT: Duration = allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(1));
+const SCRIPT_SHUTDOWN_TIMEOUT: Duration =
+    allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(1));
 #[cfg(not(feature = "embedded"))]
 const SCRIPT_SHUTDOWN_TIMEOUT: Duration = SHUTDOWN_TIMEOUT;
 
@@ -193,7 +194,11 @@ impl RunningSession {
         }
         // Whether the thread has ended or the wait timed out, nothing is left to do.
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        _ = ended.recv_timeout(if SCRIPT.get().is_some() { SCRIPT_SHUTDOWN_TIMEOUT } else { SHUTDOWN_TIMEOUT });
+        _ = ended.recv_timeout(if SCRIPT.get().is_some() {
+            SCRIPT_SHUTDOWN_TIMEOUT
+        } else {
+            SHUTDOWN_TIMEOUT
+        });
         drop(ended);
         self.data.end();
     }
@@ -218,7 +223,9 @@ fn run_thread(
             ClusterLocation::Remote { identity, places, job } => {
                 run_remote(session, identity, places, job, timeouts, &started).await;
             }
-            ClusterLocation::Embedded(config) => embedded(session, config, timeouts, &started).await,
+            ClusterLocation::Embedded(config) => {
+                embedded(session, config, timeouts, &started).await
+            }
         }
     });
     if let Err(error) = lived {
@@ -235,8 +242,8 @@ async fn run_remote(
     timeouts: SessionTimeouts,
     started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
-    let prepared =
-        config(identity.own().cluster, job, timeouts, Executable::for_remote()).and_then(|prepared| {
+    let prepared = config(identity.own().cluster, job, timeouts, Executable::for_remote())
+        .and_then(|prepared| {
             let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), places.clone());
             let data = SessionBlobs::remote(data_plane);
             let bound = Endpoint::bind_to_dial(identity, &places);
@@ -272,8 +279,9 @@ async fn embedded(
     started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
     let slots = session.wanted_slots.subscribe();
-    let prepared = config(embedded.cluster, JobSpec::ORDINARY, timeouts, Executable::for_embedded())
-        .and_then(|prepared| Ok((prepared, super::embedded::start(embedded, slots)?)));
+    let prepared =
+        config(embedded.cluster, JobSpec::ORDINARY, timeouts, Executable::for_embedded())
+            .and_then(|prepared| Ok((prepared, super::embedded::start(embedded, slots)?)));
     let ((config, executable), (cluster, client, why)) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
@@ -336,7 +344,12 @@ pub fn start_with_fake<F: Future<Output = ()> + 'static>(
         .unwrap();
         drop(alive);
     });
-    RunningSession::new(session, SessionBlobs::local(cluster, NoWorker), SessionTimeouts::default(), ended)
+    RunningSession::new(
+        session,
+        SessionBlobs::local(cluster, NoWorker),
+        SessionTimeouts::default(),
+        ended,
+    )
 }
 
 #[cfg(not(feature = "embedded"))]
@@ -362,6 +375,7 @@ pub(super) fn config(
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
     let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
     let SessionTimeouts { leader_timeout, lease } = timeouts;
-    let config = Config { cluster, session, program, name, job_kind, leader_timeout, lease, batches_max };
+    let config =
+        Config { cluster, session, program, name, job_kind, leader_timeout, lease, batches_max };
     Ok((config, executable))
 }

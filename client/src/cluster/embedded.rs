@@ -9,11 +9,11 @@ use allhands_common::net::host_port::cache_directory;
 use allhands_os::machine;
 use allhands_session::EmbeddedConfig;
 use allhands_session::thread::LEADER_TIMEOUT;
-use allhands_session::thread::{SessionTimeouts, ClusterLocation, random_id, start};
+use allhands_session::thread::{ClusterLocation, SessionTimeouts, random_id, start};
 
 use super::Cluster;
-use crate::init_check;
 use crate::error::Result;
+use crate::init_check;
 
 /// Options for an embedded cluster. [`start`](Self::start) starts it.
 #[derive(Debug, Clone, Default)]

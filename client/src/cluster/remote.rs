@@ -8,11 +8,11 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_session::notice::notice;
 use allhands_session::thread::LEADER_TIMEOUT;
-use allhands_session::thread::{SessionTimeouts, JobSpec, ClusterLocation, start};
+use allhands_session::thread::{ClusterLocation, JobSpec, SessionTimeouts, start};
 
 use super::{CONNECT_TIMEOUT, Cluster, resolve};
-use crate::init_check;
 use crate::error::{Error, ErrorKind, Result};
+use crate::init_check;
 
 /// Options for a session with a real cluster. [`connect`](Self::connect) opens the session.
 #[derive(Debug, Clone)]
@@ -49,7 +49,8 @@ impl RemoteBuilder {
     pub fn connect(self) -> Result<Cluster> {
         init_check::executor_arguments()?;
         let identity = Identity::load(&self.identity);
-        let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::load_all(one, notice).is_empty());
+        let has_gateways =
+            identity.as_ref().is_ok_and(|one| !Gateway::load_all(one, notice).is_empty());
         let places = resolve(&self.addresses, has_gateways)?;
         let identity = identity.map_err(|error| {
             let directory = self.identity.display().to_string();
@@ -57,8 +58,10 @@ impl RemoteBuilder {
         })?;
         let names: Vec<String> = places.iter().map(|place| place.name().to_owned()).collect();
         let least = self.lease.map_or(LEADER_TIMEOUT, |lease| lease.max(LEADER_TIMEOUT));
-        let timeouts = SessionTimeouts { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
-        let running = start(ClusterLocation::Remote { identity, places, job: JobSpec::ORDINARY }, timeouts)?;
+        let timeouts =
+            SessionTimeouts { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
+        let running =
+            start(ClusterLocation::Remote { identity, places, job: JobSpec::ORDINARY }, timeouts)?;
         let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
             // There may be more causes than addresses, because followers report further coordinators.

@@ -87,9 +87,10 @@ impl RunError {
                     Some((FORWARDED, bytes)) => {
                         bytes.get(TASK_ID_BYTES..).and_then(|bytes| decode(codec, bytes).ok())
                     }
-                    Some((STORED, reference)) => {
-                        segment.map_stored(reference).ok().and_then(|bytes| decode(codec, &bytes).ok())
-                    }
+                    Some((STORED, reference)) => segment
+                        .map_stored(reference)
+                        .ok()
+                        .and_then(|bytes| decode(codec, &bytes).ok()),
                     _ => None,
                 });
             }
@@ -123,7 +124,9 @@ impl RunError {
     /// Whether the call might succeed if it is repeated.
     pub fn retry_can_help(&self) -> bool {
         match &self.0.reason {
-            Reason::Task(error) | Reason::TooManyFailures { first: error, .. } => error.retry_can_help(),
+            Reason::Task(error) | Reason::TooManyFailures { first: error, .. } => {
+                error.retry_can_help()
+            }
             Reason::Cluster(error) => error.retry_can_help(),
             Reason::Argument { .. }
             | Reason::Context { .. }

@@ -41,7 +41,11 @@ impl UnsentCall for CacheHit {
             if let Some(call) = &self.call {
                 return send(call, Some(&self.cluster)).ok();
             }
-            send(&Call::with_arguments(entry::identity(), as_argument(&self.found)?), Some(&self.cluster)).ok()
+            send(
+                &Call::with_arguments(entry::identity(), as_argument(&self.found)?),
+                Some(&self.cluster),
+            )
+            .ok()
         };
         match self.submitted.get_or_init(submit) {
             Some(promise) => promise.awaited(),
@@ -87,7 +91,8 @@ fn drop_call(call: Call) {
 pub(super) fn values<'a, T: DeserializeOwned>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
-    let values: Option<Vec<T>> = promises.map(|promise| CacheHit::from_promise(promise)?.value()).collect();
+    let values: Option<Vec<T>> =
+        promises.map(|promise| CacheHit::from_promise(promise)?.value()).collect();
     values.filter(|values| !values.is_empty())
 }
 
@@ -97,7 +102,8 @@ pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<UntypedExecution,
     let key = call.arguments.key();
     let session = cluster.session();
     let of_cluster = cluster.data().cluster();
-    let found = key.and_then(|key| session.find_cached(of_cluster, call.cache_read_settings()?, &key));
+    let found =
+        key.and_then(|key| session.find_cached(of_cluster, call.cache_read_settings()?, &key));
     let Some(found) = found else { return Err(call) };
     let function = call.entry;
     let home = Arc::clone(cluster.session());

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use allhands_calls::promise::Promise;
 use allhands_calls::promise::referenced;
-use allhands_common::execution::{Filling, DependencyKind};
+use allhands_common::execution::{DependencyKind, Filling};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -144,7 +144,8 @@ fn put<'a, C: Conversion>(
     if let Some(Ok(value)) = cache_hit::values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
-    let builder = ConversionEntry::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
+    let builder =
+        ConversionEntry::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
     let of = promises.map(|promise| {
         referenced::add(promise, need, place);

@@ -5,8 +5,8 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
-use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::signal::Signal;
+use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::{OutcomeSource, Promise, ResultReference, Settled};
 
 use allhands_common::execution::Awaited;
@@ -17,8 +17,8 @@ use allhands_executor::tasks::{self, AwaitGuard, TaskCallError};
 use allhands_session::thread::has_sessions;
 
 use crate::cluster::Cluster;
-use crate::init_check;
 use crate::error::{Error, ErrorKind};
+use crate::init_check;
 
 /// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches for a session again on each use.
 #[derive(Debug)]
@@ -112,7 +112,9 @@ pub(crate) fn park(
 
 /// In a task, registers that a future awaits `promises`, so that the task can free its slot. The registration ends when
 /// the returned guard is dropped.
-pub(super) fn register_await<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<AwaitGuard> {
+pub(super) fn register_await<'a>(
+    promises: impl Iterator<Item = &'a Arc<Promise>>,
+) -> Option<AwaitGuard> {
     let of = |promise: &'a Arc<Promise>| {
         promise.flattened_origin().into_iter().chain([promise]).map(|promise| promise.awaited())
     };

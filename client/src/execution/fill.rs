@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Filling, DependencyKind, StandIn};
+use allhands_common::execution::{Awaited, DependencyKind, Filling, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
 
@@ -64,9 +64,11 @@ pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>
         0 => Ok(string.into()),
         _ => fill(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    call.dependencies().iter().filter(|named| named.need == DependencyKind::End).for_each(|named| {
-        UntypedExecution::from_promise(&named.promise).wait_end(None);
-    });
+    call.dependencies().iter().filter(|named| named.need == DependencyKind::End).for_each(
+        |named| {
+            UntypedExecution::from_promise(&named.promise).wait_end(None);
+        },
+    );
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
 }
 
@@ -81,7 +83,8 @@ fn fill(
              allhands"
             .into(),
     };
-    let Some(StandIn::Outcomes(Filling { builder, tasks, .. })) = StandIn::from_bytes(string) else {
+    let Some(StandIn::Outcomes(Filling { builder, tasks, .. })) = StandIn::from_bytes(string)
+    else {
         return Err(damaged());
     };
     let entry = Entry::resolve(builder).map_err(|_| damaged())?;

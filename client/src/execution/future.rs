@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use allhands_executor::tasks::AwaitGuard;
 use serde::de::DeserializeOwned;
 
-use super::outcome::{wait_error_kind, pending_outcome};
+use super::outcome::{pending_outcome, wait_error_kind};
 use super::{Execution, delivery};
 use crate::error::TaskError;
 
@@ -39,7 +39,9 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
             match delivery::is_polled() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
-                Err(error) => return Poll::Ready(Err(of.untyped.task_error(wait_error_kind(error)))),
+                Err(error) => {
+                    return Poll::Ready(Err(of.untyped.task_error(wait_error_kind(error))));
+                }
             }
         }
         let before = Arc::as_ptr(of.untyped.promise());

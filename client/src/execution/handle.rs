@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use allhands_calls::promise::referenced;
-use allhands_calls::promise::{PromiseParams, Promise};
+use allhands_calls::promise::{Promise, PromiseParams};
 use allhands_common::execution::Awaited;
 use allhands_common::id::ClusterId;
 use serde::de::{Error as _, SeqAccess, Visitor};
@@ -28,7 +28,8 @@ impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let promise = self.untyped.dependency_promise();
         referenced::record_handle(promise);
-        serializer.serialize_newtype_struct(NAME, &Bytes(&write(promise.awaited(), promise.cluster())))
+        serializer
+            .serialize_newtype_struct(NAME, &Bytes(&write(promise.awaited(), promise.cluster())))
     }
 }
 

@@ -14,7 +14,7 @@ use allhands_executor::tasks::{AwaitGuard, TaskCallError};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
-use super::outcome::{block_until, wait_error_kind, unfinished};
+use super::outcome::{block_until, unfinished, wait_error_kind};
 use super::{Execution, delivery};
 use crate::cluster::Cluster;
 use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
@@ -136,7 +136,8 @@ impl WaitCursor {
             return unfinished(executions);
         }
         let is_open = |execution: &&Execution<R>| execution.untyped.promise().settled().is_none();
-        self.first_open += executions[self.first_open..].iter().take_while(|one| !is_open(one)).count();
+        self.first_open +=
+            executions[self.first_open..].iter().take_while(|one| !is_open(one)).count();
         let open = executions[self.first_open..].iter().filter(is_open).take(BLOCKED_ON_MAX);
         open.map(|execution| execution.untyped.promise().awaited()).collect()
     }
@@ -257,7 +258,8 @@ impl<R> AsCompleted<R> {
 
     /// Updates the display after a result was taken.
     fn show(&mut self, failed: bool) {
-        let (done, left) = ((self.executions.len() - self.remaining.count) as u64, self.remaining.count);
+        let (done, left) =
+            ((self.executions.len() - self.remaining.count) as u64, self.remaining.count);
         self.failed += u64::from(failed);
         if left == 0 {
             self.display.take().into_iter().for_each(|display| display.finish(done, self.failed));
@@ -353,7 +355,9 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
         match delivery::is_polled() {
             Ok(true) => {
                 if self.awaiting.is_none() {
-                    self.awaiting = delivery::register_await(self.executions.iter().map(|one| one.untyped.promise()));
+                    self.awaiting = delivery::register_await(
+                        self.executions.iter().map(|one| one.untyped.promise()),
+                    );
                 }
                 Poll::Pending
             }

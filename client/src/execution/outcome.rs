@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{FetchedValue, Outcome, Promise, ResultReference, ReturnType, Settled};
+use allhands_calls::promise::{
+    FetchedValue, Outcome, Promise, ResultReference, ReturnType, Settled,
+};
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
-use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::resident::Resident;
@@ -87,9 +89,10 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
         )));
     };
     let value = match promise.poll_large(reference, waker)? {
-        Ok(FetchedValue::Stored(blob, _)) => {
-            blob.map(0..blob.manifest().bytes()).map(OutcomeBytes::Mapped).map_err(|error| error.to_string())
-        }
+        Ok(FetchedValue::Stored(blob, _)) => blob
+            .map(0..blob.manifest().bytes())
+            .map(OutcomeBytes::Mapped)
+            .map_err(|error| error.to_string()),
         Ok(FetchedValue::Lent(mapping)) => Ok(OutcomeBytes::Lent(Arc::clone(mapping))),
         Ok(FetchedValue::Bytes(bytes)) => Ok(OutcomeBytes::InMemory(bytes.clone())),
         Err(why) => Err(why.clone()),
@@ -131,7 +134,9 @@ pub(super) fn wait_error_kind(error: TaskCallError) -> TaskErrorKind {
         | TaskCallError::UnknownTask
         | TaskCallError::Ended
         | TaskCallError::TooManyCalls
-        | TaskCallError::NoThread => TaskErrorKind::Cluster(Arc::new(delivery::in_task_error(error))),
+        | TaskCallError::NoThread => {
+            TaskErrorKind::Cluster(Arc::new(delivery::in_task_error(error)))
+        }
     }
 }
 
@@ -139,7 +144,9 @@ pub(super) fn wait_error_kind(error: TaskCallError) -> TaskErrorKind {
 fn end_error_kind(end: &BatchEnd) -> TaskErrorKind {
     match (end, error_of_end(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
-        (BatchEnd::Complete { rest: Some(failed) }, None) => TaskErrorKind::Ended(failed.cause.clone()),
+        (BatchEnd::Complete { rest: Some(failed) }, None) => {
+            TaskErrorKind::Ended(failed.cause.clone())
+        }
         (_, None) => undecodable(
             "the cluster reported the task as finished, but sent no result; this is a bug in \
              allhands",
@@ -190,7 +197,10 @@ fn certainly_differ(one: &str, other: &str) -> bool {
 }
 
 /// Describes the mismatch between a function's return type and `R`, if there certainly is one.
-fn type_mismatch(ReturnType { name, shape }: &ReturnType, expected: &ExpectedType) -> Option<String> {
+fn type_mismatch(
+    ReturnType { name, shape }: &ReturnType,
+    expected: &ExpectedType,
+) -> Option<String> {
     let wanted = expected.name;
     if certainly_differ(name, wanted) {
         return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
@@ -357,7 +367,10 @@ impl UntypedExecution {
                         _ => None,
                     };
                     let error = self.task_error(TaskErrorKind::Ended(cause));
-                    error.with_attempt(worker, attempt, tries).with_worker_name(name).with_stack(stack)
+                    error
+                        .with_attempt(worker, attempt, tries)
+                        .with_worker_name(name)
+                        .with_stack(stack)
                 }
                 Err(error) => self.task_error(undecodable(error)),
             },
@@ -447,10 +460,15 @@ mod tests {
             arrays,
             error: None,
         }));
-        let same = Execution::<before::Point>::from_untyped(UntypedExecution::from_promise(&promise)).result().unwrap();
+        let same =
+            Execution::<before::Point>::from_untyped(UntypedExecution::from_promise(&promise))
+                .result()
+                .unwrap();
         assert_eq!((same.x, same.y), (1, 2));
-        let error =
-            Execution::<Point>::from_untyped(UntypedExecution::from_promise(&promise)).result().unwrap_err().to_string();
+        let error = Execution::<Point>::from_untyped(UntypedExecution::from_promise(&promise))
+            .result()
+            .unwrap_err()
+            .to_string();
         let both = format!(
             "the task returns `{name}`, but its result is read as `{}`",
             std::any::type_name::<Point>()
@@ -461,9 +479,14 @@ mod tests {
     #[test]
     fn result_type_check_accepts_different_names_if_either_type_is_user_defined() {
         let vec = "alloc::vec::Vec<u64>";
-        assert!(certainly_differ("u64", "f64") && certainly_differ(vec, "alloc::vec::Vec<(u32, i8)>"));
+        assert!(
+            certainly_differ("u64", "f64") && certainly_differ(vec, "alloc::vec::Vec<(u32, i8)>")
+        );
         assert!(!certainly_differ(vec, vec));
         assert!(!certainly_differ("theirs::Point", "ours::Point"), "they may be the same");
-        assert!(!certainly_differ("u64", "ours::Number") && !certainly_differ("alloc::vec::Vec<theirs::P>", vec));
+        assert!(
+            !certainly_differ("u64", "ours::Number")
+                && !certainly_differ("alloc::vec::Vec<theirs::P>", vec)
+        );
     }
 }

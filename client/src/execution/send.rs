@@ -70,11 +70,15 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     let name =
         call.function_name().map_err(|source| into_error(Reason::Function { index: 0, source }))?;
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
-    let mut prepared =
-        PreparedCall::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(into_error)?;
+    let mut prepared = PreparedCall::new(call, cluster, offloader, &KeepAlives::default(), None)
+        .map_err(into_error)?;
     let chunk_needs = prepared.chunk_needs.take().filter(|_| !prepared.keep_alives.is_empty());
     let submission = Submission {
-        key: &BatchKey { entry: call.entry, patch: call.patch().cloned(), moment: SnapshotId::now() },
+        key: &BatchKey {
+            entry: call.entry,
+            patch: call.patch().cloned(),
+            moment: SnapshotId::now(),
+        },
         function: Some(call.entry),
         codec: call.codec().byte(),
         tag: argument_tag(0, prepared.stand_ins()),

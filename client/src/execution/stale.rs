@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use allhands_calls::arrays::mapping;
-use allhands_calls::promise::{PromiseParams, Promise, Settled};
+use allhands_calls::promise::{Promise, PromiseParams, Settled};
 use allhands_common::segment::DONE;
 use allhands_executor as executor;
 
@@ -66,8 +66,12 @@ impl UntypedExecution {
                 (call.entry.result.fits)(codec, value.bytes())
             })
         {
-            let again = self.destination().and_then(|destination| recompute(call, destination.as_ref()).ok());
-            _ = recheck.repeated.set(again.map_or_else(|| self.no_session_promise(), |again| again.original));
+            let again = self
+                .destination()
+                .and_then(|destination| recompute(call, destination.as_ref()).ok());
+            _ = recheck
+                .repeated
+                .set(again.map_or_else(|| self.no_session_promise(), |again| again.original));
         }
         recheck.repeated.get().is_some()
     }
@@ -93,7 +97,9 @@ impl UntypedExecution {
 
     /// Whether `lookup` finds nothing in the cache, so that this build computes the result.
     fn is_cache_miss(&self, lookup: &Call) -> bool {
-        let Some(Ok(found)) = self.destination().map(|destination| send(lookup, destination.as_ref())) else {
+        let Some(Ok(found)) =
+            self.destination().map(|destination| send(lookup, destination.as_ref()))
+        else {
             return false;
         };
         Self::from_promise(&found).wait_end(None);

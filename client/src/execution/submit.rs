@@ -10,10 +10,10 @@ use super::send::{into_error, send};
 use super::stale::StaleCheck;
 use super::{Execution, UntypedExecution, cache_hit};
 use crate::cluster::Cluster;
+use crate::env_settings;
 use crate::error::{Reason, Result, unknown};
 use crate::function::call::{Call, inherited_inputs};
 use crate::function::delayed::Delayed;
-use crate::env_settings;
 use crate::payload::Codec;
 
 impl<R: DeserializeOwned> Delayed<R> {
@@ -124,7 +124,10 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExec
     call.validate(on);
     let recheck = StaleCheck::for_call(&call);
     if executor::is_executor() {
-        return Ok(UntypedExecution { recheck, ..UntypedExecution::new(send(&call, None)?, ClusterRef::none()) });
+        return Ok(UntypedExecution {
+            recheck,
+            ..UntypedExecution::new(send(&call, None)?, ClusterRef::none())
+        });
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
     let submitted = match cache_hit::look_up(call, &cluster) {

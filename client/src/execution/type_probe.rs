@@ -129,7 +129,10 @@ impl<'de> EnumAccess<'de> for Probe {
     type Error = ProbeResult;
     type Variant = Self;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), ProbeResult> {
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        self,
+        seed: V,
+    ) -> Result<(V::Value, Self), ProbeResult> {
         let first: U32Deserializer<ProbeResult> = 0u32.into_deserializer();
         Ok((seed.deserialize(first)?, self))
     }
@@ -142,7 +145,10 @@ impl<'de> VariantAccess<'de> for Probe {
         Err(PLAIN_VALUE)
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ProbeResult> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(
+        self,
+        seed: T,
+    ) -> Result<T::Value, ProbeResult> {
         seed.deserialize(Self { in_result: true })
     }
 

@@ -145,14 +145,20 @@ impl Call {
         if let Err(error) = put(&mut writer) {
             return self.set_encode_error(&error);
         }
-        if let Err(error) = key::write(self.entry, cached, referenced::argument_mask(), put, arguments) {
+        if let Err(error) =
+            key::write(self.entry, cached, referenced::argument_mask(), put, arguments)
+        {
             self.extra.get_or_insert_default().error = Some(error);
         }
     }
 
     /// Records what the arguments refer to.
     #[cold]
-    fn set_references(&mut self, named: Vec<handles::ReferencedArray>, needs: Vec<ReferencedExecution>) {
+    fn set_references(
+        &mut self,
+        named: Vec<handles::ReferencedArray>,
+        needs: Vec<ReferencedExecution>,
+    ) {
         let waits = self.entry.task().map_or(0, |task| task.wait);
         let extra = self.extra.get_or_insert_default();
         (extra.arrays, extra.dependencies) = (named, apply_wait_mask(needs, waits));
@@ -190,7 +196,9 @@ impl Call {
             None => Some(key::from_encoded(self.entry, &cached, &self.arguments)?),
         };
         self.patch_mut().cached = Some(cached);
-        self.arguments.set_key(key.map(change)).map_err(|error| argument_error(self.entry, 0, &error))
+        self.arguments
+            .set_key(key.map(change))
+            .map_err(|error| argument_error(self.entry, 0, &error))
     }
 
     /// Mixes the call's inputs other than its arguments into its cache key.
@@ -219,7 +227,10 @@ impl Call {
 
     /// A call that ends with the cached result of this one, or with no bytes if there is none. It needs no worker.
     pub(crate) fn lookup(&self) -> Option<Self> {
-        let mut lookup = Self::with_arguments(entry::identity(), Arguments::from_encoded(self.codec(), &[]).ok()?);
+        let mut lookup = Self::with_arguments(
+            entry::identity(),
+            Arguments::from_encoded(self.codec(), &[]).ok()?,
+        );
         lookup.set_digest(self.arguments.key()?);
         let options = BatchOptions { cache_step: Some(CacheStep::Find), ..BatchOptions::default() };
         let patch = lookup.patch_mut();
@@ -358,7 +369,10 @@ fn argument_error(entry: &'static Entry, position: u8, cause: &dyn Display) -> A
 }
 
 /// Makes the call wait for the executions in those arguments whose bit is set in `waits`.
-pub(super) fn apply_wait_mask(mut needs: Vec<ReferencedExecution>, waits: u8) -> Vec<ReferencedExecution> {
+pub(super) fn apply_wait_mask(
+    mut needs: Vec<ReferencedExecution>,
+    waits: u8,
+) -> Vec<ReferencedExecution> {
     for named in &mut needs {
         if named.need == DependencyKind::Handle && waits & 1 << named.place != 0 {
             named.need = DependencyKind::End;

@@ -13,7 +13,7 @@ use allhands_common::caching::CacheKey;
 use allhands_common::policy::Policy;
 use serde::de::DeserializeOwned;
 
-use crate::function::call::{Call, CallOptions, MemorySettings, Patch, CallSource};
+use crate::function::call::{Call, CallOptions, CallSource, MemorySettings, Patch};
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
 use crate::function::registry::state_of;

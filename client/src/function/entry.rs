@@ -12,8 +12,8 @@
 //! re-creating a function of size zero.
 #![expect(unsafe_code, reason = "reads the program's own records; see each block")]
 
-pub(crate) mod extension;
 mod builtin;
+pub(crate) mod extension;
 mod result;
 
 use std::any::{Any, TypeId, type_name};
@@ -25,7 +25,7 @@ use std::sync::{Arc, LazyLock};
 
 use allhands_calls::promise;
 use allhands_common::function::FunctionName;
-use allhands_executor::program::{FutureConstructor, Callable};
+use allhands_executor::program::{Callable, FutureConstructor};
 use thiserror::Error;
 
 use crate::error::NotInExecutable;
@@ -420,7 +420,8 @@ impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
     fn call(codec: Codec, strings: &[&[u8]], _: &mut Vec<u8>) -> CallStatus {
         // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one. It is inhabited: the only way to this code, `for_predicate`, was given a value. It is `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
-        let should_retry = predicate::parse_failure(strings).and_then(|judged| predicate.judge(codec, judged));
+        let should_retry =
+            predicate::parse_failure(strings).and_then(|judged| predicate.judge(codec, judged));
         match should_retry {
             // A failure that cannot be decoded is retried.
             Some(true) | None => CallStatus::Done,
@@ -435,7 +436,9 @@ pub(crate) const fn for_predicate<R, F: RetryWhen<R, K>, K>(_predicate: &F) -> P
 }
 
 /// The entry of a predicate, for `#[task]`, which knows only the function's return type `O`.
-pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(predicate: &F) -> Predicate {
+pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(
+    predicate: &F,
+) -> Predicate {
     for_predicate::<O::Value, F, K>(predicate)
 }
 

@@ -37,14 +37,17 @@ impl Backend {
     /// The backend for a call with `options`. Its outcomes go to `inbox`.
     pub(super) fn open(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
         if executor::is_executor() {
-            options.check_in_task().map_err(|wrong| RunError::new(wrong, PartialOutcomes::default()))?;
+            options
+                .check_in_task()
+                .map_err(|wrong| RunError::new(wrong, PartialOutcomes::default()))?;
             return Ok(Self { carrier: caller_of(None).open(inbox), cluster: None });
         }
         let cluster = match &options.cluster {
             Some(cluster) => cluster.clone(),
             None => Cluster::from_env()?,
         };
-        let cluster = if options.run_name().is_some() { cluster.for_named_runs()? } else { cluster };
+        let cluster =
+            if options.run_name().is_some() { cluster.for_named_runs()? } else { cluster };
         Ok(Self { carrier: caller_of(Some(&cluster)).open(inbox), cluster: Some(cluster) })
     }
 
@@ -94,7 +97,11 @@ impl Run {
     }
 
     /// Waits until the condition `wanted` is met, or `timeout` has passed. May return early.
-    pub(crate) fn wait(&self, wanted: WaitCondition, timeout: Option<Duration>) -> MutexGuard<'_, InboxState> {
+    pub(crate) fn wait(
+        &self,
+        wanted: WaitCondition,
+        timeout: Option<Duration>,
+    ) -> MutexGuard<'_, InboxState> {
         Arc::clone(&self.backend.carrier).wait(&self.inbox, wanted, timeout)
     }
 

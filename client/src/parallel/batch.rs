@@ -190,7 +190,9 @@ impl<R, M: OnError> Future for Collected<R, M> {
             return Poll::Ready(Err(already_awaited_error()));
         };
         Poll::Ready(match batch.stage {
-            Stage::Sent(outcomes, decoder) => collect_sent::<R, M>(*outcomes, decoder, batch.display),
+            Stage::Sent(outcomes, decoder) => {
+                collect_sent::<R, M>(*outcomes, decoder, batch.display)
+            }
             Stage::RanInline(at, outcomes) => collect_inline::<R, M>(at, outcomes),
         })
     }
@@ -207,7 +209,9 @@ impl<R, M: OnError> Stream for Batch<R, M> {
         let next = match stage {
             Stage::Sent(outcomes, decoder) => loop {
                 outcomes.run.show_progress(display);
-                if let (Some((index, read)), value) = decoder.with_decode(|decode| outcomes.next(decode)) {
+                if let (Some((index, read)), value) =
+                    decoder.with_decode(|decode| outcomes.next(decode))
+                {
                     break Some((index, result_of(read, value)));
                 }
                 if outcomes.is_done() {

@@ -116,7 +116,8 @@ impl Run {
         if !self.cached.has_stale_checks {
             return;
         }
-        let arrived = ArrivedSegment { part, range, outcomes: outcomes.clone(), arguments: Vec::new() };
+        let arrived =
+            ArrivedSegment { part, range, outcomes: outcomes.clone(), arguments: Vec::new() };
         let (batch, mut stale_checks) = (&self.parts[part as usize], self.cached.stale_checks());
         let rows = batch.indices.rows(range.start..range.end);
         for (row, index) in rows.iter().flat_map(|run| run.rows()) {
@@ -138,7 +139,10 @@ impl Run {
                 let number = Some(self.inbox.call_number());
                 call.patch_mut().base =
                     Some(Arc::new(ParallelOptions::new(call_options, options, number)));
-                stale_checks.insert(index, StaleCheck::Resubmitted(recompute(*call, self.backend.cluster())));
+                stale_checks.insert(
+                    index,
+                    StaleCheck::Resubmitted(recompute(*call, self.backend.cluster())),
+                );
             }
         }
     }
@@ -150,7 +154,9 @@ impl Run {
         index: usize,
         decode: Decode<'_>,
     ) -> Option<Result<(), TaskErrorKind>> {
-        let StaleCheck::Resubmitted(again) = self.cached.stale_checks().remove(&index)? else { return None };
+        let StaleCheck::Resubmitted(again) = self.cached.stale_checks().remove(&index)? else {
+            return None;
+        };
         let not_sent = |error| RunError::new(Reason::Cluster(error), PartialOutcomes::default());
         Some(match again {
             Ok(again) => again.wait_decode(decode).map_err(|error| error.kind().clone()),

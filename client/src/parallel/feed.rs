@@ -54,7 +54,11 @@ impl<M: OnError> Parallel<M> {
                 open.0.set_ready_calls(index + 1);
             }
         });
-        Feed { parallel: self.clone(), gate, calls: ReceivedCalls { receiver, thread: Some(thread) } }
+        Feed {
+            parallel: self.clone(),
+            gate,
+            calls: ReceivedCalls { receiver, thread: Some(thread) },
+        }
     }
 }
 

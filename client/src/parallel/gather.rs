@@ -5,10 +5,10 @@
 
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 
-use super::run_error;
 use super::inline::{DoneSegments, Inline};
 use super::intake::Intake;
 use super::run::{AppendStatus, Plan, Run};
+use super::run_error;
 use super::sink::Sink;
 use super::stream::Outcomes;
 use crate::error::{Reason, RunError, TaskError};
@@ -111,7 +111,8 @@ impl Gather {
     fn wait(&mut self, wanted: WaitCondition) {
         let (Target::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         loop {
-            let mail = run.wait(wanted, self.display.as_ref().map(ProgressDisplay::until_next_update));
+            let mail =
+                run.wait(wanted, self.display.as_ref().map(ProgressDisplay::until_next_update));
             let is_met = mail.can_stop_waiting(wanted, run.inbox.rules());
             drop(mail);
             run.show_progress(&mut self.display);
@@ -335,8 +336,13 @@ enum RowSource<'a> {
 }
 
 /// Reads all outcomes in the order of the call. `arrived` is sorted by part and range.
-fn read_in_order(run: &Run, arrived: &[ArrivedSegment], sink: &mut dyn Sink) -> Result<(), TaskError> {
-    let (mut pieces, mut arrived) = (Vec::<(IndexRun, RowSource<'_>)>::new(), arrived.iter().peekable());
+fn read_in_order(
+    run: &Run,
+    arrived: &[ArrivedSegment],
+    sink: &mut dyn Sink,
+) -> Result<(), TaskError> {
+    let (mut pieces, mut arrived) =
+        (Vec::<(IndexRun, RowSource<'_>)>::new(), arrived.iter().peekable());
     for (part, batch) in (0..).zip(&run.parts) {
         let mut task = 0;
         loop {
@@ -370,7 +376,9 @@ fn read_in_order(run: &Run, arrived: &[ArrivedSegment], sink: &mut dyn Sink) -> 
                 RowSource::Segment(arrived) => {
                     run.read(arrived, row, index, &mut |codec, bytes| sink.push_value(codec, bytes))
                 }
-                RowSource::Missing { part, task } => Err(run.missing_outcome_error(part, task + row)),
+                RowSource::Missing { part, task } => {
+                    Err(run.missing_outcome_error(part, task + row))
+                }
             };
             read.or_else(|error| sink.push_error(error))?;
         }

@@ -44,7 +44,9 @@ impl Groups {
 
     /// Starts the next group.
     pub(super) fn next(&mut self) {
-        self.size = (self.end / 2).clamp(FIRST_GROUP_SIZE.min(self.max_size), self.max_size).next_multiple_of(self.multiple_of);
+        self.size = (self.end / 2)
+            .clamp(FIRST_GROUP_SIZE.min(self.max_size), self.max_size)
+            .next_multiple_of(self.multiple_of);
         self.end += self.size;
     }
 }

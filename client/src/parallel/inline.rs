@@ -17,7 +17,7 @@ use allhands_common::id::BatchId;
 use allhands_common::limit::SEGMENT_BYTES_TARGET;
 use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, ERROR, FAILED, Segment, SegmentBuilder};
-use allhands_executor::{predicates, panics};
+use allhands_executor::{panics, predicates};
 use bytes::Bytes;
 
 use super::Options;
@@ -98,9 +98,9 @@ impl Inline {
                 // Inline calls are not forwarded: a returned execution is the value.
                 Ok(status @ (CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_))) => {
                     let failed = self.errors_count && status == CallStatus::Failed;
-                    return Ok(self
-                        .read(call.codec(), failed, decode)
-                        .map_err(|kind| self.error(&call, index, kind).with_attempt(None, None, tries)));
+                    return Ok(self.read(call.codec(), failed, decode).map_err(|kind| {
+                        self.error(&call, index, kind).with_attempt(None, None, tries)
+                    }));
                 }
                 Ok(CallStatus::Stored) => unreachable!("an interpreter runs no call inline"),
                 Ok(CallStatus::BadArgument { position, message }) => {
@@ -112,7 +112,12 @@ impl Inline {
                     ));
                 }
                 Ok(CallStatus::BadResult { message }) => {
-                    return Ok(self.fail_with_cause(&call, index, Cause::BadResult { message }, tries));
+                    return Ok(self.fail_with_cause(
+                        &call,
+                        index,
+                        Cause::BadResult { message },
+                        tries,
+                    ));
                 }
                 Err(cause) => return Ok(self.fail_with_cause(&call, index, cause, tries)),
             }
@@ -138,10 +143,15 @@ impl Inline {
         run.appended = 1;
         given?;
         run.seal();
-        while !run.wait(WaitCondition::End, None).can_stop_waiting(WaitCondition::End, run.inbox.rules()) {}
+        while !run
+            .wait(WaitCondition::End, None)
+            .can_stop_waiting(WaitCondition::End, run.inbox.rules())
+        {}
         run.cluster_error().map_or(Ok(()), |error| Err(Reason::Cluster(error)))?;
         let arrived = std::mem::take(&mut run.inbox.state().arrived);
-        let Some(arrived) = arrived.front() else { return Ok(Err(run.missing_outcome_error(0, 0))) };
+        let Some(arrived) = arrived.front() else {
+            return Ok(Err(run.missing_outcome_error(0, 0)));
+        };
         arrays.clear();
         run.recompute_stale(0, arrived.range, &arrived.outcomes);
         let read = run.read(arrived, 0, index, &mut |codec, bytes| {
@@ -153,14 +163,11 @@ impl Inline {
     }
 
     /// Whether the call's `retry_when` predicate, if any, allows another try.
-    fn may_retry(
-        &self,
-        call: &Call,
-        policy: &Policy,
-        status: &Result<CallStatus, Cause>,
-    ) -> bool {
+    fn may_retry(&self, call: &Call, policy: &Policy, status: &Result<CallStatus, Cause>) -> bool {
         let when = policy.retry_when.and_then(|name| Entry::resolve(name).ok());
-        when.is_none_or(|when| !predicates::declines_retry(when.call(), call.codec(), status, &self.last_result))
+        when.is_none_or(|when| {
+            !predicates::declines_retry(when.call(), call.codec(), status, &self.last_result)
+        })
     }
 
     fn call(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
@@ -195,7 +202,12 @@ impl Inline {
         self.arrays = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
-            Some(recurs) => predicates::apply_recurrence(recurs.call(), call.codec(), status??, &mut self.last_result),
+            Some(recurs) => predicates::apply_recurrence(
+                recurs.call(),
+                call.codec(),
+                status??,
+                &mut self.last_result,
+            ),
             None => status?,
         }
     }
@@ -249,7 +261,9 @@ impl DoneSegments {
 
     /// Appends a task's value.
     pub(super) fn push(&mut self, codec: Codec, value: &[u8], named: &[Arc<Mapping>]) {
-        if self.open_segment.codec() != codec.byte() || self.open_segment.bytes() >= SEGMENT_BYTES_TARGET {
+        if self.open_segment.codec() != codec.byte()
+            || self.open_segment.bytes() >= SEGMENT_BYTES_TARGET
+        {
             self.close_segment();
             self.open_segment = SegmentBuilder::new(codec.byte());
         }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use allhands_calls::inbox::ArrivedSegment;
 use futures_util::Stream;
 
-use super::run_error;
 use super::gate::Gate;
 use super::inline::Inline;
 use super::intake::Intake;
 use super::run::{AppendStatus, Plan, Run};
-use super::stream::{ReadOutcome, IndexedOutcome, call_failed};
+use super::run_error;
+use super::stream::{IndexedOutcome, ReadOutcome, call_failed};
 use super::untyped::UntypedRun;
 use super::window::ReadAhead;
 use crate::error::{Reason, RunError, TaskError};
@@ -200,7 +200,11 @@ impl Reader {
     }
 
     /// Advances as far as possible without waiting.
-    fn step(&mut self, source: &mut dyn CallSource, decode: Decode<'_>) -> Poll<Option<IndexedOutcome>> {
+    fn step(
+        &mut self,
+        source: &mut dyn CallSource,
+        decode: Decode<'_>,
+    ) -> Poll<Option<IndexedOutcome>> {
         Poll::Ready(match &mut self.engine {
             Engine::Failed(error) => error.take().map(|error| (0, Err(call_failed(0, *error)))),
             Engine::Inline(_) if !self.calls.is_ready() => return Poll::Pending,
@@ -303,7 +307,9 @@ impl ClusterEngine {
             return Poll::Ready(Some((index, Err(run.unsent_error(index)))));
         }
         let refused = self.send_error.take();
-        Poll::Ready(refused.map(|reason| (run.appended, Err(call_failed(run.appended, run_error(reason))))))
+        Poll::Ready(
+            refused.map(|reason| (run.appended, Err(call_failed(run.appended, run_error(reason))))),
+        )
     }
 
     /// Sends calls until the window is full. Returns `true` if it has stopped before that, because outcomes have arrived.
@@ -325,11 +331,14 @@ impl ClusterEngine {
                 return false;
             };
             let unsent = if self.run.outcomes.run.needs_lookup(&next) {
-                self.run
-                    .append_after_lookup(next, &mut || calls.is_ready().then(|| calls.next(source))?)
+                self.run.append_after_lookup(next, &mut || {
+                    calls.is_ready().then(|| calls.next(source))?
+                })
             } else {
                 let last = self.run.appended() == 0 && calls.remaining(source) == Some(0);
-                self.run.append_call(&mut next, last).map(|added| usize::from(added == AppendStatus::Stopped))
+                self.run
+                    .append_call(&mut next, last)
+                    .map(|added| usize::from(added == AppendStatus::Stopped))
             };
             match unsent {
                 Ok(unsent) => self.unsent += unsent,

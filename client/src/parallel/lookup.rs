@@ -25,12 +25,16 @@ impl Run {
     #[inline]
     pub(super) fn needs_lookup(&mut self, call: &Call) -> bool {
         let keys = self.keys.as_mut().zip(self.backend.cluster());
-        call.active_validation().is_some() || keys.is_some_and(|(keys, cluster)| keys.previous.may_exist(cluster))
+        call.active_validation().is_some()
+            || keys.is_some_and(|(keys, cluster)| keys.previous.may_exist(cluster))
     }
 
     /// Sends `call` without waiting for the cache. If the run is named, an earlier result is counted later.
     #[inline]
-    pub(super) fn append_without_lookup(&mut self, call: &mut Call) -> Result<AppendStatus, Reason> {
+    pub(super) fn append_without_lookup(
+        &mut self,
+        call: &mut Call,
+    ) -> Result<AppendStatus, Reason> {
         self.complete_key(call, self.appended)?;
         if let (Some(keys), Some(cluster)) = (&mut self.keys, self.backend.cluster()) {
             keys.previous.count_later(call, cluster);

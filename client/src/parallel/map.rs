@@ -42,7 +42,11 @@ pub(super) fn share<C: Referent + ?Sized>(
 }
 
 /// Builds the `MapContext` to send. An encoded `context` above `max_nbytes` is stored, and replaced by its handle.
-fn store_if_large(options: &Options, mut context: Bytes, canonical: Vec<u8>) -> Result<MapContext, RunError> {
+fn store_if_large(
+    options: &Options,
+    mut context: Bytes,
+    canonical: Vec<u8>,
+) -> Result<MapContext, RunError> {
     if context.len() > options.max_nbytes.unwrap_or(CALL_BYTES_MAX) && !options.runs_inline() {
         context = store_context(&context, options.cluster.as_ref())?;
     }
@@ -66,7 +70,8 @@ fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeErro
 fn canonical_form(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError> {
     let mut bytes = Vec::new();
     if options.run_name().is_some() {
-        context(Codec::Canonical, &mut bytes).map_err(|source| run_error(Reason::Context { source }))?;
+        context(Codec::Canonical, &mut bytes)
+            .map_err(|source| run_error(Reason::Context { source }))?;
     }
     Ok(bytes)
 }

@@ -16,10 +16,10 @@ use allhands_executor as executor;
 use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
+use crate::env_settings;
 use crate::error::Reason;
 use crate::function::call::{CallOptions, CallResources, InputsDigest, check_group, millis};
-use crate::env_settings;
-use crate::progress::{Callback, ProgressDisplay, Progress};
+use crate::progress::{Callback, Progress, ProgressDisplay};
 
 /// How many tasks an executor gets at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -222,7 +222,9 @@ impl Options {
             ));
         }
         if self.resume.as_ref().is_some_and(|name| check_group(name).is_err()) {
-            return Err(Reason::InvalidOption("the name passed to `resume` must be 1 to 128 bytes long"));
+            return Err(Reason::InvalidOption(
+                "the name passed to `resume` must be 1 to 128 bytes long",
+            ));
         }
         if stop_after == Some(0) {
             return Err(Reason::InvalidOption(

@@ -4,8 +4,8 @@
 use allhands_calls::arrays::mapping::map_encoded_reference;
 use allhands_calls::inbox::{ArrivedSegment, PendingSegment};
 use allhands_calls::promise::error_text_of;
-use allhands_common::codec;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{
@@ -47,9 +47,9 @@ impl Run {
     ) -> Result<(), TaskError> {
         let outcomes = &arrived.outcomes;
         let read = match (outcomes.value(row), Codec::from_byte(outcomes.codec())) {
-            (Some((DONE | FAILED, bytes)), Some(codec)) => {
-                outcomes.while_decoding(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
-            }
+            (Some((DONE | FAILED, bytes)), Some(codec)) => outcomes
+                .while_decoding(|| decode(codec, bytes))
+                .map_err(|error| undecodable(&error)),
             (Some((FORWARDED, bytes)), Some(codec)) => {
                 decode(codec, bytes.get(TASK_ID_BYTES..).unwrap_or_default())
                     .map_err(|error| undecodable(&error))
@@ -72,10 +72,15 @@ impl Run {
         reference: &[u8],
     ) -> Result<(), TaskErrorKind> {
         let mut decode = |bytes: &[u8]| {
-            arrived.outcomes.while_decoding(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
+            arrived
+                .outcomes
+                .while_decoding(|| decode(codec, bytes))
+                .map_err(|error| undecodable(&error))
         };
         if self.backend.is_task() {
-            return decode(map_encoded_reference(reference).map_err(TaskErrorKind::Ended)?.mapped_bytes());
+            return decode(
+                map_encoded_reference(reference).map_err(TaskErrorKind::Ended)?.mapped_bytes(),
+            );
         }
         decode(&arrived.outcomes.map_stored(reference).map_err(|error| undecodable(&error))?)
     }
@@ -136,7 +141,13 @@ impl Run {
     }
 
     #[cold]
-    fn error(&self, arrived: &ArrivedSegment, row: u32, index: usize, kind: TaskErrorKind) -> TaskError {
+    fn error(
+        &self,
+        arrived: &ArrivedSegment,
+        row: u32,
+        index: usize,
+        kind: TaskErrorKind,
+    ) -> TaskError {
         let task = arrived.range.start + row;
         let pending = arrived.arguments.iter().find(|pending| pending.range.contains(task));
         self.task_error(arrived.part, task, index, pending, kind)

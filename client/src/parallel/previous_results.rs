@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use allhands_common::caching::{
-    CacheResponse, CacheKey, CacheRequest, CachedFunction, Caching, RUN_PREFIX,
+    CacheKey, CacheRequest, CacheResponse, CachedFunction, Caching, RUN_PREFIX,
 };
 use allhands_session::notice::notice;
 use allhands_session::program;
@@ -152,13 +152,24 @@ impl PreviousResults {
             };
             let is_unique = functions.iter().filter(is_alike).count() == 1;
             let version = version.split('#').next().unwrap_or_default().to_owned();
-            let cached =
-                CacheSettings::for_named_run(&self.run_name, self.keep_ms, function.clone(), version, &self.shared_digest);
+            let cached = CacheSettings::for_named_run(
+                &self.run_name,
+                self.keep_ms,
+                function.clone(),
+                version,
+                &self.shared_digest,
+            );
             // A killed program may have recorded no time.
             let is_expired =
                 listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.keep_ms;
             let (listing, cached) = (listed.clone(), Arc::new(cached));
-            self.other_builds.push(OtherBuild { listing, cached, is_unique, is_expired, reused: 0 });
+            self.other_builds.push(OtherBuild {
+                listing,
+                cached,
+                is_unique,
+                is_expired,
+                reused: 0,
+            });
         }
         more > 0 || !functions.is_empty()
     }
@@ -195,7 +206,9 @@ impl PreviousResults {
         on_reuse: &mut dyn FnMut(&KeyedCall<'_>),
     ) -> Result<(), Reason> {
         let any_build = self.any_build_setting()?;
-        calls.retain(|it| it.call.arguments.key().is_some() && it.call.cache_read_settings().is_some());
+        calls.retain(|it| {
+            it.call.arguments.key().is_some() && it.call.cache_read_settings().is_some()
+        });
         let keys = calls.iter().filter_map(|it| it.call.arguments.key()).collect();
         let (mut ages, all) = (self.ages(keys, cluster)?.into_iter(), calls.len());
         calls.retain(|_| ages.next().flatten().is_none());
@@ -203,9 +216,12 @@ impl PreviousResults {
 
         // For each call with results of other builds: the best of them, which is the newest of a unique function.
         let mut best = BTreeMap::new();
-        for (number, other) in self.other_builds.iter().enumerate().filter(|_| any_build == Some(true)) {
+        for (number, other) in
+            self.other_builds.iter().enumerate().filter(|_| any_build == Some(true))
+        {
             let candidates = calls.iter().enumerate();
-            let keys: Vec<_> = candidates.filter_map(|(at, it)| Some((at, other.key(it)?))).collect();
+            let keys: Vec<_> =
+                candidates.filter_map(|(at, it)| Some((at, other.key(it)?))).collect();
             let ages = self.ages(keys.iter().map(|(_, key)| *key).collect(), cluster)?;
             for ((at, key), age) in keys.into_iter().zip(ages) {
                 let Some(age) = age else { continue };
@@ -258,7 +274,10 @@ impl PreviousResults {
         if self.missing == 1
             && any_build.is_none()
             && self.other_builds.iter().any(|it| !it.is_expired)
-            && NOTIFIED_RUNS.lock().unwrap_or_else(PoisonError::into_inner).insert(self.run_name.clone())
+            && NOTIFIED_RUNS
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(self.run_name.clone())
         {
             notice(format_args!(
                 "run `{}`: not using {}. If your changes do not affect them, start the program \
@@ -286,7 +305,9 @@ impl PreviousResults {
     /// Tells the user, once, how many of the run's `calls` have reused a result.
     pub(super) fn report(&mut self, calls: usize) {
         let (mut reused, mut origins) = (std::mem::take(&mut self.reused), String::new());
-        for OtherBuild { listing, reused: theirs, .. } in self.other_builds.iter().filter(|it| it.reused > 0) {
+        for OtherBuild { listing, reused: theirs, .. } in
+            self.other_builds.iter().filter(|it| it.reused > 0)
+        {
             reused += theirs;
             _ = write!(origins, ", {theirs} from {} of another build", listing.function);
         }
@@ -309,7 +330,8 @@ impl PreviousResults {
                     self.run_name,
                     self.describe_other_builds(|other| !other.is_unique)
                 ));
-            } else if origins.is_empty() && self.other_builds.iter().any(|other| !other.is_expired) {
+            } else if origins.is_empty() && self.other_builds.iter().any(|other| !other.is_expired)
+            {
                 notice(format_args!(
                     "run `{}`: no call matches the {}. The function's path, the arguments, the \
                      context, the directory, `env` and `files` must be the same",

@@ -35,7 +35,8 @@ fn occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
 
 /// Returns a suffix for the version: nothing for the first function of a name in a run, `#2` for the second, and so on. The closures in a function share one name, and their line numbers change, so another build tells them apart by the order of their first calls.
 fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
-    static OFFSETS_BY_NAME: Mutex<BTreeMap<(String, String), Vec<u64>>> = Mutex::new(BTreeMap::new());
+    static OFFSETS_BY_NAME: Mutex<BTreeMap<(String, String), Vec<u64>>> =
+        Mutex::new(BTreeMap::new());
     let mut used = OFFSETS_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
     let used = used.entry((run.to_owned(), plain_name(function).to_owned())).or_default();
     if !used.contains(&offset) {
@@ -140,8 +141,13 @@ impl RunKeys {
                         (format!("{build}+{:x}", name.offset), rank)
                     }
                 };
-                let mut cached =
-                    CacheSettings::for_named_run(&self.name, self.keep_ms, function, version, &self.shared_digest);
+                let mut cached = CacheSettings::for_named_run(
+                    &self.name,
+                    self.keep_ms,
+                    function,
+                    version,
+                    &self.shared_digest,
+                );
                 cached.caching.version.push_str(&rank);
                 let cached = Arc::new(cached);
                 Arc::clone(&self.last_settings.insert((entry, label.clone(), cached)).2)

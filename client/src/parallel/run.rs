@@ -173,7 +173,8 @@ impl Run {
         batch_options.env.extend(cached.env_variable().map_err(unreadable)?);
         batch_options.env.splice(..0, environment::executor_variables(is_remote));
         let name = options.name.clone();
-        let defaults = Arc::new(PartDefaults { call_options, options: batch_options, name, shared });
+        let defaults =
+            Arc::new(PartDefaults { call_options, options: batch_options, name, shared });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
         expected_total.iter_mut().for_each(|planned| planned.set(None));
         Ok(Self {
@@ -270,7 +271,11 @@ impl Run {
 
     /// As [`append`](Self::append), after [`complete_key`](Self::complete_key).
     #[inline]
-    pub(super) fn append_keyed(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, Reason> {
+    pub(super) fn append_keyed(
+        &mut self,
+        call: &mut Call,
+        last: bool,
+    ) -> Result<AppendStatus, Reason> {
         let target = match self.last_plain {
             Some(target) if ptr::eq(target.entry, call.entry) && call.patch().is_none() => target,
             _ => self.find_target(call)?,
@@ -301,13 +306,20 @@ impl Run {
 
     /// Adds a task that has large arguments, or refers to arrays or executions.
     #[cold]
-    fn append_with_data(&mut self, call: &Call, target: Target, last: bool) -> Result<AppendStatus, Reason> {
+    fn append_with_data(
+        &mut self,
+        call: &Call,
+        target: Target,
+        last: bool,
+    ) -> Result<AppendStatus, Reason> {
         let (cluster, index) = (self.backend.cluster(), Some(self.appended));
         // Consecutive calls often use slices of the same array, which is provided only once.
         let mut prepared =
             PreparedCall::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
         let mut held = std::mem::take(&mut prepared.keep_alives);
-        held.extend(call.dependencies().iter().map(|named| Arc::clone(&named.promise) as KeepAlive));
+        held.extend(
+            call.dependencies().iter().map(|named| Arc::clone(&named.promise) as KeepAlive),
+        );
         if let Some(maps) = prepared.chunk_needs.take() {
             self.parts[target.part].outbox.set_next_needs(maps, held.clone());
         }
@@ -315,8 +327,16 @@ impl Run {
             self.keep_alives.keep(self.appended, held);
         }
         let tag = argument_tag(target.function, prepared.stand_ins());
-        let bytes = (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_WEIGHT_DIVISOR);
-        Ok(self.push(call.codec(), target, tag, bytes, (prepared.strings(), call.dependencies()), last))
+        let bytes =
+            (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_WEIGHT_DIVISOR);
+        Ok(self.push(
+            call.codec(),
+            target,
+            tag,
+            bytes,
+            (prepared.strings(), call.dependencies()),
+            last,
+        ))
     }
 
     #[inline]
@@ -422,7 +442,10 @@ impl Run {
         let outbox = Outbox::new(spec, self.defaults.shared.context.clone(), inbox, number);
         let (data, named) = (self.backend.data(), &self.defaults.shared.arrays);
         if let Some(data) = data {
-            named.iter().try_for_each(|named| data.provide(&named.mapping)).map_err(cluster_reason)?;
+            named
+                .iter()
+                .try_for_each(|named| data.provide(&named.mapping))
+                .map_err(cluster_reason)?;
         }
         let data_plane = data.and_then(SessionBlobs::data_plane);
         if let Some(data_plane) = data_plane {
@@ -573,12 +596,18 @@ impl Run {
     }
 
     /// Collects the finished outcomes for the call's error.
-    pub(super) fn partial_results(&self, arrived: impl IntoIterator<Item = ArrivedSegment>) -> PartialOutcomes {
+    pub(super) fn partial_results(
+        &self,
+        arrived: impl IntoIterator<Item = ArrivedSegment>,
+    ) -> PartialOutcomes {
         let segment = |arrived: ArrivedSegment| {
             let indices = &self.parts[arrived.part as usize].indices;
             (indices.rows(arrived.range.start..arrived.range.end), arrived.outcomes)
         };
-        PartialOutcomes { tasks: self.appended, segments: arrived.into_iter().map(segment).collect() }
+        PartialOutcomes {
+            tasks: self.appended,
+            segments: arrived.into_iter().map(segment).collect(),
+        }
     }
 }
 

@@ -19,7 +19,10 @@ use crate::payload::Decode;
 pub(super) type IndexedOutcome = (usize, Result<(), TaskError>);
 
 /// Reads one outcome.
-pub(super) trait ReadOutcome: FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError> {}
+pub(super) trait ReadOutcome:
+    FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError>
+{
+}
 
 impl<F: FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError>> ReadOutcome for F {}
 
@@ -220,7 +223,10 @@ impl Outcomes {
         missing.pop();
         self.taken += 1;
         self.run.keep_alives.release(index);
-        let error = self.run.cluster_failure(index).unwrap_or_else(|| self.run.missing_outcome_error(part, task));
+        let error = self
+            .run
+            .cluster_failure(index)
+            .unwrap_or_else(|| self.run.missing_outcome_error(part, task));
         Some((index, Err(error)))
     }
 

@@ -59,7 +59,11 @@ impl UntypedRun {
     pub(crate) fn open(options: &Options, ahead: ReadAhead) -> Result<Self, RunError> {
         options.check(None).map_err(run_error)?;
         let shared = MapContext::default();
-        Self::from_plan(Plan { options, stop_after: None, errors_count: false, shared }, ahead, false)
+        Self::from_plan(
+            Plan { options, stop_after: None, errors_count: false, shared },
+            ahead,
+            false,
+        )
     }
 
     pub(super) fn from_plan(
@@ -152,7 +156,10 @@ impl UntypedRun {
     #[inline]
     pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
         self.outcomes.run.set_defaults(&call.part.defaults);
-        if self.is_sealed || self.append_without_lookup(&mut call.call).map_err(run_error)? == AppendStatus::Stopped {
+        if self.is_sealed
+            || self.append_without_lookup(&mut call.call).map_err(run_error)?
+                == AppendStatus::Stopped
+        {
             self.refused.end += 1;
         }
         Ok(())
@@ -165,7 +172,8 @@ impl UntypedRun {
     pub fn append_string(&mut self, part: &Part, string: &[u8]) -> Result<(), RunError> {
         let run = &mut self.outcomes.run;
         run.set_defaults(&part.defaults);
-        if !self.is_sealed && run.append_string(part.entry, string) == Some(AppendStatus::Accepted) {
+        if !self.is_sealed && run.append_string(part.entry, string) == Some(AppendStatus::Accepted)
+        {
             self.after_append(AppendStatus::Accepted);
             return Ok(());
         }
@@ -178,7 +186,11 @@ impl UntypedRun {
     }
 
     #[inline]
-    pub(super) fn append_call(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, Reason> {
+    pub(super) fn append_call(
+        &mut self,
+        call: &mut Call,
+        last: bool,
+    ) -> Result<AppendStatus, Reason> {
         self.outcomes.run.append(call, last).inspect(|added| self.after_append(*added))
     }
 
@@ -194,7 +206,8 @@ impl UntypedRun {
         more: &mut dyn FnMut() -> Option<Call>,
     ) -> Result<usize, Reason> {
         let room = self.room();
-        let unsent = self.outcomes.run.append_after_lookup(first, room, WaitCondition::Outcome, more)?;
+        let unsent =
+            self.outcomes.run.append_after_lookup(first, room, WaitCondition::Outcome, more)?;
         self.after_append(if unsent > 0 { AppendStatus::Stopped } else { AppendStatus::Accepted });
         Ok(unsent)
     }
@@ -233,13 +246,16 @@ impl UntypedRun {
         &mut self,
         mut take: impl FnMut(&[u8], MapValue<'_>),
     ) -> Option<(usize, Result<(), TaskError>)> {
-        let sent = self.outcomes.next_with(&mut |run: &Run, arrived: &ArrivedSegment, row, index| {
-            run.read(arrived, row, index, &mut |_, bytes| {
-                let shape = || vec![bytes.len()];
-                take(bytes, &|| Some(SharedMut::from_map(run.map_stored(arrived, row)?, shape())));
-                Ok(())
-            })
-        });
+        let sent =
+            self.outcomes.next_with(&mut |run: &Run, arrived: &ArrivedSegment, row, index| {
+                run.read(arrived, row, index, &mut |_, bytes| {
+                    let shape = || vec![bytes.len()];
+                    take(bytes, &|| {
+                        Some(SharedMut::from_map(run.map_stored(arrived, row)?, shape()))
+                    });
+                    Ok(())
+                })
+            });
         sent.or_else(|| self.read_refused())
     }
 
@@ -259,7 +275,8 @@ impl UntypedRun {
     pub fn wait(&mut self, timeout: Option<Duration>) -> bool {
         self.prepare_wait();
         let run = &self.outcomes.run;
-        run.wait(WaitCondition::Outcome, timeout).can_stop_waiting(WaitCondition::Outcome, run.inbox.rules())
+        run.wait(WaitCondition::Outcome, timeout)
+            .can_stop_waiting(WaitCondition::Outcome, run.inbox.rules())
     }
 
     /// Registers `waker` for when there is something to read. Returns `false` if there is already.

@@ -104,12 +104,14 @@ impl Window {
         self.tasks = self.tasks.max(initial);
         if grows {
             self.grow(outcomes.taken, usable as u32, run.backend.round_trip());
-            let fitting_results = usize::try_from(self.disk_budget / outcomes.largest_bytes.max(1)).unwrap_or(usize::MAX);
+            let fitting_results = usize::try_from(self.disk_budget / outcomes.largest_bytes.max(1))
+                .unwrap_or(usize::MAX);
             self.tasks = self.tasks.min(fitting_results.max(1));
         }
         self.min_tasks = if run.backend.is_task() { 1 } else { usable + 1 };
         let mail = run.inbox.state();
-        self.is_at_byte_limit = outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
+        self.is_at_byte_limit =
+            outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
     }
 
     /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
@@ -117,7 +119,8 @@ impl Window {
         if taken < self.lap_end {
             return;
         }
-        let lap_of = |range| Duration::from_millis(LAP_RANGES * range) + LAP_ROUND_TRIPS * round_trip;
+        let lap_of =
+            |range| Duration::from_millis(LAP_RANGES * range) + LAP_ROUND_TRIPS * round_trip;
         let (now, fast) = (Instant::now(), lap_of(range_ms(slots)));
         if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.starved) {
             let factor = match lap {

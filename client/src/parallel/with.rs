@@ -8,7 +8,7 @@ use super::run::MapContext;
 use super::{FailFast, OnError, Parallel};
 use crate::error::{Result, RunError, TryError};
 use crate::function::delayed::Delayed;
-use crate::function::items::{WrapperOf, Decoded, Form, Items, Lent, Referent, calls, entry_of};
+use crate::function::items::{Decoded, Form, Items, Lent, Referent, WrapperOf, calls, entry_of};
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
 /// The size of a `fold` task is the number of earlier items divided by this. Thus a small input still makes many tasks, and a large one makes relatively few.
@@ -149,7 +149,9 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     where
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
-        let join = combiner_entry::<WrapperOf<G>, R, _>(move |a, b| in_context(|context| g(context, a, b)));
+        let join = combiner_entry::<WrapperOf<G>, R, _>(move |a, b| {
+            in_context(|context| g(context, a, b))
+        });
         Tree::new(&self.parallel, self.share()?)?.reduce(calls, join)
     }
 

@@ -164,14 +164,17 @@ pub(super) fn get_or_encode(
     value: &dyn Any,
     encode: Encode<'_>,
 ) -> Result<Option<Arc<LargeArgument>>, EncodeError> {
-    let Some(recognised) = recognise(value).filter(|recognised| recognised.bytes >= CACHED_BYTES_MIN) else {
+    let Some(recognised) =
+        recognise(value).filter(|recognised| recognised.bytes >= CACHED_BYTES_MIN)
+    else {
         return Ok(None);
     };
     let key = (recognised.address, value.type_id(), codec);
     let mut written = ENCODED.lock().unwrap_or_else(PoisonError::into_inner);
     written.retain(|(_, argument)| argument.strong_count() > 0);
     let is_for_key = codec == Codec::Canonical;
-    let matches_key = |other: &Key| *other == key || is_for_key && (other.0, other.1) == (key.0, key.1);
+    let matches_key =
+        |other: &Key| *other == key || is_for_key && (other.0, other.1) == (key.0, key.1);
     let found = written.iter().find(|(other, _)| matches_key(other));
     if let Some(argument) = found.and_then(|(_, argument)| argument.upgrade()) {
         return Ok(Some(argument));
@@ -224,7 +227,8 @@ pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError>
 
 #[cold]
 fn read_blob<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
-    if let Some(value) = find_decoded(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
+    if let Some(value) =
+        find_decoded(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
     {
         return Ok(*value);
     }
@@ -234,7 +238,11 @@ fn read_blob<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, 
 }
 
 /// Another handle on the value of type `kind` that was decoded from `content`.
-fn find_decoded(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn Any + Send + Sync>> {
+fn find_decoded(
+    content: Content,
+    codec: Codec,
+    kind: TypeId,
+) -> Option<Box<dyn Any + Send + Sync>> {
     let mut all = DECODED.lock().unwrap_or_else(PoisonError::into_inner);
     let at = all.iter().position(|read| read.matches(content, codec, kind))?;
     all[at..].rotate_left(1);

@@ -16,8 +16,8 @@ use allhands_os::buffer::allocate_buffer;
 use serde::Serialize;
 
 use super::Arg;
-use super::described::rows::{self, Row};
 use super::arc_cache::{self, LargeArgument};
+use super::described::rows::{self, Row};
 use super::{Codec, Encode, EncodeError, canonical, encoder, locks};
 
 /// The most arguments that a function may have.
@@ -126,7 +126,9 @@ fn encode_in_scratch(
     let mut scratch = SCRATCH.take();
     scratch.clear();
     preallocate(&mut scratch, size);
-    handles::recording(|| referenced::recording(place, || locks::while_sending(|| encode(codec, &mut scratch))))?;
+    handles::recording(|| {
+        referenced::recording(place, || locks::while_sending(|| encode(codec, &mut scratch)))
+    })?;
     if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_BYTES);
         buffer.heap = scratch;
@@ -383,7 +385,8 @@ impl<'a> ArgWriter<'a> {
                 return self.put_canonical(|out| canonical::encode_row(row.number, row.bytes, out));
             }
             (Some(row), Codec::Described) if self.is_moved && self.is_next_moved => {
-                return self.put_external(Arc::new(LargeArgument::placeholder(row.encoded_length())));
+                return self
+                    .put_external(Arc::new(LargeArgument::placeholder(row.encoded_length())));
             }
             _ => {}
         }
@@ -430,7 +433,11 @@ impl<'a> ArgWriter<'a> {
     }
 
     #[cold]
-    fn put_arc(&mut self, external: Arc<LargeArgument>, encode: Encode<'_>) -> Result<(), EncodeError> {
+    fn put_arc(
+        &mut self,
+        external: Arc<LargeArgument>,
+        encode: Encode<'_>,
+    ) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
             return self.put_canonical(|out| external.put_canonical(encode, out));
         }

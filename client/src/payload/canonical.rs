@@ -194,7 +194,8 @@ pub(super) fn encode_row(
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     let refused = |Refused(why)| EncodeError::new(number, &why);
-    let number = NumberType::from_type_name(number).ok_or_else(|| refused(Refused("no number".into())))?;
+    let number =
+        NumberType::from_type_name(number).ok_or_else(|| refused(Refused("no number".into())))?;
     array::hash_bytes(number, bytes)
         .and_then(|array| array.serialize(Canonical(out)))
         .map_err(refused)

@@ -19,19 +19,21 @@
 mod compare;
 mod depth;
 mod error;
+mod fallback;
 mod names;
 mod parse;
 mod positional;
 mod read;
-mod fallback;
 pub(super) mod rows;
 mod transcode;
 mod write;
 
 pub(super) use compare::is_same;
 pub(super) use depth::with_stack;
+pub(crate) use fallback::{
+    Echo, compact_form_is_lossy, decode, echo, register_echo, skip_fallbacks,
+};
 pub(super) use positional::decode as decode_bincode;
-pub(crate) use fallback::{Echo, decode, echo, skip_fallbacks, compact_form_is_lossy, register_echo};
 pub(super) use write::encode;
 
 /// The tag that precedes a value. Tags above 255 stand for layouts with high numbers, or are internal to the reader.

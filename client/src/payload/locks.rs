@@ -109,7 +109,10 @@ mod tests {
     fn locks_cells_and_atomics_are_recognised_behind_pointers() {
         assert!(has_interior_mutability(type_name::<&Arc<Mutex<Vec<u8>>>>()));
         assert!(has_interior_mutability(type_name::<Box<RwLock<u8>>>()));
-        assert!(has_interior_mutability(type_name::<RefCell<u8>>()) && has_interior_mutability(type_name::<AtomicBool>()));
+        assert!(
+            has_interior_mutability(type_name::<RefCell<u8>>())
+                && has_interior_mutability(type_name::<AtomicBool>())
+        );
         assert!(!has_interior_mutability(type_name::<Arc<Cell>>()), "a type of the user's");
         assert!(!has_interior_mutability(type_name::<PhantomData<Mutex<u8>>>()));
     }

@@ -76,7 +76,10 @@ fn byte_histogram(bytes: &[u8]) -> [usize; 256] {
 // Both libraries display their errors in `Debug` format, so these functions extract the plain message.
 
 #[cold]
-fn bincode_encode_error(type_name: &'static str, cause: bincode::error::EncodeError) -> EncodeError {
+fn bincode_encode_error(
+    type_name: &'static str,
+    cause: bincode::error::EncodeError,
+) -> EncodeError {
     match cause {
         bincode::error::EncodeError::OtherString(text) => EncodeError::new(type_name, &text),
         other => EncodeError::new(type_name, &other),
@@ -84,7 +87,10 @@ fn bincode_encode_error(type_name: &'static str, cause: bincode::error::EncodeEr
 }
 
 #[cold]
-fn cbor_decode_error(type_name: &'static str, cause: ciborium::de::Error<std::io::Error>) -> DecodeError {
+fn cbor_decode_error(
+    type_name: &'static str,
+    cause: ciborium::de::Error<std::io::Error>,
+) -> DecodeError {
     match cause {
         ciborium::de::Error::Semantic(_, text) => DecodeError::new(type_name, &text),
         other => DecodeError::new(type_name, &other),

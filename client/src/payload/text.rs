@@ -37,7 +37,10 @@ pub(crate) fn bytes_text(bytes: &[u8]) -> String {
 pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> String {
     let bytes = args.get(position).copied().unwrap_or_default();
     format_or_fallback(bytes, &|| {
-        Some(format_truncated(format_args!("{:?}", to_debug(&decode_argument::<T>(codec, bytes).ok()?))))
+        Some(format_truncated(format_args!(
+            "{:?}",
+            to_debug(&decode_argument::<T>(codec, bytes).ok()?)
+        )))
     })
 }
 
@@ -133,7 +136,8 @@ pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
         Some(StandIn::Blob(reference)) if stand_ins & 1 << place != 0 => {
             format!("a value of {} bytes", reference.bytes)
         }
-        Some(StandIn::Outcomes(filling)) if stand_ins & 1 << place != 0 => match &filling.tasks[..] {
+        Some(StandIn::Outcomes(filling)) if stand_ins & 1 << place != 0 => match &filling.tasks[..]
+        {
             [only] => format!("execution {only}"),
             all => format!("{} executions", all.len()),
         },

@@ -62,7 +62,11 @@ impl<'a> OffloadedArguments<'a> {
 
 impl Offloader {
     pub(crate) fn new(max_nbytes: Option<usize>) -> Self {
-        Self { threshold: max_nbytes.unwrap_or(usize::MAX), repeats: BTreeMap::new(), has_warned: false }
+        Self {
+            threshold: max_nbytes.unwrap_or(usize::MAX),
+            repeats: BTreeMap::new(),
+            has_warned: false,
+        }
     }
 
     /// A call whose arguments together are no larger than this needs no offloading.
@@ -79,8 +83,12 @@ impl Offloader {
         entry: &'static Entry,
     ) -> Result<OffloadedArguments<'a>> {
         let stand_ins = arguments.stand_ins();
-        let mut offloaded =
-            OffloadedArguments { strings: Vec::new(), stand_ins, stored_bytes: 0, keep_alives: Vec::new() };
+        let mut offloaded = OffloadedArguments {
+            strings: Vec::new(),
+            stand_ins,
+            stored_bytes: 0,
+            keep_alives: Vec::new(),
+        };
         for (place, string) in arguments.iter().enumerate() {
             let is_key = place == arguments.arity();
             if string.len() <= self.threshold || is_key || stand_ins & 1 << place != 0 {
@@ -91,7 +99,8 @@ impl Offloader {
             let (stored, is_new) = match shared {
                 Some(argument) => {
                     offloaded.keep_alives.push(argument.clone());
-                    argument.get_or_store(data.cluster(), |bytes| data.put_bytes(bytes).map(Arc::new))?
+                    argument
+                        .get_or_store(data.cluster(), |bytes| data.put_bytes(bytes).map(Arc::new))?
                 }
                 None => {
                     let stored = data.put_bytes(string)?;
@@ -111,7 +120,8 @@ impl Offloader {
 
     /// Counts an argument that was passed by value. Returns whether it is new.
     fn count_repeat(&mut self, reference: &BlobRef, entry: &'static Entry) -> bool {
-        if self.repeats.len() >= TRACKED_ARGUMENTS_MAX && !self.repeats.contains_key(&reference.id) {
+        if self.repeats.len() >= TRACKED_ARGUMENTS_MAX && !self.repeats.contains_key(&reference.id)
+        {
             return true;
         }
         let times = self.repeats.entry(reference.id).or_default();

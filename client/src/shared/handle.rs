@@ -12,7 +12,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{Shared, identity, size_of_element};
 use crate::error::{Error, ErrorKind, Result};
 use crate::function::into_arg::IntoArg;
-use crate::payload::{Arg, ArgWriter, EncodeError, canonical, skip_fallbacks, is_decoded_for_display, array_display_text};
+use crate::payload::{
+    Arg, ArgWriter, EncodeError, array_display_text, canonical, is_decoded_for_display,
+    skip_fallbacks,
+};
 
 /// The most axes of an array: more than any real use needs.
 const AXES_MAX: usize = 16;

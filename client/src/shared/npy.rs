@@ -98,9 +98,10 @@ impl Header {
         let size = self.dtype.num_bytes().unwrap_or(0) as u64;
         let wanted = (self.bytes.len() as u64).saturating_add(elements.saturating_mul(size));
         match there < wanted {
-            true => {
-                Err(file_error(path, format_args!("is truncated: it has {there} of {wanted} bytes")))
-            }
+            true => Err(file_error(
+                path,
+                format_args!("is truncated: it has {there} of {wanted} bytes"),
+            )),
             false => Ok(()),
         }
     }
@@ -241,7 +242,11 @@ impl<T: Number> Shared<[T]> {
                 ),
             )),
         }?;
-        if header.is_column_major() { flat.to_row_major(&header.shape) } else { flat.reshape(&header.shape) }
+        if header.is_column_major() {
+            flat.to_row_major(&header.shape)
+        } else {
+            flat.reshape(&header.shape)
+        }
     }
 }
 

@@ -136,7 +136,8 @@ fn shared_arrays_are_found_at_any_depth_in_the_arguments_of_a_call() {
     let ((_one, a), (_other, b)) = (numbers(8), numbers(9));
     let call =
         crate::delayed(total)(vec![Some(a.slice(0..2)), None, Some(b.clone()), Some(a.clone())], 1);
-    let named: Vec<_> = call.call.arrays().iter().map(|named| Arc::as_ptr(&named.mapping)).collect();
+    let named: Vec<_> =
+        call.call.arrays().iter().map(|named| Arc::as_ptr(&named.mapping)).collect();
     assert_eq!(named, [Arc::as_ptr(a.mapping()), Arc::as_ptr(b.mapping())]);
     let bytes: Vec<_> = call.call.arrays().iter().map(|named| named.bytes.clone()).collect();
     assert_eq!(bytes, [0..64, 0..72], "of `a` what both handles look at");

@@ -156,7 +156,9 @@ impl<T: Pod> ArrayWriter<T> {
             ))));
         }
         let mapping = match sink.ok_or_else(earlier_write_failed)? {
-            Sink::Worker(stream) => stream.finish().and_then(mapping::map_new_array).map_err(Error::blob)?,
+            Sink::Worker(stream) => {
+                stream.finish().and_then(mapping::map_new_array).map_err(Error::blob)?
+            }
             Sink::Local { pieces, stored } => {
                 // If this fails, the storing thread reports the cause.
                 _ = pieces.finish();

@@ -115,8 +115,10 @@ impl Place {
     /// The cache's files, which hold large results.
     fn blobs(&self) -> Vec<PathBuf> {
         let directory = std::fs::read_dir(self.directory.join("cache/blobs"));
-        directory
-            .map_or_else(|_| Vec::new(), |directory| directory.map(|file| file.unwrap().path()).collect())
+        directory.map_or_else(
+            |_| Vec::new(),
+            |directory| directory.map(|file| file.unwrap().path()).collect(),
+        )
     }
 }
 

@@ -15,10 +15,10 @@ use allhands_common::id::ClusterId;
 use allhands_common::policy::{BatchSpec, Function, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::calls::{caller, park};
-use allhands_executor::program::{FutureConstructor, CallFn, CallStatus, Callable, Codec, Program};
+use allhands_executor::program::{CallFn, CallStatus, Callable, Codec, FutureConstructor, Program};
 use allhands_executor::{enter_if_executor, is_executor};
 use allhands_session::EmbeddedConfig;
-use allhands_session::thread::{SessionTimeouts, ClusterLocation, random_id, start};
+use allhands_session::thread::{ClusterLocation, SessionTimeouts, random_id, start};
 use bytes::Bytes;
 
 const CODEC: Codec = Codec::Described;

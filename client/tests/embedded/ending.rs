@@ -153,7 +153,9 @@ fn environment_variable_sets_the_default_n_jobs() {
         }
         None => {
             let directory = tempfile::tempdir().unwrap();
-            ["one", "nonsense"].into_iter().for_each(|role| _ = again(test, role, directory.path()));
+            ["one", "nonsense"]
+                .into_iter()
+                .for_each(|role| _ = again(test, role, directory.path()));
         }
     }
 }
@@ -179,7 +181,8 @@ fn long_tmpdir_path_works_and_a_missing_tmpdir_is_reported() {
         }
         None => {
             let directory = tempfile::tempdir().unwrap();
-            let directory = directory.path().join("x".repeat(95 - directory.path().as_os_str().len()));
+            let directory =
+                directory.path().join("x".repeat(95 - directory.path().as_os_str().len()));
             fs::create_dir(&directory).unwrap();
             again(test, "works", &directory);
             again(test, "misses", Path::new("/nonexistent"));

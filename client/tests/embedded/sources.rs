@@ -102,7 +102,8 @@ fn fed_stream_leaves_its_thread_to_other_futures() {
     let mut responses = Parallel::new().feed(calls).run_unordered_async();
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
         for n in 0..3 {
-            let (response, ()) = tokio::join!(biased; responses.next(), async { ask.send(n).unwrap() });
+            let (response, ()) =
+                tokio::join!(biased; responses.next(), async { ask.send(n).unwrap() });
             assert_eq!(response.unwrap().1.unwrap(), n * 2);
         }
         drop(ask);

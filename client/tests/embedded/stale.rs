@@ -64,7 +64,8 @@ fn highs(cluster: Option<&Cluster>, counts: &Path) -> Result<Vec<Option<u32>>, F
 #[allhands::test]
 fn cached_result_of_a_changed_type_is_computed_again_once() {
     let (directory, counts) = file();
-    let cluster = Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
+    let cluster =
+        Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
     let both = || {
         let in_task = delayed(|counts: PathBuf| highs(None, &counts))(counts.clone());
         let in_task = cluster.submit(in_task).unwrap().result().unwrap().unwrap();
@@ -94,7 +95,8 @@ fn lossy(counts: &Path) -> Lossy {
 #[allhands::test]
 fn result_with_a_field_that_is_never_read_is_cached() {
     let (directory, counts) = file();
-    let cluster = Cluster::embedded().slots(1).cache(directory.path().join("cache")).start().unwrap();
+    let cluster =
+        Cluster::embedded().slots(1).cache(directory.path().join("cache")).start().unwrap();
     for _ in 0..2 {
         cluster.submit(lossy::delayed(&counts)).unwrap().result().unwrap();
     }
@@ -109,7 +111,8 @@ fn setting(path: &Path) -> String {
 #[allhands::test]
 fn variables_and_named_files_are_in_the_key_also_of_the_calls_of_tasks() {
     let (directory, path) = file();
-    let cluster = Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
+    let cluster =
+        Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
     let nested = |path: PathBuf| {
         let all = Parallel::new().run([setting::delayed(&path)]).unwrap();
         setting::call(&path).unwrap() + &all[0]

@@ -226,9 +226,11 @@ pub fn error_of_end(end: &BatchEnd) -> Option<Error> {
         BatchEnd::Expired => Kind::Expired,
         BatchEnd::Forgotten => Kind::CallForgotten,
         BatchEnd::Unreadable(reason) => Kind::Unreadable { reason: reason.clone() },
-        BatchEnd::Leaderless { waited, reached, fatal_error } => {
-            Kind::Leaderless { waited: *waited, reached: *reached, fatal_error: fatal_error.clone() }
-        }
+        BatchEnd::Leaderless { waited, reached, fatal_error } => Kind::Leaderless {
+            waited: *waited,
+            reached: *reached,
+            fatal_error: fatal_error.clone(),
+        },
         BatchEnd::Lost(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
         BatchEnd::Closed => Kind::Closed,
         BatchEnd::InTask(why) => Kind::InTask(why.clone()),

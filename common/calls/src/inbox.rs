@@ -100,13 +100,21 @@ pub enum WaitCondition {
 impl Inbox {
     pub fn new(rules: OutcomeRules, call: CallNumber) -> Self {
         let (has_arrivals, leaves_large_on_workers) = Default::default();
-        Self { state: Mutex::default(), condvar: Condvar::new(), rules, call, has_arrivals, leaves_large_on_workers }
+        Self {
+            state: Mutex::default(),
+            condvar: Condvar::new(),
+            rules,
+            call,
+            has_arrivals,
+            leaves_large_on_workers,
+        }
     }
 
     /// Whether outcomes have arrived since the last call.
     #[inline]
     pub fn take_arrival_flag(&self) -> bool {
-        self.has_arrivals.load(Ordering::Relaxed) && self.has_arrivals.swap(false, Ordering::Relaxed)
+        self.has_arrivals.load(Ordering::Relaxed)
+            && self.has_arrivals.swap(false, Ordering::Relaxed)
     }
 
     /// Sets whether large results stay on their workers, like arrays, for a caller that only passes them on.
@@ -139,7 +147,11 @@ impl Inbox {
     }
 
     /// Waits until the condition `wanted` is met, or `timeout` has passed. May return early.
-    pub fn wait(&self, wanted: WaitCondition, timeout: Option<Duration>) -> MutexGuard<'_, InboxState> {
+    pub fn wait(
+        &self,
+        wanted: WaitCondition,
+        timeout: Option<Duration>,
+    ) -> MutexGuard<'_, InboxState> {
         let mut state = self.state();
         if state.can_stop_waiting(wanted, self.rules) {
             return state;
@@ -199,7 +211,12 @@ impl Inbox {
         self.wake_if_met(state);
     }
 
-    fn add_outcomes(&self, part: u32, range: TaskRange, outcomes: Outcomes) -> MutexGuard<'_, InboxState> {
+    fn add_outcomes(
+        &self,
+        part: u32,
+        range: TaskRange,
+        outcomes: Outcomes,
+    ) -> MutexGuard<'_, InboxState> {
         let (mut failures, mut valueless) = (0, false);
         for (tag, tasks) in outcomes.runs() {
             valueless |= !is_value(tag);

@@ -105,7 +105,10 @@ mod tests {
         keep_alives.keep(4, vec![b.clone()]);
         keep_alives.keep(5, vec![a.clone()]);
         assert_eq!(keep_alives.0.len(), 3, "neighbours are one entry");
-        assert!(keep_alives.last_call_uses(&a) && !keep_alives.last_call_uses(&b), "of the last one");
+        assert!(
+            keep_alives.last_call_uses(&a) && !keep_alives.last_call_uses(&b),
+            "of the last one"
+        );
         assert_eq!((Arc::strong_count(&a), Arc::strong_count(&b)), (3, 2));
         assert_eq!((keep_alives.values_of(2).len(), keep_alives.values_of(3).len()), (1, 0));
         [4, 3, 1, 0].into_iter().for_each(|index| drop(keep_alives.release(index)));

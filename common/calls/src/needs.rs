@@ -6,7 +6,9 @@ use std::ops::Range;
 use allhands_common::blob::{BlobRef, chunks_of};
 use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, SegmentNeeds, PARTS_MAX, RUNS_MAX, Run};
+use allhands_common::wire::needs::{
+    BLOB_BYTES_MIN, BlobPart, PARTS_MAX, RUNS_MAX, Run, SegmentNeeds,
+};
 
 use crate::arrays::handles::ReferencedArray;
 

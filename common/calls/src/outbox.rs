@@ -224,8 +224,9 @@ impl Outbox {
         let state = self.state();
         let places = tasks.start as usize..tasks.end as usize;
         let places = if state.keep_alives.is_empty() { 0..0 } else { places };
-        let values =
-            places.flat_map(|place| state.keep_alives.values_of(place)).chain(&state.batch_keep_alives);
+        let values = places
+            .flat_map(|place| state.keep_alives.values_of(place))
+            .chain(&state.batch_keep_alives);
         let mappings = values.filter_map(|value| Arc::clone(value).downcast::<Mapping>().ok());
         handles::blob_refs(&mappings.collect::<Vec<_>>())
     }
@@ -294,7 +295,11 @@ impl Outbox {
         let mut state = self.state();
         state.consumed += segments;
         state.consumed_bytes += bytes;
-        if state.consumed_bytes >= NOTIFY_CONSUMED_BYTES { state.notify() } else { Notify::NotNeeded }
+        if state.consumed_bytes >= NOTIFY_CONSUMED_BYTES {
+            state.notify()
+        } else {
+            Notify::NotNeeded
+        }
     }
 
     /// Rejects further tasks, because none would run.

@@ -98,12 +98,14 @@ impl Outcomes {
     pub fn weight(&self) -> usize {
         let stored = self.stored.iter().filter_map(LargeResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
-        self.segment.bytes().len() + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_WEIGHT_DIVISOR
+        self.segment.bytes().len()
+            + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_WEIGHT_DIVISOR
     }
 
     /// Wraps a segment, and takes over its large results with `claim`.
     pub fn claimed(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
-        let claimed = large_result_rows(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
+        let claimed =
+            large_result_rows(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
         let stored = claimed.map(LargeResult::Claimed).collect();
         Self { segment, stored, arrays: Vec::new() }
     }

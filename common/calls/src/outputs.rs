@@ -19,8 +19,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::outputs::{Contents, Entry, Outputs};
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 
 use crate::arrays::mapping::Mapping;
@@ -169,7 +169,9 @@ impl OutputReceiver {
     fn check_conflict(&mut self, task: TaskId, path: &Path, contents: Contents) -> io::Result<()> {
         // The calls of a task were made no earlier than that task was.
         let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);
-        let Some(&WrittenFile { digest, at, by }) = self.written.get(&path_key(path)) else { return Ok(()) };
+        let Some(&WrittenFile { digest, at, by }) = self.written.get(&path_key(path)) else {
+            return Ok(());
+        };
         if at <= called || by == task || digest == contents.digest {
             return Ok(());
         }

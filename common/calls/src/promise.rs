@@ -3,8 +3,8 @@
 //! A promise is settled once, by its *home*: the [`OutcomeSource`] that it belongs to. Waiting registers a [`Waiter`]; nothing polls. The handles of this process on one task share a promise, or have promises that share one request. Dropping the last handle drops the promise and notifies its home.
 
 pub mod referenced;
-pub mod wait_cell;
 pub mod signal;
+pub mod wait_cell;
 
 use std::any::Any;
 use std::fmt;
@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
-use allhands_common::blob::BlobRef;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{ClusterId, TaskId};
 use allhands_common::resident::Resident;
@@ -188,8 +188,17 @@ pub struct PromiseParams {
 
 impl Promise {
     pub fn new(params: PromiseParams) -> Arc<Self> {
-        let PromiseParams { awaited, cluster, home, function, returns, origin, flattens, counted, will_arrive } =
-            params;
+        let PromiseParams {
+            awaited,
+            cluster,
+            home,
+            function,
+            returns,
+            origin,
+            flattens,
+            counted,
+            will_arrive,
+        } = params;
         Arc::new(Self {
             subject: Subject::Task(awaited),
             cluster,
@@ -328,7 +337,11 @@ impl Promise {
 
 impl Promise {
     /// Returns the outcome's large result `reference`, or registers `waker` and returns `None`. The first call starts the fetch.
-    pub fn poll_large(self: &Arc<Self>, reference: ResultReference, waker: &Waker) -> Option<&FetchResult> {
+    pub fn poll_large(
+        self: &Arc<Self>,
+        reference: ResultReference,
+        waker: &Waker,
+    ) -> Option<&FetchResult> {
         let mut first = false;
         let fetched = self.fetched.get_or_init(|| {
             first = true;
@@ -351,8 +364,9 @@ impl Promise {
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        let is_requested =
-            !self.counted && self.will_arrive.load(Ordering::Relaxed) && self.settled.get().is_none();
+        let is_requested = !self.counted
+            && self.will_arrive.load(Ordering::Relaxed)
+            && self.settled.get().is_none();
         if let Subject::Task(of) = self.subject {
             if self.counted {
                 self.home.release(of.task);

@@ -37,7 +37,12 @@ pub struct Submission<'a> {
 
 impl<'a> Submission<'a> {
     /// A call whose arguments refer to nothing.
-    pub const fn new(key: &'a dyn BatchingKey, codec: u8, tag: u16, strings: &'a [&'a [u8]]) -> Self {
+    pub const fn new(
+        key: &'a dyn BatchingKey,
+        codec: u8,
+        tag: u16,
+        strings: &'a [&'a [u8]],
+    ) -> Self {
         Self {
             key,
             codec,

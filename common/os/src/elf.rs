@@ -155,7 +155,8 @@ impl<'a> DynamicSection<'a> {
         if file.get(4..6) != Some(&[2, 1]) {
             return Err(ElfError::Unsupported);
         }
-        let mut this = Self { file, loads: Vec::new(), entries_offset: 0, entry_count: 0, strings_offset: 0 };
+        let mut this =
+            Self { file, loads: Vec::new(), entries_offset: 0, entry_count: 0, strings_offset: 0 };
         let (table, size) = (this.checked_offset(this.u64(32)?)?, usize::from(this.u16(54)?));
         for number in 0..usize::from(this.u16(56)?) {
             let header = table + number * size;

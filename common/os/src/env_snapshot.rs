@@ -50,7 +50,8 @@ fn snapshots() -> Option<MutexGuard<'static, Snapshots>> {
 
 /// Enables [`SnapshotId::now`]. An interpreter does not call this, because it sends its changes with each call.
 pub fn enable() {
-    SNAPSHOTS.get_or_init(|| Mutex::new(Snapshots { initial: variables(), ..Snapshots::default() }));
+    SNAPSHOTS
+        .get_or_init(|| Mutex::new(Snapshots { initial: variables(), ..Snapshots::default() }));
 }
 
 /// Whether [`enable`] was called.

@@ -36,5 +36,7 @@ pub fn is_shared(directory: &Path) -> bool {
 /// Whether `path` is in a system directory, such as `/etc` or `/usr`. This does not allocate.
 pub fn is_system_path(path: &Path) -> bool {
     let top = ["/bin", "/dev", "/etc", "/lib", "/lib64", "/proc", "/run", "/sbin", "/sys", "/usr"];
-    top.iter().chain(&["/var/cache", "/var/lib", "/var/run"]).any(|directory| path.starts_with(directory))
+    top.iter()
+        .chain(&["/var/cache", "/var/lib", "/var/run"])
+        .any(|directory| path.starts_with(directory))
 }

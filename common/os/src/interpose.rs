@@ -22,7 +22,8 @@ const DT_RELASZ: usize = 8;
 const DT_JMPREL: usize = 23;
 
 /// The kinds of relocations that fill a slot: `GLOB_DAT` and `JUMP_SLOT`.
-const SLOT_RELOCATIONS: [u32; 2] = if cfg!(target_arch = "aarch64") { [1025, 1026] } else { [6, 7] };
+const SLOT_RELOCATIONS: [u32; 2] =
+    if cfg!(target_arch = "aarch64") { [1025, 1026] } else { [6, 7] };
 
 /// A function of the C library, and the one to call in its place.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +64,8 @@ struct Object<'a> {
 /// # Safety
 /// Each replacement must accept the arguments of the function that it replaces, and have its effect.
 pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut RedirectState) {
-    for Replacement { name, original, .. } in replacements.iter().filter(|_| state.loader_counts.is_none())
+    for Replacement { name, original, .. } in
+        replacements.iter().filter(|_| state.loader_counts.is_none())
     {
         // SAFETY: the name ends with a zero byte.
         let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
@@ -71,12 +73,16 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
         // SAFETY: this only forgets the error for a name that the library lacks.
         unsafe { libc::dlerror() };
     }
-    while let Some(changes) = loader_counts().filter(|changes| Some(*changes) != state.loader_counts) {
+    while let Some(changes) =
+        loader_counts().filter(|changes| Some(*changes) != state.loader_counts)
+    {
         // The loader lists an object before it has filled its slots. This waits for a `dlopen` on another thread.
         // SAFETY: the record is valid for writing.
         unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
         // A new object may have the address of a removed one.
-        state.redirected_bases.retain(|_| state.loader_counts.is_some_and(|(_, removed)| removed == changes.1));
+        state
+            .redirected_bases
+            .retain(|_| state.loader_counts.is_some_and(|(_, removed)| removed == changes.1));
         for_each_object(|info| {
             let (base, count) = (info.dlpi_addr as usize, info.dlpi_phnum.into());
             let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;

@@ -13,32 +13,32 @@
 //!
 //! Only `abort_message`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `interpose`, `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
 
+pub mod abort_message;
 pub mod blocked;
+pub mod buffer;
 pub mod c_output;
 pub mod cell;
 pub mod children;
 pub mod command_line;
 pub mod disk;
 pub mod elf;
+pub mod env_snapshot;
+pub mod fd_passing;
 pub mod file_system;
 pub mod futexes;
 pub mod glibc;
 pub mod hex;
 mod interpose;
 pub mod journal;
-pub mod abort_message;
 pub mod loaded;
 pub mod lock;
 pub mod machine;
-pub mod env_snapshot;
 pub mod observe;
 pub mod open_files;
 pub mod own_threads;
-pub mod fd_passing;
 pub mod printer;
 pub mod priority;
 pub mod proc;
-pub mod buffer;
 pub mod stack;
 pub mod variables;
 pub mod view;

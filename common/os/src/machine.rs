@@ -139,7 +139,10 @@ fn read_text(file: &Path) -> String {
 }
 
 fn own_limit_files() -> Vec<PathBuf> {
-    limit_files(&read_text("/proc/self/cgroup".as_ref()), &read_text("/proc/self/mountinfo".as_ref()))
+    limit_files(
+        &read_text("/proc/self/cgroup".as_ref()),
+        &read_text("/proc/self/mountinfo".as_ref()),
+    )
 }
 
 /// The allocation of this process's Slurm job.
@@ -187,7 +190,9 @@ fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
         // Groups above the mount's root are not visible.
         let inner = Path::new(path).strip_prefix(mount.root).ok();
         let inner = inner.filter(|inner| !inner.starts_with("..")).unwrap_or_else(|| Path::new(""));
-        files.extend(inner.ancestors().map(|group| Path::new(mount.mount_point).join(group).join(file)));
+        files.extend(
+            inner.ancestors().map(|group| Path::new(mount.mount_point).join(group).join(file)),
+        );
     }
     files
 }
@@ -262,7 +267,8 @@ mod tests {
             })
         };
         let read = |files: &[&str]| {
-            let status = MemoryGauge { limit_files: files.iter().map(Into::into).collect() }.read_with(text);
+            let status =
+                MemoryGauge { limit_files: files.iter().map(Into::into).collect() }.read_with(text);
             (status.total_bytes, status.free_bytes)
         };
         assert_eq!(read(&["/2/a/memory.max"]), (8192, 6144));

@@ -138,14 +138,21 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
         c"popen" c"system" => Shape::Shell,
     ];
     replacements.retain(|replacement| with_files || replacement.is_for_own_object);
-    let observation = OBSERVATION.get_or_init(|| Observation { observer, replacements, redirected: Mutex::default() });
+    let observation = OBSERVATION.get_or_init(|| Observation {
+        observer,
+        replacements,
+        redirected: Mutex::default(),
+    });
     observe_new_libraries();
     observation.redirected.lock().is_ok_and(|redirected| redirected.slots_written > 0)
 }
 
 /// Extends the observation to libraries that were loaded since the last call. This is cheap if there are none.
 pub fn observe_new_libraries() {
-    let Some(observation) = OBSERVATION.get().filter(|_| !cfg!(target_feature = "crt-static")) else { return };
+    let Some(observation) = OBSERVATION.get().filter(|_| !cfg!(target_feature = "crt-static"))
+    else {
+        return;
+    };
     // A process may fork while another thread has the lock.
     if let Ok(mut redirected) = observation.redirected.try_lock() {
         // SAFETY: each replacement passes its arguments on to the original, and returns its result.
@@ -164,7 +171,8 @@ pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
 /// # Safety
 /// The arguments must be valid for the original, which must have this shape.
 unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
-    let observer = OBSERVATION.get().filter(|_| !IS_UNOBSERVED.get()).map(|observation| observation.observer);
+    let observer =
+        OBSERVATION.get().filter(|_| !IS_UNOBSERVED.get()).map(|observation| observation.observer);
     if let Some(observer) = observer {
         // SAFETY: as the caller has promised.
         unobserved(|| unsafe { report(shape, arguments, observer) });
@@ -179,7 +187,9 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
         (Shape::Load, _) if result != 0 => observe_new_libraries(),
         (Shape::Variable, Some(observer)) if result == 0 => {
             // SAFETY: `getenv` has read this name.
-            unsafe { c_string(a) }.into_iter().for_each(|it| unobserved(|| observer(Call::ReadsUnsetVariable(it))));
+            unsafe { c_string(a) }
+                .into_iter()
+                .for_each(|it| unobserved(|| observer(Call::ReadsUnsetVariable(it))));
         }
         _ => {}
     }
@@ -240,11 +250,17 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             let all = all.take_while(|it| *it != 0).filter_map(|it| unsafe { c_string(it) });
             let mut is_code = false;
             for argument in all {
-                observer(if is_code { Call::RunsCode(argument) } else { Call::PassesArgument(argument) });
+                observer(if is_code {
+                    Call::RunsCode(argument)
+                } else {
+                    Call::PassesArgument(argument)
+                });
                 is_code = matches!(argument, [b'-', b'c'] | [b'-', b'a'..=b'z', .., b'c']);
             }
         }
-        Shape::Shell => [Call::StartsCommand, Call::RunsCode(string(0)?)].into_iter().for_each(observer),
+        Shape::Shell => {
+            [Call::StartsCommand, Call::RunsCode(string(0)?)].into_iter().for_each(observer)
+        }
         Shape::Load => observer(Call::LoadsLibrary(string(0)?)),
         Shape::Variable => {}
     }

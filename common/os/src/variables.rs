@@ -9,7 +9,8 @@ use std::sync::LazyLock;
 use crate::proc;
 
 /// Where the kernel has put the variables with which this process was started.
-static INHERITED_ADDRESSES: LazyLock<Range<usize>> = LazyLock::new(|| proc::environment_range().unwrap_or(0..0));
+static INHERITED_ADDRESSES: LazyLock<Range<usize>> =
+    LazyLock::new(|| proc::environment_range().unwrap_or(0..0));
 
 /// Whether a worker keeps its own value of this variable, whatever the program does with it.
 pub fn is_machine_specific(name: &[u8]) -> bool {
@@ -57,14 +58,19 @@ pub(crate) fn addresses() -> Option<impl Iterator<Item = usize>> {
 
 /// How many variables were assigned since the process started. This is cheap, and the count changes when an inherited variable is overwritten.
 pub fn assigned_count() -> usize {
-    strings().into_iter().flatten().filter(|string| !INHERITED_ADDRESSES.contains(&string.addr())).count()
+    strings()
+        .into_iter()
+        .flatten()
+        .filter(|string| !INHERITED_ADDRESSES.contains(&string.addr()))
+        .count()
 }
 
 /// The variables that this process has set, even to the value that they had. [Machine-specific](is_machine_specific) ones are left out.
 #[expect(unsafe_code, reason = "std does not tell where a variable is")]
 pub fn assigned() -> Vec<(OsString, OsString)> {
     let all: Vec<_> = strings().into_iter().flatten().collect();
-    let mut new: Vec<_> = all.iter().filter(|one| !INHERITED_ADDRESSES.contains(&one.addr())).collect();
+    let mut new: Vec<_> =
+        all.iter().filter(|one| !INHERITED_ADDRESSES.contains(&one.addr())).collect();
     // Setting the process title moves all variables, and so does restoring a saved environment. In that case only changed values count.
     let first = (new.len() == all.len()).then(inherited);
     let first: Option<BTreeSet<&[u8]>> =
@@ -77,7 +83,8 @@ pub fn assigned() -> Vec<(OsString, OsString)> {
         // SAFETY: as in `strings`. Each string ends with a zero byte.
         let bytes = unsafe { CStr::from_ptr(*string) }.to_bytes();
         let (name, value) = bytes.split_at(bytes.iter().position(|byte| *byte == b'=')?);
-        let is_own = !is_machine_specific(name) && first.as_ref().is_none_or(|it| !it.contains(bytes));
+        let is_own =
+            !is_machine_specific(name) && first.as_ref().is_none_or(|it| !it.contains(bytes));
         is_own.then(|| (OsStr::from_bytes(name).into(), OsStr::from_bytes(&value[1..]).into()))
     };
     new.into_iter().filter_map(split).collect()

@@ -104,8 +104,8 @@ impl Authority {
         let made = CertifiedIssuer::self_signed(params.clone(), key)
             .map_err(AuthorityError::generation_failed)?;
         let certificate_pem = made.pem();
-        let key =
-            KeyPair::from_pem(&made.key().serialize_pem()).map_err(AuthorityError::generation_failed)?;
+        let key = KeyPair::from_pem(&made.key().serialize_pem())
+            .map_err(AuthorityError::generation_failed)?;
         Ok(Self { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
 

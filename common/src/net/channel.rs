@@ -2,7 +2,7 @@
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::dial::{LinkDown, Event};
+use super::dial::{Event, LinkDown};
 use crate::frame::PROTOCOL_VERSION;
 
 /// One end of a channel between two loops of a process.

@@ -29,7 +29,10 @@ impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(WINDOW_START_BYTES);
-        Box::new(LossTolerantCubic { cubic: Arc::new(cubic).build(now, mtu), path: PathState::new() })
+        Box::new(LossTolerantCubic {
+            cubic: Arc::new(cubic).build(now, mtu),
+            path: PathState::new(),
+        })
     }
 }
 
@@ -52,7 +55,8 @@ impl PathState {
     fn on_ack(&mut self, bytes: u64, round_trip: Duration, shortest: Duration) -> bool {
         let queued = round_trip.saturating_sub(shortest);
         self.has_queue = queued > shortest / 2;
-        self.allowance_bytes = BURST_BYTES_MAX.min(self.allowance_bytes + bytes / RANDOM_LOSS_ONE_IN);
+        self.allowance_bytes =
+            BURST_BYTES_MAX.min(self.allowance_bytes + bytes / RANDOM_LOSS_ONE_IN);
         self.was_congested || !self.has_queue || queued < SLOW_START_DELAY_MAX
     }
 
@@ -76,7 +80,13 @@ impl Controller for LossTolerantCubic {
         self.cubic.on_ack(now, sent, bytes, idle || !may_grow, rtt);
     }
 
-    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
+    fn on_congestion_event(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        is_persistent: bool,
+        lost_bytes: u64,
+    ) {
         if self.path.on_loss(lost_bytes) || is_persistent {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }

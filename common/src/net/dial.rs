@@ -12,12 +12,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::access::{Purpose, Role};
-use super::log_throttle::LogThrottle;
 use super::connection::Connection;
 use super::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use super::handshake::{OpenError, open_link};
-use super::link::{Link, LinkError, LinkSender};
 use super::host_port::HostPort;
+use super::link::{Link, LinkError, LinkSender};
+use super::log_throttle::LogThrottle;
 use super::random;
 use crate::bulk::HasBulk;
 use crate::chain::chain;

@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep};
 use super::access::Role;
 use super::cause::{Cause, CloseCode};
 use super::connection::Connection;
+use super::host_port::HostPort;
 use super::identity::Identity;
 use super::join::Joiner;
 use super::peer::PeerIdentityError;
-use super::host_port::HostPort;
 use super::transport::{self, Traffic};
 use super::tunnel::{Gateway, Tunnel};
 use super::{peer, reset, tls};
@@ -128,8 +128,18 @@ impl Endpoint {
         let client = ClientConfig::new(Arc::new(crypto));
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         let (idle_timeout, accepts_joiners) = (transport::IDLE_TIMEOUT, false);
-        Self { sockets, fresh_ports, tunnel, client, identity, traffic, idle_timeout, accepts_joiners, handshakes }
-            .apply_config()
+        Self {
+            sockets,
+            fresh_ports,
+            tunnel,
+            client,
+            identity,
+            traffic,
+            idle_timeout,
+            accepts_joiners,
+            handshakes,
+        }
+        .apply_config()
     }
 
     /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many tests. The peer's
@@ -155,7 +165,10 @@ impl Endpoint {
         let unusable = |source| BindError::Tls { source };
         let transport = Arc::new(transport::config(self.traffic, self.idle_timeout));
         let (crypto, server_transport) = match self.accepts_joiners {
-            true => (tls::server_with_joiners(&self.identity), transport::config_for_joiners(self.idle_timeout)),
+            true => (
+                tls::server_with_joiners(&self.identity),
+                transport::config_for_joiners(self.idle_timeout),
+            ),
             false => (tls::server(&self.identity), Arc::clone(&transport)),
         };
         let mut server = ServerConfig::with_crypto(Arc::new(crypto.map_err(unusable)?));
@@ -222,7 +235,9 @@ impl Endpoint {
         place: &HostPort,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
         // This machine's name server may take seconds to fail again.
-        if let Some(tunnel) = self.tunnel.as_ref().filter(|tunnel| tunnel.has_resolved(place.name())) {
+        if let Some(tunnel) =
+            self.tunnel.as_ref().filter(|tunnel| tunnel.has_resolved(place.name()))
+        {
             let found = tunnel.lookup(place.name()).await;
             if !found.is_empty() {
                 return Ok(found);

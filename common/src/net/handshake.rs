@@ -99,26 +99,25 @@ pub async fn open_link<Out: Message, In: Message>(
     }
     let (cluster, _) = connection.own_cluster_and_role();
     let hello = Hello { cluster, purpose, build: build.to_owned() };
-    let exchange =
-        async {
-            let (send, receive) = connection.quinn().open_bi().await.map_err(|error| {
-                LinkError::Lost { peer: peer.clone(), source: Cause::from_error(&error) }
-            })?;
-            let mut writer = FrameWriter::new(send, connection);
-            let mut reader = FrameReader::new(receive, connection);
-            writer.queue(&hello, Bytes::new())?;
-            writer.flush().await?;
-            let (kind, head, _) = reader
-                .frame(&[Kind::Welcome, Kind::Refused])
-                .await?
-                .ok_or_else(|| LinkError::Truncated { peer: peer.clone() })?;
-            if kind == Kind::Refused {
-                let Refused { reason } = reader.decode(&head)?;
-                return Err(OpenError::Refused { peer: peer.clone(), source: reason });
-            }
-            let welcome = reader.decode(&head)?;
-            Ok((Link::new(writer, reader), welcome))
-        };
+    let exchange = async {
+        let (send, receive) = connection.quinn().open_bi().await.map_err(|error| {
+            LinkError::Lost { peer: peer.clone(), source: Cause::from_error(&error) }
+        })?;
+        let mut writer = FrameWriter::new(send, connection);
+        let mut reader = FrameReader::new(receive, connection);
+        writer.queue(&hello, Bytes::new())?;
+        writer.flush().await?;
+        let (kind, head, _) = reader
+            .frame(&[Kind::Welcome, Kind::Refused])
+            .await?
+            .ok_or_else(|| LinkError::Truncated { peer: peer.clone() })?;
+        if kind == Kind::Refused {
+            let Refused { reason } = reader.decode(&head)?;
+            return Err(OpenError::Refused { peer: peer.clone(), source: reason });
+        }
+        let welcome = reader.decode(&head)?;
+        Ok((Link::new(writer, reader), welcome))
+    };
     tokio::time::timeout(HANDSHAKE_DEADLINE, exchange)
         .await
         .map_err(|_| OpenError::NoResponse { peer: peer.clone() })?

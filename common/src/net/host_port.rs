@@ -117,7 +117,9 @@ pub fn check_list(list: &str) -> Result<(), HostPortError> {
     match command_of(list) {
         Some(command) if command.trim().is_empty() => Err(HostPortError::EmptyList),
         Some(_) => Ok(()),
-        None => split_list(list)?.into_iter().try_for_each(|name| split_host_port(name).map(|_| ())),
+        None => {
+            split_list(list)?.into_iter().try_for_each(|name| split_host_port(name).map(|_| ()))
+        }
     }
 }
 

@@ -67,7 +67,8 @@ impl IntermediateAuthority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.use_authority_key_identifier_extension = true;
-        let hosts = JOINABLE_ROLES.map(|role| GeneralSubtree::DnsName(peer::host_name(cluster, role)));
+        let hosts =
+            JOINABLE_ROLES.map(|role| GeneralSubtree::DnsName(peer::host_name(cluster, role)));
         params.name_constraints = Some(NameConstraints {
             permitted_subtrees: hosts.into(),
             excluded_subtrees: Vec::new(),
@@ -76,8 +77,8 @@ impl IntermediateAuthority {
         let made = CertifiedIssuer::signed_by(params.clone(), key, root)
             .map_err(AuthorityError::generation_failed)?;
         let certificate_pem = made.pem();
-        let key =
-            KeyPair::from_pem(&made.key().serialize_pem()).map_err(AuthorityError::generation_failed)?;
+        let key = KeyPair::from_pem(&made.key().serialize_pem())
+            .map_err(AuthorityError::generation_failed)?;
         Ok(Self {
             cluster,
             certificate_pem,
@@ -131,11 +132,15 @@ impl IntermediateAuthority {
             Self { cluster: identity.own().cluster, certificate_pem, issuer, standing_token };
         let now = SystemTime::now();
         let [role, ..] = JOINABLE_ROLES;
-        let trial =
-            issuing.certify(&signing_request(&new_key()?)?, role, "trial", Validity::days(now, 1))?;
-        identity
-            .verify_chain(trial.chain_pem.as_bytes(), now)
-            .map_err(|source| AuthorityError::Foreign { path: directory.join(CERTIFICATE), source })?;
+        let trial = issuing.certify(
+            &signing_request(&new_key()?)?,
+            role,
+            "trial",
+            Validity::days(now, 1),
+        )?;
+        identity.verify_chain(trial.chain_pem.as_bytes(), now).map_err(|source| {
+            AuthorityError::Foreign { path: directory.join(CERTIFICATE), source }
+        })?;
         Ok(Some(issuing))
     }
 

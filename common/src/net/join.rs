@@ -28,9 +28,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::access::Role;
 use super::cause::{Cause, CloseCode};
 use super::endpoint::HANDSHAKE_DEADLINE;
+use super::host_port::HostPort;
 use super::identity::{Identity, IdentityFiles, unix_time};
 use super::issuing::{new_key, signing_request};
-use super::host_port::HostPort;
 use super::{authority, random, tls};
 use crate::chain::chain;
 use crate::codec;
@@ -40,7 +40,7 @@ use crate::trust::{TrustError, UnixSeconds};
 
 mod error;
 
-pub use error::{JoinError, ExchangeError};
+pub use error::{ExchangeError, JoinError};
 
 /// How long a coordinator may take to answer, which includes a commit to the log.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,10 +12,10 @@ use bytes::Bytes;
 
 use crate::frame::{Message, newest_version};
 
-mod with_bulk;
 mod error;
 mod pace;
 mod reader;
+mod with_bulk;
 mod writer;
 
 pub use error::LinkError;

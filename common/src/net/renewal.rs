@@ -15,12 +15,12 @@ use super::access::{Purpose, Role};
 use super::authority::AuthorityError;
 use super::dial::{Dialler, LinkDown};
 use super::endpoint::{BindError, Endpoint};
+use super::host_port::HostPort;
 use super::identity::{Identity, IdentityError, IdentityFiles};
 use super::issuing::{IntermediateAuthority, signing_request};
 use super::join::JoinRefusal;
 use super::link::Link;
 use super::peer::PeerIdentity;
-use super::host_port::HostPort;
 use crate::bulk::{Bulk, HasBulk};
 use crate::chain::chain;
 use crate::frame::{Kind, Message};
@@ -29,7 +29,8 @@ use crate::frame::{Kind, Message};
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Bounds of the delay between attempts, which is an eighth of the remaining validity.
-const RETRY_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(24 * 3600));
+const RETRY_DELAY_BOUNDS: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(24 * 3600));
 
 /// How long a coordinator may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -166,7 +167,10 @@ async fn renew(identity: &Identity, coordinators: &[HostPort]) -> Result<(), Ren
     Err(RenewalError::NoCoordinator { tried })
 }
 
-async fn request_renewal(dialler: &Dialler, request: RenewalRequest) -> Result<String, RenewalRequestError> {
+async fn request_renewal(
+    dialler: &Dialler,
+    request: RenewalRequest,
+) -> Result<String, RenewalRequestError> {
     let (link, _connection) = dialler.dial().await?;
     let (mut sender, mut receiver) = link.split();
     let exchange = async {

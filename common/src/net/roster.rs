@@ -38,7 +38,11 @@ impl Roster {
     /// Starts with a link to each of `places`.
     pub fn new(places: &[HostPort]) -> Self {
         let entry = |place: &HostPort| RosterLink::new(place.name());
-        Self { links: places.iter().map(entry).collect(), initial_links: places.len(), members_version: None }
+        Self {
+            links: places.iter().map(entry).collect(),
+            initial_links: places.len(),
+            members_version: None,
+        }
     }
 
     /// The number of links that should exist.
@@ -136,7 +140,11 @@ mod tests {
 
         let one_came = roster.apply_members(&members(9, &[(1, "a:1"), (3, "c:1")]));
         assert_eq!(numbers(&one_came), (vec![2], &[1][..]));
-        assert_eq!(numbers(&roster.apply_members(&members(8, &[(1, "a:1")]))), (vec![], &[][..]), "old");
+        assert_eq!(
+            numbers(&roster.apply_members(&members(8, &[(1, "a:1")]))),
+            (vec![], &[][..]),
+            "old"
+        );
         assert_eq!(roster.record_coordinator(2, CoordinatorId(3)), None);
         // The machine is the same, the coordinator another one.
         let all_others = roster.apply_members(&members(12, &[(3, "c:1"), (4, "a:1")]));

@@ -23,7 +23,7 @@ mod stream;
 pub use gateway::{GATEWAYS_FILE, Gateway};
 pub use login::LOGIN_DEADLINE;
 use login::Login;
-use stream::{Datagrams, Frame, Outbox, FrameQueue};
+use stream::{Datagrams, Frame, FrameQueue, Outbox};
 
 /// The first and the longest pause after all gateways have failed. The longest is well within a session's lease.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));

@@ -129,7 +129,10 @@ impl Fetcher {
         for id in core::mem::take(&mut self.unrequested) {
             let Some(mut fetch) = self.fetches.remove(&id) else { continue };
             let reach = loop {
-                match fetch.source().map_or(Reachability::Connected, |worker| self.ensure_link(now, worker, out)) {
+                match fetch
+                    .source()
+                    .map_or(Reachability::Connected, |worker| self.ensure_link(now, worker, out))
+                {
                     Reachability::Unreachable => fetch.failures += 1,
                     reach => break reach,
                 }
@@ -153,7 +156,12 @@ impl Fetcher {
     }
 
     /// Returns whether a worker can take requests, and appends a dial action to `out` if one is due.
-    pub fn ensure_link(&mut self, now: Instant, worker: WorkerId, out: &mut Vec<FetchAction>) -> Reachability {
+    pub fn ensure_link(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        out: &mut Vec<FetchAction>,
+    ) -> Reachability {
         match self.links.get_mut(&worker) {
             Some(Link::Up { .. }) => Reachability::Connected,
             Some(Link::Dialling) => Reachability::Connecting,
@@ -283,7 +291,11 @@ mod tests {
         fetcher.leader_changed();
         assert_eq!(poll(&mut fetcher, now), [FetchAction::Leader(vec![id])]);
 
-        assert_eq!(fetcher.on_response(Some(REPLICAS[1]), id, false), None, "only the leader knows");
+        assert_eq!(
+            fetcher.on_response(Some(REPLICAS[1]), id, false),
+            None,
+            "only the leader knows"
+        );
         assert_eq!(fetcher.on_response(None, id, false), Some(value(0)));
         assert!(fetcher.is_idle());
     }
@@ -298,6 +310,9 @@ mod tests {
         fetcher.want(value(19), true);
         assert_eq!(poll(&mut fetcher, START), []);
         fetcher.on_response(Some(REPLICAS[0]), value(0).id, true);
-        assert_eq!(poll(&mut fetcher, START), [FetchAction::Replica(REPLICAS[0], vec![value(19).id])]);
+        assert_eq!(
+            poll(&mut fetcher, START),
+            [FetchAction::Replica(REPLICAS[0], vec![value(19).id])]
+        );
     }
 }

@@ -10,12 +10,12 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::bulk::{Bulk, HasBulk};
-use crate::caching::{CacheResponse, CacheRequest};
+use crate::caching::{CacheRequest, CacheResponse};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::role::Role;
-use crate::trust::{TrustChange, IssuedIdentity, Token};
+use crate::trust::{IssuedIdentity, Token, TrustChange};
 use crate::wire::history::{Excerpt, LiveJob, Summaries, Summary};
 use crate::wire::members::Members;
 use crate::wire::note::Note;

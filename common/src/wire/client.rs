@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::bulk::{Bulk, HasBulk};
-use crate::caching::{CacheResponse, CacheRequest};
+use crate::caching::{CacheRequest, CacheResponse};
 use crate::execution::{Awaited, Dependency, OutcomeReply};
 use crate::failure::Failed;
 use crate::id::{
@@ -491,7 +491,9 @@ impl HasBulk for ToClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Outcomes { segment, .. } | Self::CacheHits { segment, .. } => visit(segment),
-            Self::AwaitedOutcomes(given) => given.iter_mut().for_each(|given| visit(&mut given.outcome)),
+            Self::AwaitedOutcomes(given) => {
+                given.iter_mut().for_each(|given| visit(&mut given.outcome))
+            }
             Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),
             Self::Attached { .. }
             | Self::Reader(ToReader::Allow | ToReader::Address(..))

@@ -177,7 +177,8 @@ mod tests {
         assert_eq!(bytes_of(&here), [0, 1, 0, 127, 0, 0, 1, 251, 188, 27]);
         let manifest = DataRequest::Manifest { request: 1, blob: blob(), first: 2 };
         assert_eq!(bytes_of(&manifest), golden(&[1, 1], &[2]));
-        let chunk = DataRequest::Chunk { request: 3, blob: blob(), chunk: 300, failed: vec![node("w")] };
+        let chunk =
+            DataRequest::Chunk { request: 3, blob: blob(), chunk: 300, failed: vec![node("w")] };
         assert_eq!(bytes_of(&chunk), golden(&[2, 3], &[251, 44, 1, 1, 1, 1, b'w']));
         assert_eq!(bytes_of(&DataRequest::Cancel { request: 4 }), [3, 4]);
         assert_eq!(bytes_of(&DataRequest::Follow { blob: blob() }), golden(&[4], &[]));
@@ -215,7 +216,8 @@ mod tests {
         let carried = bulk::gather(&mut sent);
         let mut got: DataResponse = codec::decode(&bytes_of(&sent)).unwrap();
         bulk::attach(&mut got, carried).unwrap();
-        let (DataResponse::Chunk { bytes: sent, .. }, DataResponse::Chunk { bytes: got, .. }) = (sent, got)
+        let (DataResponse::Chunk { bytes: sent, .. }, DataResponse::Chunk { bytes: got, .. }) =
+            (sent, got)
         else {
             panic!("another message");
         };

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::id::{AttemptId, JobId};
-use crate::wire::usage::{Load, TaskSample, FunctionUsage};
+use crate::wire::usage::{FunctionUsage, Load, TaskSample};
 
 /// One fact about a worker or its attempts. A new one is a variant at the end, and may be sent to any release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

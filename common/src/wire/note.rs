@@ -160,7 +160,10 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
-        let mut own = self.fields.iter().filter(|(name, _)| name != PRINTED_FIELD && name != WARNING_TOPIC_FIELD);
+        let mut own = self
+            .fields
+            .iter()
+            .filter(|(name, _)| name != PRINTED_FIELD && name != WARNING_TOPIC_FIELD);
         own.try_for_each(|(name, value)| write!(f, " {name}={value}"))
     }
 }

@@ -221,8 +221,10 @@ impl Store {
     fn blobs_with_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(Blob, u32)> {
         let mut index = self.lock();
         let places = index.locate_chunk(chunk, except);
-        let held: Vec<_> =
-            places.into_iter().filter_map(|(id, at)| Some((index.acquire_handle(&id, false)?, at))).collect();
+        let held: Vec<_> = places
+            .into_iter()
+            .filter_map(|(id, at)| Some((index.acquire_handle(&id, false)?, at)))
+            .collect();
         drop(index);
         held.into_iter().map(|(body, at)| (self.new_handle(body, None, false), at)).collect()
     }
@@ -275,8 +277,11 @@ impl Store {
             self.shared.disk.sync_directory(path).map_err(|error| (path.to_owned(), error))
         };
         let layout = &self.shared.layout;
-        let synced =
-            blob.body.sync().and_then(|()| sync_directory(&layout.blobs)).and_then(|()| sync_directory(&layout.pins));
+        let synced = blob
+            .body
+            .sync()
+            .and_then(|()| sync_directory(&layout.blobs))
+            .and_then(|()| sync_directory(&layout.pins));
         let Err((path, source)) = synced else { return Ok(()) };
         if is_shortage(&source) {
             return Err(SyncError::Transient { id: *id, path, source });
@@ -319,14 +324,15 @@ impl Store {
         };
         let all: Vec<_> = index.blobs().map(held).collect();
         drop(index);
-        let info = |(body, disk_bytes, owners, last_use): (Arc<Body>, u64, Vec<Owner>, u64)| BlobInfo {
-            id: body.id,
-            bytes: body.manifest.bytes(),
-            present: blob::runs(body.presence(), true),
-            disk_bytes,
-            owners,
-            last_use,
-        };
+        let info =
+            |(body, disk_bytes, owners, last_use): (Arc<Body>, u64, Vec<Owner>, u64)| BlobInfo {
+                id: body.id,
+                bytes: body.manifest.bytes(),
+                present: blob::runs(body.presence(), true),
+                disk_bytes,
+                owners,
+                last_use,
+            };
         all.into_iter().map(info).collect()
     }
 

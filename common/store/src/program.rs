@@ -218,7 +218,8 @@ impl Assembly {
             return Ok(None);
         }
         // `finish` may have renamed the file.
-        let file = File::open(&self.part_path).or_else(|_| File::open(self.part_path.with_extension("")))?;
+        let file = File::open(&self.part_path)
+            .or_else(|_| File::open(self.part_path.with_extension("")))?;
         read_chunk(&file, chunk).map(Some)
     }
 
@@ -260,7 +261,11 @@ fn list(directory: &Path) -> io::Result<Vec<(ProgramId, u64)>> {
 }
 
 /// Copies the wanted chunks that `from` has to their positions in `to`, and removes them from `wanted`.
-fn copy_matching_chunks(from: &File, to: &File, wanted: &mut BTreeMap<ChunkId, Vec<u32>>) -> io::Result<()> {
+fn copy_matching_chunks(
+    from: &File,
+    to: &File,
+    wanted: &mut BTreeMap<ChunkId, Vec<u32>>,
+) -> io::Result<()> {
     each_chunk(from, |chunk| {
         for index in wanted.remove(&ChunkId::of(chunk)).unwrap_or_default() {
             to.write_all_at(chunk, offset_of(index))?;

@@ -121,7 +121,9 @@ impl Spool {
     /// Calls `visit` with each intact result.
     pub fn read(&self, visit: &mut dyn FnMut(SpooledResult<'_>)) {
         for bytes in self.result_files().filter_map(|path| fs::read(path).ok()) {
-            for frame in Frame::read_all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT) {
+            for frame in
+                Frame::read_all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT)
+            {
                 if let Some((key, [codec, value @ ..])) = frame.payload.split_first_chunk() {
                     visit(SpooledResult {
                         key: CacheKey(*key),
@@ -167,7 +169,11 @@ impl Writer {
     pub fn append(&mut self, key: &CacheKey, codec: u8, value: &[u8]) -> io::Result<()> {
         let path = |number: u64| self.directory.join(format!("{}-{number}", std::process::id()));
         let file = match &mut self.file {
-            Some(file) if self.bytes < FILE_BYTES_MAX && self.opened_at.elapsed() < ROTATION_INTERVAL => file,
+            Some(file)
+                if self.bytes < FILE_BYTES_MAX && self.opened_at.elapsed() < ROTATION_INTERVAL =>
+            {
+                file
+            }
             file => {
                 _ = fs::remove_file(path(self.number.saturating_sub(1)));
                 (self.number, self.opened_at, self.bytes) = (self.number + 1, Instant::now(), 0);

@@ -50,8 +50,9 @@ fn is_lock_conflict(error: &io::Error) -> bool {
 /// The map sizes to try for a file of `file_bytes`, if the process's address space is limited to `limit` bytes.
 fn map_sizes(limit: Option<u64>, file_bytes: u64) -> [usize; 3] {
     // LMDB wants whole pages, which have at most 1 MiB.
-    let most = limit
-        .map_or(u64::MAX, |limit| (file_bytes + limit / ADDRESS_SPACE_DIVISOR).next_multiple_of(1 << 20));
+    let most = limit.map_or(u64::MAX, |limit| {
+        (file_bytes + limit / ADDRESS_SPACE_DIVISOR).next_multiple_of(1 << 20)
+    });
     MAP_SIZES.map(|size| size.min(most as usize))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::authority::Authority;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::dial::{self, Dialler, LinkDown, Event};
+use allhands_common::net::dial::{self, Dialler, Event, LinkDown};
 use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::host_port::HostPort;
 

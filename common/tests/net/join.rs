@@ -7,10 +7,10 @@ use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::cause::Cause;
 use allhands_common::net::endpoint::{AcceptError, AcceptedConnection, Endpoint};
+use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::{Identity, IdentityFiles};
 use allhands_common::net::issuing::IntermediateAuthority;
-use allhands_common::net::join::{JoinError, JoinReply, JoinToken, JoinClient};
-use allhands_common::net::host_port::HostPort;
+use allhands_common::net::join::{JoinClient, JoinError, JoinReply, JoinToken};
 
 use crate::support::raw::RawClient;
 use crate::support::*;

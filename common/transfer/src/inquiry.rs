@@ -75,7 +75,11 @@ pub enum NoHolder {
 impl Default for Inquiry {
     /// An inquiry without a response yet.
     fn default() -> Self {
-        Self(watch::Sender::new(LeaderResponse { is_pending: true, leader_generation: 0, holders: Vec::new() }))
+        Self(watch::Sender::new(LeaderResponse {
+            is_pending: true,
+            leader_generation: 0,
+            holders: Vec::new(),
+        }))
     }
 }
 
@@ -99,7 +103,9 @@ impl Inquiry {
 
     /// Marks the request as unanswered, because it goes to a new leader.
     pub fn on_leader_changed(&self) {
-        self.0.send_modify(|latest| (latest.is_pending, latest.leader_generation) = (true, latest.leader_generation + 1));
+        self.0.send_modify(|latest| {
+            (latest.is_pending, latest.leader_generation) = (true, latest.leader_generation + 1)
+        });
     }
 }
 
@@ -154,7 +160,8 @@ impl HolderUpdates {
         }
         let gap = std::mem::replace(&mut self.last_response_at, Instant::now()).elapsed();
         let before = self.no_holder_for.filter(|(leader, _)| *leader == latest.leader_generation);
-        let waited = before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * RESEND_INTERVAL));
+        let waited =
+            before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * RESEND_INTERVAL));
         self.no_holder_for = Some((latest.leader_generation, waited));
         (waited >= NO_HOLDER_TIMEOUT).then_some(Err(NoHolder::NobodyHasIt(NO_HOLDER_TIMEOUT)))
     }
@@ -166,7 +173,8 @@ impl HolderUpdates {
                 // The inquiry's owner ends the fetch as well.
                 std::future::pending().await
             }
-            let LeaderResponse { is_pending, holders, .. } = self.latest.borrow_and_update().clone();
+            let LeaderResponse { is_pending, holders, .. } =
+                self.latest.borrow_and_update().clone();
             if !is_pending && !holders.is_empty() {
                 return holders;
             }
@@ -223,7 +231,11 @@ mod tests {
     async fn blob_location_request_repeats_until_a_source_is_named() {
         let inquiry = Inquiry::default();
         let mut responses = inquiry.subscribe();
-        assert_eq!(responses.next().await, Ok(NextStep::AskAgain), "also while nobody has answered");
+        assert_eq!(
+            responses.next().await,
+            Ok(NextStep::AskAgain),
+            "also while nobody has answered"
+        );
         inquiry.publish(Vec::new());
         assert_eq!(responses.next().await, Ok(NextStep::AskAgain));
         inquiry.publish(holders());

@@ -110,7 +110,14 @@ impl Neighbours {
         lends.spawn(serve_neighbours(listener, lender));
         let (directory, silent) = (directory.to_owned(), Arc::default());
         let response_timeout = RESPONSE_TIMEOUT;
-        Ok(Self { store, directory, socket, response_timeout, silent, _lending_task: Arc::new(lends) })
+        Ok(Self {
+            store,
+            directory,
+            socket,
+            response_timeout,
+            silent,
+            _lending_task: Arc::new(lends),
+        })
     }
 
     /// Brings these bytes of a blob into the store, if a neighbour has the blob. The returned guard keeps them there.
@@ -203,7 +210,11 @@ fn respond(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
 }
 
 /// Asks the neighbour at `socket` for all of a blob.
-fn request_blob(socket: &Path, response_timeout: Duration, blob: BlobRef) -> io::Result<Option<LentBlob>> {
+fn request_blob(
+    socket: &Path,
+    response_timeout: Duration,
+    blob: BlobRef,
+) -> io::Result<Option<LentBlob>> {
     let wrong = || io::Error::from(io::ErrorKind::InvalidData);
     let mut lender = connect(socket, response_timeout)?;
     lender.write_all(&blob.id.0)?;

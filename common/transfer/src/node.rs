@@ -10,14 +10,14 @@
 //! the next ones are received. The exchange bounds memory by limiting the chunks requested and being sent. If the loop falls
 //! behind, readers wait, and QUIC's flow control stops the sender.
 
-mod holder_link;
 mod error;
-mod store_io;
+mod holder_link;
 mod peers;
 mod pending;
 mod repair;
 mod serving;
 mod shell;
+mod store_io;
 mod traffic;
 
 use std::io;
@@ -40,10 +40,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::error::FetchError;
 use self::shell::{Input, NewWant, NodeHandles, Shell};
-use self::traffic::TrafficCounter;
 pub use self::traffic::Traffic;
+use self::traffic::TrafficCounter;
 use crate::exchange::{Config, WantId};
-use crate::store::{ChunkStore, BlobGuard};
+use crate::store::{BlobGuard, ChunkStore};
 
 /// The capacity of the loop's input queue. Each input may hold a chunk, so this is at most 32 MiB.
 const INPUTS_MAX: usize = 32;

@@ -57,7 +57,10 @@ pub async fn obtain<A: HolderLookup>(
 }
 
 /// Waits for a response that names a holder.
-async fn wait_for_holders<A: HolderLookup>(lookup: &mut A, use_relay: bool) -> Result<Vec<(Holder, bool)>, A::Error> {
+async fn wait_for_holders<A: HolderLookup>(
+    lookup: &mut A,
+    use_relay: bool,
+) -> Result<Vec<(Holder, bool)>, A::Error> {
     loop {
         match lookup.responses().next().await {
             Ok(NextStep::Holders(holders)) => return Ok(holders),

@@ -91,7 +91,8 @@ pub(crate) async fn log_in(
     let secret =
         secret.ok_or_else(|| login_required("This link was already used, or has expired."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
-    let cookie = format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie_prefix(&site));
+    let cookie =
+        format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie_prefix(&site));
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
 }
 

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use axum::extract::State;
 use axum::response::sse::{Event, Sse};
 use futures_util::future::join_all;
@@ -45,7 +45,8 @@ async fn other_dashboards(site: &Site) -> Vec<String> {
     let mut others = observer.members().all;
     others.retain(|one| one.coordinator != observer.id());
     let links = others.iter().map(async |one| {
-        let asked = observer.ask_coordinator(one.coordinator, "", AdminRequest::Dashboard { login: false });
+        let asked =
+            observer.ask_coordinator(one.coordinator, "", AdminRequest::Dashboard { login: false });
         let AdminResponse::Dashboard { link, .. } = asked.await? else { return None };
         // The loopback of another machine is of no use.
         link.filter(|link| link.starts_with("https") || one.address.starts_with("127."))

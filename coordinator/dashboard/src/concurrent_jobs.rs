@@ -1,7 +1,7 @@
 //! Loads the jobs that ran at the same time as a given job, to show when they occupied the slots that it waited for.
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::{LiveJob, Summary};
 use allhands_history::concurrent_job::{ConcurrentJob, overlap};
 use allhands_history::{Run, StoredJob};
@@ -39,7 +39,10 @@ impl ConcurrentJobs {
         let mut lives = Vec::new();
         for other in all.iter().take(RUNNING_MAX) {
             lives.push(
-                site.ask(viewer, AdminRequest::LiveJob(other.job)).await.ok().and_then(AdminResponse::into_live),
+                site.ask(viewer, AdminRequest::LiveJob(other.job))
+                    .await
+                    .ok()
+                    .and_then(AdminResponse::into_live),
             );
         }
         if !lives.is_empty() {

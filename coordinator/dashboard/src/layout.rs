@@ -4,9 +4,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::history::{Counts, Summary};
+use allhands_history::formatting::{count, duration, escaped, is_direction_mark};
 use allhands_history::now_ms;
 use allhands_history::progress::remaining_us;
-use allhands_history::formatting::{count, duration, escaped, is_direction_mark};
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};

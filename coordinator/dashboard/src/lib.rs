@@ -13,10 +13,10 @@
 
 mod access;
 mod changes;
+mod concurrent_jobs;
 mod draw;
 mod layout;
 mod listener;
-mod concurrent_jobs;
 mod pages;
 mod site;
 
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tls::{self, TlsError};
-use allhands_coordinator::{Requester, Observer, Secrets};
+use allhands_coordinator::{Observer, Requester, Secrets};
 use allhands_history::programs::LocalPrograms;
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
@@ -94,7 +94,10 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
 ///
 /// # Errors
 /// There is no port, or no random bytes.
-pub async fn serve_programs(programs: LocalPrograms, announce: impl FnOnce(String)) -> io::Result<()> {
+pub async fn serve_programs(
+    programs: LocalPrograms,
+    announce: impl FnOnce(String),
+) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let (address, tickets) = (listener.local_addr()?, Secrets::default());
     let ticket = tickets.issue(Requester::Operator(String::new()), TICKET_LIFETIME);

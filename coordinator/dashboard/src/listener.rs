@@ -88,14 +88,17 @@ async fn serve_connection(
     router: Router,
     limits: Limits,
 ) -> Option<()> {
-    let (stream, peer) = timeout(limits.request_timeout, negotiate_tls(stream, tls)).await.ok()?.ok()?;
+    let (stream, peer) =
+        timeout(limits.request_timeout, negotiate_tls(stream, tls)).await.ok()?.ok()?;
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request| {
         request.extensions_mut().insert(peer.clone());
         router.call(request)
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(limits.request_timeout).max_buf_size(HEAD_BYTES_MAX);
+    http.timer(TokioTimer::new())
+        .header_read_timeout(limits.request_timeout)
+        .max_buf_size(HEAD_BYTES_MAX);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     if let Ok(ended) = timeout(limits.lifetime, connection.as_mut()).await {
         return ended.ok();
@@ -133,7 +136,8 @@ mod tests {
 
     const SOON: Duration = Duration::from_millis(50);
     const NEVER: Duration = Duration::from_hours(1);
-    const NO_LIMITS: Limits = Limits { connections_max: usize::MAX, request_timeout: NEVER, lifetime: NEVER };
+    const NO_LIMITS: Limits =
+        Limits { connections_max: usize::MAX, request_timeout: NEVER, lifetime: NEVER };
 
     #[expect(deprecated, reason = "no test here completes a handshake, so any provider will do")]
     async fn start(limits: Limits) -> SocketAddr {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::net::identity::Identity;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::Summary;
-use allhands_coordinator::{Requester, Observer, Secrets};
+use allhands_coordinator::{Observer, Requester, Secrets};
 use allhands_history::programs::LocalPrograms;
 use allhands_history::{History, Run};
 use axum::http::StatusCode;
@@ -106,7 +106,11 @@ impl Site {
     }
 
     /// Asks the leader on behalf of `viewer`.
-    pub(crate) async fn ask(&self, viewer: &Viewer, request: AdminRequest) -> Result<AdminResponse, Problem> {
+    pub(crate) async fn ask(
+        &self,
+        viewer: &Viewer,
+        request: AdminRequest,
+    ) -> Result<AdminResponse, Problem> {
         match &self.source {
             Source::Cluster(observer, _) => {
                 observer.ask_leader(viewer.name(), request).await.ok_or_else(Problem::no_leader)
@@ -119,7 +123,9 @@ impl Site {
     /// dropped.
     pub(crate) async fn catch_up(&self) {
         match &self.source {
-            Source::Cluster(observer, _) => _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up()).await,
+            Source::Cluster(observer, _) => {
+                _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up()).await
+            }
             Source::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
         }
     }

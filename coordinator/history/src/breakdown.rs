@@ -11,10 +11,10 @@ use allhands_common::wire::history::{Event, QueueReason};
 use allhands_common::wire::record::EndReason;
 
 use crate::concurrent_job::ConcurrentJob;
+use crate::formatting::duration;
 use crate::phase::{Bar, Phase};
 use crate::run::Run;
 use crate::tracks::Tracks;
-use crate::formatting::duration;
 
 /// Attempts count as short if their mean run time is below this, since handing them to a worker then takes a significant share.
 const SHORT_ATTEMPT_US: u64 = 10_000;
@@ -44,7 +44,11 @@ pub enum Cause {
 }
 
 /// The causes of a run with their shares of its time, the largest first. The shares add up to 1.
-pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[ConcurrentJob]) -> Vec<(Cause, f64)> {
+pub fn breakdown(
+    run: &Run,
+    tracks: &Tracks<'_>,
+    neighbours: &[ConcurrentJob],
+) -> Vec<(Cause, f64)> {
     let mut changes: Vec<(u64, Cause, i64)> = vec![(run.end, Cause::NothingSubmitted, 0)];
     for (cause, during) in intervals(run, tracks) {
         changes.extend([(during.start, cause, 1), (during.end, cause, -1)]);
@@ -73,7 +77,9 @@ pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[ConcurrentJob]) -
                 }
                 reason = reason.min(match cause {
                     Cause::Work | Cause::Failures | Cause::Cancelled => Cause::Tail,
-                    Cause::LostWorker | Cause::OtherJobs | Cause::Starting => Cause::NothingSubmitted,
+                    Cause::LostWorker | Cause::OtherJobs | Cause::Starting => {
+                        Cause::NothingSubmitted
+                    }
                     Cause::FetchingData | Cause::Killed if is_queued(&now) => Cause::Tail,
                     cause => cause,
                 });
@@ -168,7 +174,9 @@ fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
             own.map(|(at, worker)| (Cause::LostWorker, *at..next_start(Some(*worker), *at))),
         );
     }
-    all.extend(startup_intervals(run, tracks).into_iter().map(|(_, during)| (Cause::Starting, during)));
+    all.extend(
+        startup_intervals(run, tracks).into_iter().map(|(_, during)| (Cause::Starting, during)),
+    );
     let unread = run.events.iter().filter(|(_, event)| *event == Event::ResultsUnread);
     all.extend(unread.map(|(at, _)| (Cause::UnreadResults, at.0..next_start(None, at.0))));
     all
@@ -226,7 +234,9 @@ impl Cause {
             Self::Work => "Time spent on useful work.",
             Self::Failures => "See the errors page for the causes.",
             Self::Cancelled => "The results of these tasks were no longer needed.",
-            Self::UnreadResults => "The program has to read the finished results before more tasks start.",
+            Self::UnreadResults => {
+                "The program has to read the finished results before more tasks start."
+            }
             Self::Memory => {
                 "The workers have too little memory to run one of these tasks in every slot. \
                  Request less memory per task, or add memory."
@@ -234,7 +244,9 @@ impl Cause {
             Self::Resource => {
                 "These tasks need a resource, and the workers have too little of it to run one task in every slot."
             }
-            Self::ConcurrencyLimit => "The call's n_jobs allows fewer tasks at once than there are slots.",
+            Self::ConcurrencyLimit => {
+                "The call's n_jobs allows fewer tasks at once than there are slots."
+            }
             Self::OtherJobs => {
                 let most = neighbours.iter().max_by_key(|other| other.slot_us());
                 let name = most.and_then(|other| other.name.as_deref());

@@ -34,7 +34,9 @@ impl ConcurrentJob {
 
     /// Estimates the usage of a job whose record is too large to read. Such a job is assumed to use every slot.
     pub fn estimated(other: &Summary, run: &Run) -> Self {
-        let end = other.ended_ms.map_or(run.end, |_| to_run_time(other.duration_ms(0) * 1000, other, run));
+        let end = other
+            .ended_ms
+            .map_or(run.end, |_| to_run_time(other.duration_ms(0) * 1000, other, run));
         Self { name: Some(name(other)), busy: vec![(to_run_time(0, other, run)..end, run.slots)] }
     }
 

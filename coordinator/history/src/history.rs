@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::journal::{Extent, FileId, Journal, FileInfo, Retention};
+use crate::journal::{Extent, FileId, FileInfo, Journal, Retention};
 use crate::run::Run;
 
 /// Capacity of the request queue. A restart replays the ends of all jobs in the log at once.
@@ -144,13 +144,17 @@ impl History {
 
     /// The first of another coordinator's files that is longer than the local copy, and the offset to copy from.
     pub async fn next_to_copy(&self, theirs: Vec<FileInfo>) -> Option<(FileInfo, u64)> {
-        self.with_journal(|journal| theirs.into_iter().find_map(|one| Some((one, journal.copy_offset(one)?))))
-            .await
+        self.with_journal(|journal| {
+            theirs.into_iter().find_map(|one| Some((one, journal.copy_offset(one)?)))
+        })
+        .await
     }
 
     /// The bytes of a file from `offset` on, up to a limit. Empty if the file is gone.
     pub async fn tail(&self, file: FileId, offset: u64) -> Vec<u8> {
-        self.with_journal(move |journal| journal.tail(file, offset)?.read().ok()).await.unwrap_or_default()
+        self.with_journal(move |journal| journal.tail(file, offset)?.read().ok())
+            .await
+            .unwrap_or_default()
     }
 
     /// Appends bytes from another coordinator's [`Self::tail`].

@@ -206,7 +206,8 @@ impl Journal {
     pub(crate) fn add_summary(&mut self, summary: &Summary) -> io::Result<()> {
         let previous = self.jobs.get(&summary.job).and_then(|job| job.brief.as_ref());
         let is_new = previous.is_none_or(|previous| previous.started_ms != summary.started_ms);
-        match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_within_retention(ended_ms)) {
+        match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_within_retention(ended_ms))
+        {
             true => self.add(SUMMARY, summary.job, summary),
             false => Ok(()),
         }
@@ -283,7 +284,8 @@ impl Journal {
     /// The offset from which to copy another coordinator's file; `None` if it has nothing new, or is not wanted.
     pub(crate) fn copy_offset(&self, theirs: FileInfo) -> Option<u64> {
         let here = self.files.get(&theirs.file).map_or(0, |entry| entry.bytes);
-        let is_wanted = theirs.written_ms > self.evicted_ms && self.is_within_retention(theirs.written_ms);
+        let is_wanted =
+            theirs.written_ms > self.evicted_ms && self.is_within_retention(theirs.written_ms);
         (here < theirs.bytes && is_wanted && self.check_disk_space().is_ok()).then_some(here)
     }
 
@@ -357,7 +359,10 @@ impl Journal {
     }
 
     fn is_shown(&self, job: &Job) -> bool {
-        job.brief.as_ref().and_then(|brief| brief.ended_ms).is_none_or(|at| self.is_within_retention(at))
+        job.brief
+            .as_ref()
+            .and_then(|brief| brief.ended_ms)
+            .is_none_or(|at| self.is_within_retention(at))
     }
 
     fn is_within_retention(&self, at_ms: u64) -> bool {

@@ -10,10 +10,11 @@
 //! are dropped. A [`Run`] is everything known about one job, assembled for the command and the dashboard.
 
 pub mod breakdown;
+pub mod concurrent_job;
+pub mod formatting;
 pub mod graph;
 mod history;
 mod journal;
-pub mod concurrent_job;
 pub mod phase;
 pub mod programs;
 pub mod progress;
@@ -24,7 +25,6 @@ mod state;
 mod tests;
 pub mod trace;
 pub mod tracks;
-pub mod formatting;
 
 pub use history::{History, StoredJob, now_ms};
 pub use journal::{FileId, FileInfo, Retention};

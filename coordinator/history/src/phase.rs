@@ -32,7 +32,10 @@ pub enum Phase {
 impl Phase {
     /// Whether it takes a slot.
     pub const fn occupies_slot(self) -> bool {
-        matches!(self, Self::Running | Self::Failing | Self::Killed | Self::GivenUp | Self::Fetching)
+        matches!(
+            self,
+            Self::Running | Self::Failing | Self::Killed | Self::GivenUp | Self::Fetching
+        )
     }
 
     pub const fn text(self) -> &'static str {

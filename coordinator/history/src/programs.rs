@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use allhands_common::codec;
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{AdminResponse, JOBS_SHOWN_MAX, Jobs, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, JOBS_SHOWN_MAX, Jobs};
 use allhands_common::wire::history::Summaries;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -66,7 +66,9 @@ impl LocalPrograms {
                 });
                 AdminResponse::Summaries(Summaries { jobs: jobs.collect(), omitted: 0 })
             }
-            AdminRequest::FinishedJobs => AdminResponse::Summaries(self.0.finished_jobs(JOBS_SHOWN_MAX, |_| true).await),
+            AdminRequest::FinishedJobs => {
+                AdminResponse::Summaries(self.0.finished_jobs(JOBS_SHOWN_MAX, |_| true).await)
+            }
             AdminRequest::History { job, from } => {
                 AdminResponse::History(Box::new(self.0.locate_job(*job).await.excerpt(*from)))
             }
@@ -87,8 +89,9 @@ impl LocalPrograms {
                 ask(job, socket, &own).await.unwrap_or_else(silent)
             }
             AdminRequest::Batches(prefix) => {
-                let found =
-                    of_all(request).await.find(|response| *response != AdminResponse::Batches(Vec::new()));
+                let found = of_all(request)
+                    .await
+                    .find(|response| *response != AdminResponse::Batches(Vec::new()));
                 match found {
                     Some(found) => found,
                     None => AdminResponse::Batches(
@@ -98,14 +101,17 @@ impl LocalPrograms {
             }
             AdminRequest::Explain(task) | AdminRequest::CancelTask(task) => {
                 let is_explain = matches!(request, AdminRequest::Explain(_));
-                match of_all(request).await.find(|response| !matches!(response, AdminResponse::Unknown(_))) {
+                match of_all(request)
+                    .await
+                    .find(|response| !matches!(response, AdminResponse::Unknown(_)))
+                {
                     Some(found) => found,
-                    None if is_explain
-                        && let Some(lines) = self.explain(*task, &running).await =>
-                    {
+                    None if is_explain && let Some(lines) = self.explain(*task, &running).await => {
                         AdminResponse::Explanation(lines)
                     }
-                    None => AdminResponse::Unknown(format!("task {task} is over, or was never submitted")),
+                    None => AdminResponse::Unknown(format!(
+                        "task {task} is over, or was never submitted"
+                    )),
                 }
             }
             _ => AdminResponse::Refused(
@@ -117,7 +123,9 @@ impl LocalPrograms {
     async fn explain(&self, task: TaskId, running: &[(JobId, PathBuf)]) -> Option<Vec<String>> {
         let (job, _) = self.0.find(task.batch.0).await?;
         let live = match running.iter().find(|(number, _)| *number == job) {
-            Some((_, socket)) => ask(job, socket, &AdminRequest::LiveJob(OWN_JOB)).await?.into_live(),
+            Some((_, socket)) => {
+                ask(job, socket, &AdminRequest::LiveJob(OWN_JOB)).await?.into_live()
+            }
             None => None,
         };
         self.0.locate_job(job).await.run(live)?.explain(task)

@@ -59,7 +59,8 @@ pub struct ErrorGroup<'a> {
 impl Run {
     /// Assembles a run from the stored history and the leader's `live` data.
     pub fn new(summary: Summary, mut details: Vec<Details>, live: Option<LiveJob>) -> Self {
-        let now_ms = live.as_ref().map_or(0, |live| live.details.clock_offset_ms + live.now.0 / 1000);
+        let now_ms =
+            live.as_ref().map_or(0, |live| live.details.clock_offset_ms + live.now.0 / 1000);
         let mut run = Self { end: summary.duration_ms(now_ms) * 1000, summary, ..Self::default() };
         if let Some(LiveJob { details: mut open, .. }) = live {
             // Attempts may have ended since the leader answered.
@@ -218,7 +219,9 @@ impl Run {
         });
         let how = match (end, error) {
             (None, _) => "the task has not ended".into(),
-            (Some(EndReason::Ran), _) if failed == 0 => "the task has ended and returned a value".into(),
+            (Some(EndReason::Ran), _) if failed == 0 => {
+                "the task has ended and returned a value".into()
+            }
             (_, Some(error)) => format!("the task has ended without a value: {}", error.cause),
             (Some(EndReason::Ran), None) => {
                 format!(
@@ -356,7 +359,8 @@ mod tests {
 
     #[test]
     fn timeline_aligns_the_clocks_of_successive_leaders() {
-        let next = Details { term: Term(2), clock_offset_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
+        let next =
+            Details { term: Term(2), clock_offset_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(
             (run.spans[0].stretch.started, run.leader_changes),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use tokio::time::{Instant, sleep};
 

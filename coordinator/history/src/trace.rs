@@ -58,7 +58,9 @@ pub fn trace(run: &Run) -> Vec<u8> {
             Some(Event { kind: SLICE_END, track, ..Event::default() }),
         );
     }
-    for (at, track) in run.worker_losses().filter_map(|(at, worker)| Some((at, *workers.get(&worker)?))) {
+    for (at, track) in
+        run.worker_losses().filter_map(|(at, worker)| Some((at, *workers.get(&worker)?)))
+    {
         let lost = Event { kind: INSTANT, track, name: "lost".into(), ..Event::default() };
         write(Some(at), None, Some(lost));
     }

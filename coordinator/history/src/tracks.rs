@@ -72,7 +72,9 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
             });
             let Some((free, _, place)) = choices.min() else { break };
             // The start is exact only for tasks that ran to their end.
-            if free - start > REPORT_DELAY_US && stretch.end == Some(EndReason::Ran) && tracks.len() < TRACKS_MAX
+            if free - start > REPORT_DELAY_US
+                && stretch.end == Some(EndReason::Ran)
+                && tracks.len() < TRACKS_MAX
             {
                 tracks.push(vec![bar.clone()]);
             } else {

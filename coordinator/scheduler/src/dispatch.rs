@@ -26,12 +26,12 @@
 mod attempts;
 mod backlog;
 mod blobs;
-mod invariants;
 mod clients;
 mod effects;
 mod graph;
 mod handlers;
 mod health;
+mod invariants;
 mod named_runs;
 mod place;
 mod single_flight;
@@ -51,7 +51,7 @@ use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::AdminRequest;
 
 use self::values::LargeValues;
-use crate::{Action, Command, Event, TryCounts, State};
+use crate::{Action, Command, Event, State, TryCounts};
 use attempts::Attempts;
 use backlog::Backlog;
 use blobs::Blobs;
@@ -68,7 +68,7 @@ use view::record::Records;
 use view::usage::Usages;
 use workers::Workers;
 
-pub use view::explain::{TaskEnd, Explanation};
+pub use view::explain::{Explanation, TaskEnd};
 
 /// The settings of a dispatcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -197,7 +197,14 @@ impl Dispatcher {
         if self.workers.take_slots_changed() {
             self.task_handler(state).requeue_capped();
         }
-        self.graph.finish_step(&mut self.clients, &mut self.records, &mut self.timers, now, state, out);
+        self.graph.finish_step(
+            &mut self.clients,
+            &mut self.records,
+            &mut self.timers,
+            now,
+            state,
+            out,
+        );
         // A new leader first waits until it knows what is running.
         if !self.workers.is_resuming() {
             self.single_flight.flush_lookups(&mut self.timers, now, out);
@@ -298,7 +305,12 @@ impl Dispatcher {
 }
 
 /// Turns an operator's cancel request into a proposal. Ignores all other requests.
-fn propose_operator_cancel(state: &State, name: &str, request: &AdminRequest, out: &mut Vec<Action>) {
+fn propose_operator_cancel(
+    state: &State,
+    name: &str,
+    request: &AdminRequest,
+    out: &mut Vec<Action>,
+) {
     let remaining_failure = cancelled(alloc::format!("by {name}"));
     match request {
         AdminRequest::CancelJob(job) if state.jobs.contains_key(job) => {
@@ -308,7 +320,8 @@ fn propose_operator_cancel(state: &State, name: &str, request: &AdminRequest, ou
             out.push(Action::Propose(Command::Stop { batch: *batch, remaining_failure }));
         }
         AdminRequest::CancelTask(TaskId { batch, index }) if state.batches.contains_key(batch) => {
-            let (batch, range, failed) = (*batch, TaskRange::new(*index, *index + 1), remaining_failure);
+            let (batch, range, failed) =
+                (*batch, TaskRange::new(*index, *index + 1), remaining_failure);
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
         AdminRequest::CancelTasks(batch, range) if state.batches.contains_key(batch) => {

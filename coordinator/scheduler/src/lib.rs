@@ -24,12 +24,13 @@ mod state;
 use allhands_common::planted::planted;
 
 pub use action::{Action, Requester};
-pub use command::{RerunReason, Command, Entry};
-pub use dispatch::{Config, Dispatcher, TaskEnd, Explanation};
+pub use command::{Command, Entry, RerunReason};
+pub use dispatch::{Config, Dispatcher, Explanation, TaskEnd};
 pub use effect::Effect;
 pub use event::Event;
 pub use state::{
-    ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, TryCounts, TaskStatus, Fault,
-    FaultKind, Job, JobBlob, JobBlobs, Links, OutcomeLocation, LargeValue, OutcomeSegment, Parent, ValueLocation,
-    Progress, LazyBox, Session, SnapshotError, StartedRange, State, StopReason, Trust, WorkerRecord,
+    ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, Fault, FaultKind, Job, JobBlob,
+    JobBlobs, LargeValue, LazyBox, Links, OutcomeLocation, OutcomeSegment, Parent, Progress,
+    Session, SnapshotError, StartedRange, State, StopReason, TaskStatus, Trust, TryCounts,
+    ValueLocation, WorkerRecord,
 };

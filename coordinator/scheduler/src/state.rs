@@ -7,23 +7,23 @@ mod apply;
 mod arrays;
 mod batch;
 mod batches;
-mod result_cache;
-mod child_calls;
 mod cancel;
-mod invariants;
+mod child_calls;
 mod detached;
 mod ended_calls;
 mod equal_calls;
+mod invariants;
 mod job_blobs;
+mod large_values;
+mod lazy_box;
 mod links;
 mod locate;
 mod outcome;
-mod lazy_box;
+mod result_cache;
 mod retire;
 mod snapshot;
 mod summaries;
 mod trust;
-mod large_values;
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -43,27 +43,29 @@ use allhands_common::resources::Resources;
 use allhands_common::time::ClusterTime;
 use serde::{Deserialize, Serialize};
 
-pub use batch::{ArgumentSegment, Batch, TryCounts, OutcomeSegment, Progress, StartedRange, StopReason};
+pub use batch::{
+    ArgumentSegment, Batch, OutcomeSegment, Progress, StartedRange, StopReason, TryCounts,
+};
 pub use batches::Batches;
 pub use detached::Detached;
 pub use equal_calls::CallKey;
 pub use job_blobs::{JobBlob, JobBlobs};
-pub use links::{TaskStatus, Fault, FaultKind, Links, Parent};
+pub(crate) use large_values::large_values;
+pub use large_values::{LargeValue, ValueLocation};
+pub use lazy_box::{Collection, LazyBox};
+pub use links::{Fault, FaultKind, Links, Parent, TaskStatus};
 pub use locate::OutcomeLocation;
 pub(crate) use locate::unknown_execution;
-pub use lazy_box::{Collection, LazyBox};
 pub use snapshot::SnapshotError;
 pub(crate) use summaries::describe_error;
 pub use trust::Trust;
-pub(crate) use large_values::large_values;
-pub use large_values::{LargeValue, ValueLocation};
 
 use self::large_values::ValueTable;
 use crate::{Command, Effect, Entry};
 use apply::{FirstTasks, NewBatch, NewJob};
-use result_cache::RunInfo;
 use ended_calls::EndedCalls;
 use links::SurvivingChildren;
+use result_cache::RunInfo;
 use summaries::Summaries;
 
 /// The result of applying the log.
@@ -232,8 +234,21 @@ impl State {
         match command {
             Command::OpenSession { session, owner } => self.open_session(session, owner, out),
             Command::CloseSession { session } => self.close_session(session, out),
-            Command::OpenJob { session, request, low_water_mark, program, name, detached_retention_ms } => {
-                self.open_job(session, request, low_water_mark, NewJob { program, name, detached: detached_retention_ms }, out);
+            Command::OpenJob {
+                session,
+                request,
+                low_water_mark,
+                program,
+                name,
+                detached_retention_ms,
+            } => {
+                self.open_job(
+                    session,
+                    request,
+                    low_water_mark,
+                    NewJob { program, name, detached: detached_retention_ms },
+                    out,
+                );
             }
             Command::AttachJob { session, request, job } => {
                 self.attach_job(session, request, job, out);
@@ -253,7 +268,14 @@ impl State {
                 keeps_outcomes,
                 dependencies,
             } => {
-                let new = NewBatch { sequence, call, job, spec, kept: keeps_outcomes, context: context.bytes };
+                let new = NewBatch {
+                    sequence,
+                    call,
+                    job,
+                    spec,
+                    kept: keeps_outcomes,
+                    context: context.bytes,
+                };
                 let first =
                     FirstTasks { tasks, bytes: segment.bytes, sealed, dependencies: &dependencies };
                 if self.open_batch(session, batch, new, out) {
@@ -271,8 +293,12 @@ impl State {
                     self.acknowledge(batch, segments, out);
                 }
             }
-            Command::Stop { batch, remaining_failure } => self.stop_with_forwards(batch, remaining_failure, out),
-            Command::StopJob { job, remaining_failure } => self.stop_job(job, &remaining_failure, out),
+            Command::Stop { batch, remaining_failure } => {
+                self.stop_with_forwards(batch, remaining_failure, out)
+            }
+            Command::StopJob { job, remaining_failure } => {
+                self.stop_job(job, &remaining_failure, out)
+            }
             Command::Finish {
                 batch,
                 attempt,
@@ -316,7 +342,14 @@ impl State {
             }
             Command::CacheHit { batch, range, segment } => {
                 self.count_cache_hits(batch, |state| {
-                    state.accept_outcomes(batch, range, segment.bytes, &[], SurvivingChildren::All, out);
+                    state.accept_outcomes(
+                        batch,
+                        range,
+                        segment.bytes,
+                        &[],
+                        SurvivingChildren::All,
+                        out,
+                    );
                 });
             }
             Command::ReduceCache { owner, selection, limits, request_id } => {

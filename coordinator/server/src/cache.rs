@@ -14,16 +14,16 @@
 //!
 //! For large results, and for arrays that a result refers to, the table stores only blob ids. Workers keep the bytes as long as the table needs them (`ServiceEvent::BlobsChanged`). An embedded cluster keeps them in files next to the table, because its worker's store ends with the program.
 
-mod statistics;
+mod blob_files;
 mod entry;
 mod evict;
-mod blob_files;
 mod large_results;
 mod lookup;
 mod outcomes;
 mod refresh;
 mod service;
 mod stale;
+mod statistics;
 
 mod table;
 
@@ -39,11 +39,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
-    CacheResponse, CacheKey, CacheLimits, CacheRequest, CacheSelection, Caching, RUN_PREFIX,
+    CacheKey, CacheLimits, CacheRequest, CacheResponse, CacheSelection, Caching, RUN_PREFIX,
 };
 use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
-use allhands_common::result_refs::blobs_of;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::result_refs::blobs_of;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::{Blob, Store};
@@ -193,7 +193,11 @@ pub(crate) enum Request {
         task_us: u32,
     },
     /// Remove these keys, and reject the results of calls whose arguments precede `argument_segment`. Replaces a dropped `Publish`.
-    Invalidate { keys: Vec<CacheKey>, argument_segment: SegmentId, pending_refresh: Option<Arc<PendingRefresh>> },
+    Invalidate {
+        keys: Vec<CacheKey>,
+        argument_segment: SegmentId,
+        pending_refresh: Option<Arc<PendingRefresh>>,
+    },
     /// Remove results until the rest fits `limits`, and report how many were removed. Calls made after this request have their arguments in segment `since` or later.
     Reduce {
         owner: Option<String>,
@@ -443,7 +447,9 @@ impl Cache {
 
     /// Turns a `Publish` into an `Invalidate` if too much waits to be published. The results are then not stored, and a refresh removes the old ones.
     fn shed_if_overloaded(&self, request: Request) -> Request {
-        let Request::Publish { outcomes, arguments, owner, caching, argument_segment, .. } = &request else {
+        let Request::Publish { outcomes, arguments, owner, caching, argument_segment, .. } =
+            &request
+        else {
             return request;
         };
         let bytes = outcomes.segment.bytes().len();
@@ -496,7 +502,10 @@ pub fn has_results(directory: &Path) -> bool {
 ///
 /// # Errors
 /// The table cannot be opened.
-pub fn query_directory(directory: &Path, request: CacheRequest) -> Result<CacheResponse, OpenError> {
+pub fn query_directory(
+    directory: &Path,
+    request: CacheRequest,
+) -> Result<CacheResponse, OpenError> {
     // Kept open, so that the service shares this handle.
     let _table = Table::open(directory)?;
     let (bytes_max, namespace_bytes_max) = (u64::MAX, u64::MAX);
@@ -507,10 +516,19 @@ pub fn query_directory(directory: &Path, request: CacheRequest) -> Result<CacheR
     let responder = Responder::new(move |reply| _ = sender.send(reply));
     let now_ms = wall_clock_ms();
     match request {
-        CacheRequest::Functions => cache.send(Request::Statistics { owner: None, now_ms, responder }),
+        CacheRequest::Functions => {
+            cache.send(Request::Statistics { owner: None, now_ms, responder })
+        }
         CacheRequest::Reduce { selection, limits } => {
             let (since, responder) = (SegmentId(0), Some(responder));
-            cache.send(Request::Reduce { owner: None, selection, limits, now_ms, since, responder });
+            cache.send(Request::Reduce {
+                owner: None,
+                selection,
+                limits,
+                now_ms,
+                since,
+                responder,
+            });
         }
         // A key cannot be looked up without an owner, so nothing is found.
         CacheRequest::Find(_) => {}

@@ -11,10 +11,10 @@ use allhands_common::codec;
 use allhands_common::frame::Message;
 use allhands_common::id::LogIndex;
 use allhands_common::net::channel::Channel;
-use allhands_common::net::dial::{self, LinkDown, Event};
+use allhands_common::net::dial::{self, Event, LinkDown};
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::net::link::{Link, LinkError};
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use bytes::Bytes;
@@ -102,7 +102,7 @@ impl ServerHandle {
             LinkDown::Lost(error)
                 if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
             {
-                tracing::warn!(target: LOG_TARGET, 
+                tracing::warn!(target: LOG_TARGET,
                     cause = chain(&down),
                     "closing a stream: cannot decode the peer's message"
                 );
@@ -114,9 +114,16 @@ impl ServerHandle {
     }
 
     /// Sends an administrative request to the loop and returns its response; `None` if the loop has ended.
-    pub async fn request(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
+    pub async fn request(
+        &self,
+        requester: Requester,
+        request: AdminRequest,
+    ) -> Option<AdminResponse> {
         let (sender, reply) = oneshot::channel();
-        self.link_events.send(LinkEvent::Admin { requester, request, response: sender }).await.ok()?;
+        self.link_events
+            .send(LinkEvent::Admin { requester, request, response: sender })
+            .await
+            .ok()?;
         reply.await.ok()
     }
 

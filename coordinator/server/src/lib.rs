@@ -14,20 +14,20 @@
 //! Segments and the coordinator's log are on disk, and survive a crash. Apart from the replicated state, the loop holds only
 //! soft state, which peers send again when they reconnect.
 
-mod requester;
 pub mod cache;
 mod durability;
-mod handle;
 pub mod extent;
+mod handle;
 pub mod log;
 pub mod peers;
+mod requester;
 pub mod segments;
 mod shell;
 mod start;
 
-pub use requester::Requester;
 pub use durability::Durability;
 pub use handle::{ServerHandle, Transport};
+pub use requester::Requester;
 pub use shell::history::Recorder;
 pub use shell::programs::serve as piece_of_program;
 pub use shell::trust::encode_revocation;

@@ -17,10 +17,19 @@ pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, Box<dyn Error + S
 /// The links to the other coordinators.
 pub trait Peers: Debug + Send + Sync {
     /// Fetches a piece of a program.
-    fn fetch_program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> PeerResponse<'_, Bytes>;
+    fn fetch_program(
+        &self,
+        of: CoordinatorId,
+        program: ProgramId,
+        piece: Piece,
+    ) -> PeerResponse<'_, Bytes>;
 
     /// Fetches the cached results after a key, from the peer's [`ServerHandle::cache_page`](crate::ServerHandle::cache_page).
-    fn fetch_cache_page(&self, of: CoordinatorId, from: Bound<CacheKey>) -> PeerResponse<'_, (LogIndex, Bytes)>;
+    fn fetch_cache_page(
+        &self,
+        of: CoordinatorId,
+        from: Bound<CacheKey>,
+    ) -> PeerResponse<'_, (LogIndex, Bytes)>;
 }
 
 /// The other coordinators of a cluster.

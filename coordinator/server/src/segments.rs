@@ -114,7 +114,13 @@ impl Segments {
             .map_err(|source| OpenSegmentsError::Io { dir: dir.to_owned(), source })?;
         let index = Index::scan(&*disk, dir)?;
         let (cache, unwritten) = (Cache::new(cache_bytes), UnwrittenSegments::new(0));
-        let state = State { index, cache, unwritten, logged: LoggedSegments::default(), is_poisoned: false };
+        let state = State {
+            index,
+            cache,
+            unwritten,
+            logged: LoggedSegments::default(),
+            is_poisoned: false,
+        };
         let dir = dir.to_owned();
         let state = Mutex::new(state);
         // The index stores offsets in 32 bits.
@@ -185,7 +191,8 @@ impl Segments {
 
     /// Stores a segment without writing it, as its bytes are already at `extent`. Any other copy is discarded.
     pub fn adopt(&self, head: SegmentHead, extent: Extent) -> Result<(), AppendError> {
-        let mut state = self.lock().filter(|state| !state.is_poisoned).ok_or(AppendError::Poisoned)?;
+        let mut state =
+            self.lock().filter(|state| !state.is_poisoned).ok_or(AppendError::Poisoned)?;
         self.remove(&mut state, head.id);
         state.logged.insert(head, extent);
         Ok(())

@@ -5,6 +5,7 @@
 
 mod actions;
 mod admin;
+mod cache_requests;
 pub(crate) mod catch_up;
 mod direct_links;
 pub(crate) mod history;
@@ -12,7 +13,6 @@ mod link_events;
 pub(crate) mod links;
 pub(crate) mod programs;
 mod proposals;
-mod cache_requests;
 pub(crate) mod relay;
 mod reports;
 mod resident;
@@ -30,7 +30,7 @@ use allhands_common::limit::ENTRIES_IN_FLIGHT_MAX;
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::time::Instant;
 use allhands_common::trust::TrustChange;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
@@ -39,20 +39,20 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::requester::Requester;
 use crate::cache::{Cache, Request, Table};
 use crate::extent::Extent;
 use crate::log::{
-    AppliedEntry, CoreRequest, CommitFuture, Leader, Leadership, ProposalError, ReplicatedLog,
+    AppliedEntry, CommitFuture, CoreRequest, Leader, Leadership, ProposalError, ReplicatedLog,
 };
+use crate::requester::Requester;
 use crate::segments::{AppendError, SegmentHead, Segments};
 
+use cache_requests::FinishedTasks;
 use catch_up::CatchUp;
 use history::Recording;
 use links::{LinkId, LinkTable};
 use programs::Programs;
 use proposals::Proposals;
-use cache_requests::FinishedTasks;
 use relay::Relay;
 use trust::{Credentials, TrustWaiter};
 
@@ -561,7 +561,9 @@ impl Shell {
         }
         for effect in &effects {
             match effect {
-                Effect::StoreSegment { segment, bytes } => self.store_segment(*segment, bytes, extent_of(bytes))?,
+                Effect::StoreSegment { segment, bytes } => {
+                    self.store_segment(*segment, bytes, extent_of(bytes))?
+                }
                 Effect::DeleteSegment { segment } => self.segments.discard(*segment),
                 Effect::PublishToCache { batch, tasks, arguments, outcomes, task_us, at_ms } => {
                     self.publish_to_cache(FinishedTasks {
@@ -575,7 +577,13 @@ impl Shell {
                     });
                 }
                 Effect::ReduceCache { owner, selection, limits, request_id, since } => {
-                    self.reduce_cache(owner.clone(), selection.clone(), *limits, *request_id, *since);
+                    self.reduce_cache(
+                        owner.clone(),
+                        selection.clone(),
+                        *limits,
+                        *request_id,
+                        *since,
+                    );
                     if let Some(catch_up) = &mut self.catch_up {
                         catch_up.note_removal(index);
                     }
@@ -591,7 +599,9 @@ impl Shell {
                 }
                 Effect::BatchEnded { batch } => self.cache.end_spool(*batch),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
-                Effect::Trust { change, refused } => self.handle_trust_change(change, refused.as_ref()),
+                Effect::Trust { change, refused } => {
+                    self.handle_trust_change(change, refused.as_ref())
+                }
                 _ => {}
             }
         }

@@ -103,10 +103,14 @@ pub fn clustered(
     let opened = Programs::open(Some(programs.clone()), Some(others.clone()));
     let opened = opened.map_err(|source| StartError::Programs { dir: programs.clone(), source })?;
     let mut shell = Shell::new(id, segments, opened, Cache::new(parts.cache), Log::Direct);
-    shell.relay = Some(Relay::new(identity.clone(), parts.data_listen, parts.advertised_ip, programs));
+    shell.relay =
+        Some(Relay::new(identity.clone(), parts.data_listen, parts.advertised_ip, programs));
     shell.catch_up = Some(CatchUp::new(others));
     shell.recording.recorder = Some(parts.recorder);
     shell.credentials = Some(Credentials { identity, issuing });
     let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
-    Ok((ServerHandle::new(link_events), shell.run_in_cluster(core, link_events_received, log_ready)))
+    Ok((
+        ServerHandle::new(link_events),
+        shell.run_in_cluster(core, link_events_received, log_ready),
+    ))
 }

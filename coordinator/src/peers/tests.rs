@@ -78,5 +78,8 @@ async fn only_coordinators_bypass_the_connection_admission_queue() {
     let given = BTreeMap::from([(2, HostPort::new("c2:7110").unwrap())]);
     let peers = QuicPeers::new(endpoint, Ipv4Addr::LOCALHOST.into(), given);
     peers.learn_address(3, "[::1]:7120");
-    assert_eq!([7110, 7120, 40_000].map(|port| peers.is_coordinator_port(port)), [true, true, false]);
+    assert_eq!(
+        [7110, 7120, 40_000].map(|port| peers.is_coordinator_port(port)),
+        [true, true, false]
+    );
 }

@@ -52,7 +52,11 @@ impl Compactor {
         }
     }
 
-    async fn compact_if_due(&self, requested_snapshot: &mut Option<u64>, purged: &mut Option<u64>) -> io::Result<()> {
+    async fn compact_if_due(
+        &self,
+        requested_snapshot: &mut Option<u64>,
+        purged: &mut Option<u64>,
+    ) -> io::Result<()> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         metrics.running_state.map_err(|fatal| io::Error::other(describe(&fatal)))?;
         let snapshot = metrics.snapshot.map(|id| id.index);

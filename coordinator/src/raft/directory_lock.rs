@@ -61,7 +61,11 @@ impl Drop for DirectoryLock {
 
 impl DirectoryLock {
     /// Makes `dir` if need be, locks it, and checks or writes its stamp.
-    pub fn acquire(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, DirectoryLockError> {
+    pub fn acquire(
+        dir: &Path,
+        cluster: ClusterId,
+        node: NodeId,
+    ) -> Result<Self, DirectoryLockError> {
         let io = |source| DirectoryLockError::Io { dir: dir.to_owned(), source };
         fs::create_dir_all(dir).map_err(io)?;
         let lock = File::options()
@@ -86,7 +90,11 @@ impl DirectoryLock {
                 };
                 if found.trim() != expected {
                     let found = found.trim().to_owned();
-                    return Err(DirectoryLockError::WrongOwner { dir: dir.to_owned(), found, expected });
+                    return Err(DirectoryLockError::WrongOwner {
+                        dir: dir.to_owned(),
+                        found,
+                        expected,
+                    });
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -119,12 +127,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cluster = ClusterId([1; 16]);
         let claim = DirectoryLock::acquire(dir.path(), cluster, 1).unwrap();
-        assert!(matches!(DirectoryLock::acquire(dir.path(), cluster, 1), Err(DirectoryLockError::InUse { .. })));
+        assert!(matches!(
+            DirectoryLock::acquire(dir.path(), cluster, 1),
+            Err(DirectoryLockError::InUse { .. })
+        ));
         drop(claim);
         DirectoryLock::acquire(dir.path(), cluster, 1).unwrap();
-        assert!(matches!(DirectoryLock::acquire(dir.path(), cluster, 2), Err(DirectoryLockError::WrongOwner { .. })));
+        assert!(matches!(
+            DirectoryLock::acquire(dir.path(), cluster, 2),
+            Err(DirectoryLockError::WrongOwner { .. })
+        ));
         let other = ClusterId([2; 16]);
-        assert!(matches!(DirectoryLock::acquire(dir.path(), other, 1), Err(DirectoryLockError::WrongOwner { .. })));
+        assert!(matches!(
+            DirectoryLock::acquire(dir.path(), other, 1),
+            Err(DirectoryLockError::WrongOwner { .. })
+        ));
     }
 
     #[test]

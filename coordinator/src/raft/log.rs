@@ -27,9 +27,9 @@ use raft_log::api::raft_log_writer::RaftLogWriter;
 use tokio::sync::{oneshot, watch};
 
 pub(crate) use extents::Extents;
-use files::{OpenLog, Files, RECORD_OVERHEAD_BYTES};
+use files::{Files, OpenLog, RECORD_OVERHEAD_BYTES};
 pub use reader::LogReader;
-use record::{Body, RecordId, RecordVote, Records, FlushCallback, FlushListener};
+use record::{Body, FlushCallback, FlushListener, RecordId, RecordVote, Records};
 use sizes::Sizes;
 
 use super::config::Durability;
@@ -151,7 +151,8 @@ impl LogStore {
 
     /// Starts a flush. `listener` is notified when it is done, or when an earlier write has failed.
     fn start_flush(&self, listener: FlushListener) -> io::Result<()> {
-        let synced = FlushCallback { listener: Some(listener), failure: self.files.failure().clone() };
+        let synced =
+            FlushCallback { listener: Some(listener), failure: self.files.failure().clone() };
         let syncs = self.durability.syncs();
         self.files.write(0, move |content| content.log.flush(syncs, Some(synced)))
     }
@@ -175,7 +176,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = RecordVote(*vote);
-        self.files.write(RECORD_OVERHEAD_BYTES, move |content| content.log.save_vote(vote).map(drop))?;
+        self.files
+            .write(RECORD_OVERHEAD_BYTES, move |content| content.log.save_vote(vote).map(drop))?;
         self.flush().await
     }
 

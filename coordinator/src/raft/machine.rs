@@ -25,7 +25,7 @@ use super::config::Durability;
 use super::log::Extents;
 use super::snapshot::{SnapshotHandle, Snapshots};
 use super::types::{
-    Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, ProposalReceipt,
+    Entry, LogId, Payload, Proposal, ProposalReceipt, SnapshotMeta, StoredMembership, TypeConfig,
     leader_of, members_of,
 };
 
@@ -245,7 +245,11 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-fn stage(segments: &Segments, snapshots: &Snapshots, image: &SnapshotImage) -> io::Result<StagedSnapshot> {
+fn stage(
+    segments: &Segments,
+    snapshots: &Snapshots,
+    image: &SnapshotImage,
+) -> io::Result<StagedSnapshot> {
     let scratch = snapshots.scratch("building")?;
     let linked = segments.link_into(&scratch, &image.segments).map_err(io::Error::other)?;
     Ok(StagedSnapshot { state: image.state.clone(), scratch, linked })

@@ -29,20 +29,20 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::compaction::Compactor;
 use super::config::{self, Config};
+use super::directory_lock::DirectoryLock;
 use super::error::{
     MembershipError, ProposeError, ReadIndexError, StartError, StoppedError, describe,
 };
-use super::directory_lock::DirectoryLock;
 use super::leadership;
 use super::log::{Extents, LogStore};
+use super::log_status::PeerLogStatus;
 use super::machine::Machine;
 use super::message::{PeerReply, PeerRequest};
-use super::network::{SequenceNumbers, Peers};
+use super::network::{Peers, SequenceNumbers};
 use super::receive_append::Pipelines;
 use super::receive_snapshot::Receiver;
 use super::serve::Server;
 use super::snapshot::Snapshots;
-use super::log_status::PeerLogStatus;
 use super::transport::PeerTransport;
 use super::types::{
     ENTRY_BYTES_MAX, LogId, Member, Membership, NodeId, Proposal, TypeConfig, leader_id_of,
@@ -119,8 +119,8 @@ impl Node {
         let settings = config::openraft_config(&config)
             .validate()
             .map_err(|error| StartError::Raft { cause: error.to_string() })?;
-        let numbers =
-            SequenceNumbers::new().map_err(|error| StartError::Raft { cause: error.to_string() })?;
+        let numbers = SequenceNumbers::new()
+            .map_err(|error| StartError::Raft { cause: error.to_string() })?;
         let peers = Peers {
             transport,
             cluster: config.cluster,
@@ -266,7 +266,10 @@ impl Node {
     }
 
     /// This node's log status, for the node `requester`, whose log is empty. A leader then resends its log to `requester` from the beginning, even if it has sent it before.
-    pub(crate) async fn log_status_for(&self, requester: NodeId) -> Result<PeerLogStatus, StoppedError> {
+    pub(crate) async fn log_status_for(
+        &self,
+        requester: NodeId,
+    ) -> Result<PeerLogStatus, StoppedError> {
         let seen = |state: &RaftState| {
             let last = state.log_ids.last();
             (last.map_or(0, |last| last.index), state.vote_ref().leader_id.term)
@@ -390,7 +393,8 @@ impl Node {
         let able =
             followers.filter(|(node, _)| voters.contains(node) && node != self.raft.node_id());
         // A follower that has been silent for long is probably gone.
-        let heard = able.filter(|(_, one)| one.since_response.is_some_and(|heard| heard < FOLLOWER_TIMEOUT));
+        let heard = able
+            .filter(|(_, one)| one.since_response.is_some_and(|heard| heard < FOLLOWER_TIMEOUT));
         let Some((to, _)) = heard.max_by_key(|(_, one)| one.last_index) else { return };
         if self.transfer_leader(to).await.is_err() {
             return;

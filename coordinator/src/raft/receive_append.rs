@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::error::describe;
 use super::machine::Machine;
-use super::message::{PeerReply, Refusal, PipelinePosition};
+use super::message::{PeerReply, PipelinePosition, Refusal};
 use super::network::APPENDS_IN_FLIGHT_MAX;
 use super::types::{NodeId, TypeConfig};
 
@@ -67,11 +67,17 @@ impl Pipelines {
             .unwrap_or_else(|_| superseded("the stream of log entries from the leader was closed"))
     }
 
-    fn find(&self, raft: &Raft, from: NodeId, position: PipelinePosition) -> Option<mpsc::Sender<PendingAppend>> {
+    fn find(
+        &self,
+        raft: &Raft,
+        from: NodeId,
+        position: PipelinePosition,
+    ) -> Option<mpsc::Sender<PendingAppend>> {
         // One map operation under the lock: a panic cannot leave it half done.
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         // A late append from a dead process briefly replaces its successor's pipeline. The successor then opens a new one.
-        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == position.boot) {
+        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == position.boot)
+        {
             if existing.pipeline == position.pipeline {
                 return Some(existing.queue.clone());
             }

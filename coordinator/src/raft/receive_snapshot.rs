@@ -98,7 +98,11 @@ impl Receiver {
         Ok(PeerReply::Stored)
     }
 
-    pub(crate) async fn missing_segments(&self, from: NodeId, number: u64) -> Result<PeerReply, Refusal> {
+    pub(crate) async fn missing_segments(
+        &self,
+        from: NodeId,
+        number: u64,
+    ) -> Result<PeerReply, Refusal> {
         let mut current = self.lock_transfer(from, number).await?;
         let heads = self.heads(active_transfer(&mut current)?).await?;
         let segments = self.segments.clone();

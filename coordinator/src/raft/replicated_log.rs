@@ -40,7 +40,8 @@ impl ReplicatedLog for Node {
             CoordinatorView {
                 coordinator: CoordinatorId(*id),
                 address: addresses.join(", "),
-                since_contact_ms: heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX)),
+                since_contact_ms: heard
+                    .map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX)),
                 entries_behind: follower.and_then(|one| one.last_index).map(lacks),
             }
         };

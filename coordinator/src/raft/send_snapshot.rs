@@ -44,7 +44,8 @@ pub(crate) async fn send<T: PeerTransport>(
             ));
         }
         let missing =
-            match call_peer(peer, PeerCall::SnapshotMissing { transfer }, Bytes::new(), ttl).await? {
+            match call_peer(peer, PeerCall::SnapshotMissing { transfer }, Bytes::new(), ttl).await?
+            {
                 PeerReply::Missing(missing) => missing,
                 other => return Err(unexpected(&other).into()),
             };
@@ -96,7 +97,13 @@ async fn send_file<T: PeerTransport>(
         Ok((file, bytes))
     });
     let (mut file, file_bytes) = opened.await?;
-    call_expecting_stored(peer, PeerCall::SnapshotBegin { transfer, file_bytes }, Bytes::new(), ttl).await?;
+    call_expecting_stored(
+        peer,
+        PeerCall::SnapshotBegin { transfer, file_bytes },
+        Bytes::new(),
+        ttl,
+    )
+    .await?;
     let mut offset = 0;
     while offset < file_bytes {
         let length = usize::try_from(file_bytes - offset).unwrap_or(PART_BYTES).min(PART_BYTES);

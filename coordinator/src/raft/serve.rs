@@ -58,7 +58,9 @@ impl Server {
             PeerCall::SnapshotPart { transfer, offset } => {
                 self.receiver.write_part(from, transfer, offset, bulk).await
             }
-            PeerCall::SnapshotMissing { transfer } => self.receiver.missing_segments(from, transfer).await,
+            PeerCall::SnapshotMissing { transfer } => {
+                self.receiver.missing_segments(from, transfer).await
+            }
             PeerCall::SnapshotSegments { transfer, heads } => {
                 self.receiver.store_segments(from, transfer, heads, bulk).await
             }

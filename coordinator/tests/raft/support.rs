@@ -59,7 +59,11 @@ impl Book {
         Self { lines, segments: segments.iter().map(|id| id.0).collect() }
     }
 
-    fn apply(&mut self, segments: &Segments, AppliedEntry { index, proposal, extent, .. }: AppliedEntry) {
+    fn apply(
+        &mut self,
+        segments: &Segments,
+        AppliedEntry { index, proposal, extent, .. }: AppliedEntry,
+    ) {
         let Some(line) = proposal else { return };
         match line.split_first() {
             Some((b'+', _)) => {

@@ -2,9 +2,9 @@
 //!
 //! The oracle checks both the leader's messages ([`World::hear`]) and what reaches the callers ([`World::carry_out`]).
 
-mod faults;
 mod attachment;
 mod detached;
+mod faults;
 mod kept_batches;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,8 +26,8 @@ use allhands_protocol::{self as half, Action, Config, Event, JobKind};
 use bytes::Bytes;
 
 use super::Violation;
-use super::fault_rates::{Climate, MS};
 use super::connection::{ConnectionId, End, Message, Peer};
+use super::fault_rates::{Climate, MS};
 use super::graph::dependencies;
 use super::oracle::broken;
 use super::rng::Rng;
@@ -184,8 +184,9 @@ impl Client {
                 Rc::make_mut(&mut batch.plan).set_n_jobs(n_jobs);
             }
         }
-        let purpose = opens
-            .map_or(JobKind::Ordinary, |opens| JobKind::Detached { retention_ms: opens.retention_ms });
+        let purpose = opens.map_or(JobKind::Ordinary, |opens| JobKind::Detached {
+            retention_ms: opens.retention_ms,
+        });
         let half = Some(half_of(session, program, purpose));
         Self { half, batches, wild, opens, ..Self::idle(session, number) }
     }
@@ -654,7 +655,12 @@ impl World {
     }
 
     /// Tells a caller that its batch has ended.
-    fn call_ends(&mut self, number: usize, id: BatchId, end: batch_end::BatchEnd) -> Result<(), Violation> {
+    fn call_ends(
+        &mut self,
+        number: usize,
+        id: BatchId,
+        end: batch_end::BatchEnd,
+    ) -> Result<(), Violation> {
         let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
         let rest = match end {
             batch_end::BatchEnd::Complete { rest } => rest,

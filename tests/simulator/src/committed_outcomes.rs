@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind, SEGMENT_IDS_START, TASK_ID_BYTES};
+use allhands_common::execution::{
+    Awaited, DependencyKind, OutcomeReply, SEGMENT_IDS_START, TASK_ID_BYTES,
+};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
@@ -215,7 +217,11 @@ impl Oracle {
     }
 
     /// Checks a segment of a child batch's outcomes against the committed ones.
-    pub(crate) fn check_outcome_segment(&self, given: &OutcomeReply, by: &str) -> Result<Seen, Violation> {
+    pub(crate) fn check_outcome_segment(
+        &self,
+        given: &OutcomeReply,
+        by: &str,
+    ) -> Result<Seen, Violation> {
         let OutcomeReply { awaited, first, outcome } = given;
         let wrong = |what: String| broken("a segment matches the committed outcomes", what);
         let Ok(rows) = Segment::parse(outcome.bytes.clone()) else {
@@ -255,7 +261,9 @@ impl Oracle {
         if let Some(handed) = handed {
             let made_of = outcome(&handed.outcome.bytes).and_then(|truth| truth.execution);
             self.truths.handed.insert(task);
-            self.truths.made_of.extend(made_of.map(|before| (execution, (handed.awaited.task, before))));
+            self.truths
+                .made_of
+                .extend(made_of.map(|before| (execution, (handed.awaited.task, before))));
         }
         if self.is_moot(task) {
             return Ok(());

@@ -125,7 +125,8 @@ impl World {
                 what: format!("{} at index {}", violation.what, at + 1),
             })?;
             self.oracle.learn(self.now, &effects, &replica.state, self.climate.is_calm())?;
-            let shrunk = effects.iter().filter(|effect| matches!(effect, Effect::CallShrunk { .. }));
+            let shrunk =
+                effects.iter().filter(|effect| matches!(effect, Effect::CallShrunk { .. }));
             self.stats.add("ended calls of which only the value stayed", shrunk.count() as u64);
         }
         if (at as u64 + 1).is_multiple_of(DIGEST_EVERY) {

@@ -221,7 +221,14 @@ pub(crate) fn child_of(task: TaskId, number: u32) -> TaskId {
 }
 
 fn need(rng: &mut Rng) -> DependencyKind {
-    rng.pick(&[DependencyKind::Value, DependencyKind::Value, DependencyKind::Value, DependencyKind::Returned, DependencyKind::End, DependencyKind::Handle])
+    rng.pick(&[
+        DependencyKind::Value,
+        DependencyKind::Value,
+        DependencyKind::Value,
+        DependencyKind::Returned,
+        DependencyKind::End,
+        DependencyKind::Handle,
+    ])
 }
 
 /// Tasks that those of a batch may name.

@@ -261,7 +261,9 @@ impl World {
             FromWorker::Reader(FromReader::WantAddress(of)) => {
                 self.tell_address(term, Requester::Worker(worker), of)
             }
-            FromWorker::ShortHeartbeat { .. } => self.stats.count("heartbeats without an inventory"),
+            FromWorker::ShortHeartbeat { .. } => {
+                self.stats.count("heartbeats without an inventory")
+            }
             FromWorker::WantLink { job } => self.want_link(term, number, job),
             FromWorker::WantArguments(wanted) => self.want_arguments(term, worker, wanted),
             _ => {}
@@ -360,7 +362,8 @@ impl World {
 
 /// Reads the awaited outcomes from a replica, or encodes why there are none.
 fn respond(replica: &Replica, awaited: Awaited) -> Result<OutcomeReply, Violation> {
-    let given = |first: u32, outcome: Bytes| OutcomeReply { awaited, first, outcome: outcome.into() };
+    let given =
+        |first: u32, outcome: Bytes| OutcomeReply { awaited, first, outcome: outcome.into() };
     let read = |segment: SegmentId, rows: TaskRange| {
         let lost = |what: String| Violation { rule: "bytes are there while named", what };
         let bytes = replica.segments.get(&segment).cloned();

@@ -3,9 +3,9 @@
 //! In the simulator, an *execution* is one run of a task. Each has a number, which the task returns, so an outcome identifies
 //! the run that made it.
 
+mod capacity;
 mod detached;
 mod graphs;
-mod capacity;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -25,10 +25,10 @@ use allhands_scheduler::{Effect, State};
 
 use super::Violation;
 use super::cache;
-use super::fault_rates::{Climate, MS, SECOND, Sickness};
-use super::executor::Running;
 use super::committed_outcomes::{self, Truths};
-use super::workload::{Status, Plan};
+use super::executor::Running;
+use super::fault_rates::{Climate, MS, SECOND, Sickness};
+use super::workload::{Plan, Status};
 use crate::resident::Copied;
 
 /// How much longer a task takes on a worker that stalls.
@@ -206,9 +206,9 @@ impl Oracle {
             self.learn_of_jobs(now, effect, state)?;
             match effect {
                 Effect::StoreSegment { bytes, .. } => kept = Some(bytes),
-                Effect::Resident(_) | Effect::ValueRemoved { .. } | Effect::DeleteSegment { .. } => {
-                    kept = outcomes
-                }
+                Effect::Resident(_)
+                | Effect::ValueRemoved { .. }
+                | Effect::DeleteSegment { .. } => kept = outcomes,
                 Effect::Ended { batch, range } => {
                     if let Some(model) = self.batches.get_mut(batch) {
                         model.ended.insert(*range);
@@ -489,8 +489,11 @@ impl Oracle {
             let id = TaskId { batch, index };
             let node = model.plan.nodes.get(index as usize);
             if node.is_some() && committed_outcomes::read(tag, bytes).as_ref() != self.truth(id) {
-                let what =
-                    format!("{:?}, the log has {:?}", committed_outcomes::read(tag, bytes), self.truth(id));
+                let what = format!(
+                    "{:?}, the log has {:?}",
+                    committed_outcomes::read(tag, bytes),
+                    self.truth(id)
+                );
                 return Err(wrong(&what));
             }
             counted += u32::from(tag == ERROR || tag == FAILED && policy.errors_count);

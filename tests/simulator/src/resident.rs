@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use allhands_agent::{AgentEvent, ReplicaEvent, PeerLink};
+use allhands_agent::{AgentEvent, PeerLink, ReplicaEvent};
 use allhands_common::id::{BatchId, BootId, JobId, TaskId, Term, WorkerId};
 use allhands_common::resident::{Replica, Resident, ValueId, inline_values};
 use allhands_common::wire::client::ToClient;
-use allhands_common::wire::resident::{FromReplica, ToReplica, ToReader};
+use allhands_common::wire::resident::{FromReplica, ToReader, ToReplica};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Requester;
 use allhands_scheduler::{TaskStatus, ValueLocation};
 use bytes::Bytes;
 
 use crate::Violation;
-use crate::fault_rates::SECOND;
 use crate::direct::{BREAKS, UNREACHABLE, holder};
+use crate::fault_rates::SECOND;
 use crate::oracle::broken;
 use crate::world::{Happening, World};
 
@@ -94,7 +94,8 @@ impl World {
         let jobs = &self.replicas[leader.replica].state.jobs;
         let is_attached = jobs.get(&job).is_some_and(|job| job.detached.is_none());
         let others = self.workers[number + 1..].iter().chain(&self.workers[..number]);
-        let partner = others.map(|it| it.id).find(|id| is_attached && leader.dispatcher.is_staying(*id));
+        let partner =
+            others.map(|it| it.id).find(|id| is_attached && leader.dispatcher.is_staying(*id));
         self.send_worker(term, self.workers[number].id, ToWorker::Partner(job, partner));
     }
 
@@ -188,8 +189,10 @@ impl World {
             !self.is_alive(*it) || *it != own && self.workers[number_of(it.worker)].arrays.leaves
         };
         self.oracle.copied.0.iter().any(|(id, (_, replicas))| {
-            let is_resident =
-                matches!(state.large_value(id.task).map(|it| it.place), Some(ValueLocation::Resident(_)));
+            let is_resident = matches!(
+                state.large_value(id.task).map(|it| it.place),
+                Some(ValueLocation::Resident(_))
+            );
             replicas.contains(&own)
                 && replicas.iter().any(goes)
                 && (is_resident || state.task_status(id.task) == TaskStatus::Unfinished)

@@ -50,7 +50,10 @@ impl World {
         for named in node.names.iter().filter(|named| named.need.takes_value()) {
             let of = Awaited { task: named.on, follow: true };
             if let Some(handed) = handed.as_ref().filter(|handed| handed.awaited == of) {
-                seen.extend(committed_outcomes::outcome(&handed.outcome.bytes).map(|truth| (of, truth.seen)));
+                seen.extend(
+                    committed_outcomes::outcome(&handed.outcome.bytes)
+                        .map(|truth| (of, truth.seen)),
+                );
                 continue;
             }
             let Some(given) = given.iter().find(|given| given.awaited == of) else {
@@ -206,7 +209,10 @@ impl World {
     ) -> Result<(), Violation> {
         let Some(executor) = self.workers[number].executors.get(&id) else { return Ok(()) };
         let waits = |one: &&Running| {
-            executor.acts.get(&one.execution).is_some_and(|act| act.waiting.contains(&given.awaited))
+            executor
+                .acts
+                .get(&one.execution)
+                .is_some_and(|act| act.waiting.contains(&given.awaited))
         };
         let theirs: Vec<Running> = executor.suspended.iter().filter(waits).copied().collect();
         for one in theirs {

@@ -12,9 +12,9 @@ use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
 
 use super::Violation;
 use super::arrays::Arrays;
-use super::fault_rates::{MS, SECOND};
 use super::connection::{ConnectionId, End, Message, Peer};
 use super::executor::{Executor, Moment};
+use super::fault_rates::{MS, SECOND};
 use super::workload::platform;
 use super::world::{Happening, World};
 use crate::resident::boot;
@@ -186,8 +186,12 @@ impl World {
             }
             AgentAction::Direct { client, message } => self.say_to_client(number, &client, message),
             AgentAction::DialReplica { worker, .. } => self.dial_replica(number, worker),
-            AgentAction::SendToReplica { worker, message } => self.ask_replica(number, worker, message),
-            AgentAction::RespondToPeer { link, message } => self.respond_to_peer(number, link, message),
+            AgentAction::SendToReplica { worker, message } => {
+                self.ask_replica(number, worker, message)
+            }
+            AgentAction::RespondToPeer { link, message } => {
+                self.respond_to_peer(number, link, message)
+            }
             AgentAction::FetchProgram(program) => {
                 let (start, nobody) = (self.workers[number].start, ExecutorId(u32::MAX));
                 let at = self.now + self.rng.skewed(100..500 * MS);
@@ -214,10 +218,14 @@ impl World {
             // Simulated tasks ignore cancellation.
             AgentAction::Cancel { .. } => {}
             AgentAction::CallsCommitted { .. } => {}
-            AgentAction::ReleaseBlobs { attempt, range } => self.abandon_arrays(number, attempt, range),
+            AgentAction::ReleaseBlobs { attempt, range } => {
+                self.abandon_arrays(number, attempt, range)
+            }
             // Simulated tasks ignore the response to a poll.
             AgentAction::OutcomeNotReady { .. } => {}
-            AgentAction::DeliverOutcome { executor, given } => return self.give(number, executor, &given),
+            AgentAction::DeliverOutcome { executor, given } => {
+                return self.give(number, executor, &given);
+            }
             AgentAction::Warn(text) if text.ends_with("runs again") => {
                 self.stats.count("evictions")
             }

@@ -12,12 +12,12 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, SegmentNeeds, RUNS_MAX, Run};
+use allhands_common::wire::needs::{BlobPart, RUNS_MAX, Run, SegmentNeeds};
 use bytes::Bytes;
 
 use super::cache;
-use super::fault_rates::{Climate, Fault, MS};
 use super::direct::padding;
+use super::fault_rates::{Climate, Fault, MS};
 use super::graph::{self, Nameable, Node};
 use super::rng::{Rng, mix};
 

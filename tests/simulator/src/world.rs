@@ -10,11 +10,11 @@ use allhands_scheduler::{Entry, Event};
 
 use super::cache::Says;
 use super::client::Client;
-use super::fault_rates::{Climate, FAULTS, Fault, MS, SECOND};
 use super::connection::{Connection, ConnectionId, End, Message, Peer};
 use super::consensus::Replica;
 use super::direct::{LinkEvent, Links};
 use super::executor::Moment;
+use super::fault_rates::{Climate, FAULTS, Fault, MS, SECOND};
 use super::leader::Leader;
 use super::oracle::Oracle;
 use super::rng::{Rng, mix};

@@ -102,7 +102,9 @@ fn submit(cluster: &Cluster, directory: &Path) -> Vec<Execution<u64>> {
         let directory = directory.to_owned();
         let execution = match node(number) {
             Node::Start => cluster.submit(delayed(start)(directory, number)),
-            Node::Values(a, b) => cluster.submit(call(values, (directory, number, &all[a], &all[b]))),
+            Node::Values(a, b) => {
+                cluster.submit(call(values, (directory, number, &all[a], &all[b])))
+            }
             Node::Handles(a, b) => {
                 let others = vec![all[a].clone(), all[b].clone()];
                 let sum = cluster.submit(delayed(handles)(directory, number, others)).unwrap();

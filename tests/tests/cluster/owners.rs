@@ -10,9 +10,9 @@ use allhands_common::net::dial::Dialler;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
-use allhands_common::net::{local, host_port};
+use allhands_common::net::{host_port, local};
 use allhands_common::trust::TrustChange;
-use allhands_common::wire::admin::{AdminResponse, InspectRequest, MemberChange, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, InspectRequest, MemberChange};
 use serde_json::Value;
 
 use crate::batch::{connect_to, wait_for};
@@ -52,9 +52,14 @@ fn ask_directly(user: &Path, request: AdminRequest) -> AdminResponse {
         host_port::parse(std::fs::read_to_string(user.join("cluster")).unwrap().trim()).unwrap();
     local::run(async move {
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
-        let dialler =
-            Dialler { endpoint, address: places[0].clone(), purpose: Purpose::Admin, build: "test" };
-        let (link, _connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await.unwrap();
+        let dialler = Dialler {
+            endpoint,
+            address: places[0].clone(),
+            purpose: Purpose::Admin,
+            build: "test",
+        };
+        let (link, _connection): (Link<AdminRequest, AdminResponse>, _) =
+            dialler.dial().await.unwrap();
         let (mut sender, mut receiver) = link.split();
         sender.feed_message(request).await.unwrap();
         sender.flush().await.unwrap();
@@ -95,14 +100,17 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
             assert!(error.contains("does not belong to bob"), "{line}: {error}");
         }
         assert!(owners(&bob).concat().is_empty());
-        let history = |user| match ask_directly(user, AdminRequest::History { job: JobId(0), from: 0 })
-        {
-            AdminResponse::History(excerpt) => excerpt.details,
-            other => panic!("{other:?}"),
-        };
+        let history =
+            |user| match ask_directly(user, AdminRequest::History { job: JobId(0), from: 0 }) {
+                AdminResponse::History(excerpt) => excerpt.details,
+                other => panic!("{other:?}"),
+            };
         assert!(!history(&ann).is_empty() && history(&bob).is_empty());
         let running = ask_directly(&bob, AdminRequest::RunningJobs);
-        assert!(matches!(&running, AdminResponse::Summaries(all) if all.jobs.is_empty()), "{running:?}");
+        assert!(
+            matches!(&running, AdminResponse::Summaries(all) if all.jobs.is_empty()),
+            "{running:?}"
+        );
     };
 
     assert_eq!(owners(&ann), [vec!["ann"], vec![]]);
@@ -133,7 +141,8 @@ pub(crate) fn user_may_not_query_cluster_state() {
         AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
     ] {
         let response = ask_directly(&ann, request.clone());
-        let is_refused = matches!(&response, AdminResponse::Refused(why) if why.contains("only an admin"));
+        let is_refused =
+            matches!(&response, AdminResponse::Refused(why) if why.contains("only an admin"));
         assert!(is_refused, "{request:?}: {response:?}");
     }
 }

@@ -83,7 +83,9 @@ pub(crate) fn cluster_is_restored_from_a_backup() {
     let (kept_before, directory) = (kept(&dev), tempfile::tempdir().unwrap());
     let tar = |words: &[&str]| {
         let mut tar = std::process::Command::new("tar");
-        output(tar.arg("-C").arg(dev.dir()).arg("-f").arg(directory.path().join("backup")).args(words))
+        output(
+            tar.arg("-C").arg(dev.dir()).arg("-f").arg(directory.path().join("backup")).args(words),
+        )
     };
     // The leader has all that was committed.
     let saved = eventually("a leader", || dev.leader());

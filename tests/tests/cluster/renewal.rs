@@ -36,7 +36,10 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
     };
     let by_hand = ["coordinator-1", "coordinator-2", "coordinator-3", "client"];
     let issued = Instant::now();
-    by_hand.into_iter().chain(["worker-1", "worker-2"]).for_each(|directory| issue(directory, LIFE));
+    by_hand
+        .into_iter()
+        .chain(["worker-1", "worker-2"])
+        .for_each(|directory| issue(directory, LIFE));
 
     let dev = start();
     let program = connect(&dev);

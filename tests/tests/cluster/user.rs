@@ -66,8 +66,8 @@ pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
     with_another_user(|dev| {
         let directory = tempfile::tempdir_in(".").unwrap();
         std::fs::set_permissions(directory.path(), PermissionsExt::from_mode(0o700)).unwrap();
-        let [table, other] =
-            ["table", "other"].map(|name| Path::new(directory.path().file_name().unwrap()).join(name));
+        let [table, other] = ["table", "other"]
+            .map(|name| Path::new(directory.path().file_name().unwrap()).join(name));
         std::fs::write(&other, "").unwrap();
         let parallel = Parallel::new().on(&connect(dev)).files([&table]);
         let error = parallel.map([table.clone()], read).unwrap_err();

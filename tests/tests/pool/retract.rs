@@ -30,7 +30,8 @@ fn every_task_runs_once_while_work_is_stolen_between_executors() {
                     let Some(number) = working[1 - idle].filter(|_| working[idle].is_none()) else {
                         continue;
                     };
-                    let taken = rig.pool.take_back(executors[1 - idle], attempt(number), Share::Half);
+                    let taken =
+                        rig.pool.take_back(executors[1 - idle], attempt(number), Share::Half);
                     let ExecutorEvent::TakenBack { range: returned, .. } = taken else {
                         continue;
                     };

@@ -8,7 +8,7 @@ use allhands_common::id::{BootId, CoordinatorId, Term, WorkerId};
 use allhands_common::net::channel::Channel;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
-use allhands_common::wire::worker::{RangeReport, FromWorker, Order, RangeEnd, Run, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, RangeReport, Run, ToWorker};
 use allhands_store::scratch::Directory;
 use allhands_worker::pool::{ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
@@ -81,7 +81,10 @@ async fn hear(link: &mut Leader) -> Option<FromWorker> {
 }
 
 /// The worker's registration with the leader of `term`.
-async fn register(link: &mut Leader, term: u64) -> Vec<allhands_common::wire::worker::InventoryEntry> {
+async fn register(
+    link: &mut Leader,
+    term: u64,
+) -> Vec<allhands_common::wire::worker::InventoryEntry> {
     say(link, ToWorker::Leader { term: Term(term), leader: CoordinatorId(1) });
     let Some(FromWorker::Register(registration)) = hear(link).await else { panic!() };
     assert_eq!(registration.worker, WorkerId(7));

@@ -27,7 +27,11 @@ impl Agent {
     /// If a slot is free and no piece waits, takes unstarted tasks back from a busy executor.
     pub(crate) fn balance(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let is_busy = || self.executors.values().any(|executor| executor.is_busy());
-        if !self.waiting.is_empty() || !is_busy() || self.free.cpus == 0 || self.is_reserving_slots() {
+        if !self.waiting.is_empty()
+            || !is_busy()
+            || self.free.cpus == 0
+            || self.is_reserving_slots()
+        {
             return;
         }
         let mut check_again = false;
@@ -48,7 +52,10 @@ impl Agent {
                 if self.needs_single_executor(piece.attempt) && !is_queued {
                     continue;
                 }
-                if attempt.cancelled || attempt.tasks_to_return > 0 || !is_queued && (fixed || left < 2) {
+                if attempt.cancelled
+                    || attempt.tasks_to_return > 0
+                    || !is_queued && (fixed || left < 2)
+                {
                     continue;
                 }
                 let rest_ns = match self.task_ns(attempt) {
@@ -59,7 +66,8 @@ impl Agent {
                     continue;
                 }
                 // A short queued piece starts soon, unless the one before it takes unexpectedly long.
-                if executor.changed_at + STEAL_DELAY > now && (!is_queued || rest_ns < STEAL_NS_MIN) {
+                if executor.changed_at + STEAL_DELAY > now && (!is_queued || rest_ns < STEAL_NS_MIN)
+                {
                     check_again = true;
                     continue;
                 }

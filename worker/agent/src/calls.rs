@@ -12,7 +12,7 @@ use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{Blocked, ChildCall, RangeReport, FromWorker, RangeEnd};
+use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, RangeEnd, RangeReport};
 use bytes::Bytes;
 
 use super::executors::{Executor, TaskKey};
@@ -170,7 +170,9 @@ impl Agent {
         let now = self.heartbeats.count();
         let late = |sent: u64| all || sent + RESEND_HEARTBEATS <= now;
         let Calls { all, unsent, .. } = &mut self.calls;
-        for (id, call) in all.iter_mut().filter(|(_, call)| call.sent_at_heartbeat.is_some_and(late)) {
+        for (id, call) in
+            all.iter_mut().filter(|(_, call)| call.sent_at_heartbeat.is_some_and(late))
+        {
             call.sent_at_heartbeat = None;
             unsent.push(*id);
         }
@@ -207,7 +209,11 @@ impl Agent {
             }
         }
         let sent_at_heartbeat = self.registration.is_accepted().then_some(self.heartbeats.count());
-        self.cancels.push_back(PendingCancel { calls_before: self.calls.next_number, sent_at_heartbeat, message: cancel });
+        self.cancels.push_back(PendingCancel {
+            calls_before: self.calls.next_number,
+            sent_at_heartbeat,
+            message: cancel,
+        });
     }
 
     /// Drops the cancels that the leader must have committed by now.
@@ -259,13 +265,23 @@ impl Agent {
             self.abandoned.push((attempt, one));
         }
         let waits = self.deferred.range(..=(attempt, index)).next_back();
-        let of_it = |(id, outcomes): (AttemptId, &UnacknowledgedOutcomes)| id == attempt && outcomes.range.contains(index);
-        let Some((key, _)) = waits.filter(|(key, outcomes)| of_it((key.0, outcomes))) else { return };
+        let of_it = |(id, outcomes): (AttemptId, &UnacknowledgedOutcomes)| {
+            id == attempt && outcomes.range.contains(index)
+        };
+        let Some((key, _)) = waits.filter(|(key, outcomes)| of_it((key.0, outcomes))) else {
+            return;
+        };
         let mut next = Some(*key);
         while let Some(key) = next
             && let Some(outcomes) = self.deferred.remove(&key)
         {
-            self.complete_or_defer(key.0, outcomes.range, outcomes.segment, outcomes.run_us, outcomes.dependencies);
+            self.complete_or_defer(
+                key.0,
+                outcomes.range,
+                outcomes.segment,
+                outcomes.run_us,
+                outcomes.dependencies,
+            );
             // Also release the later outcomes of a chain that waited only for this one.
             let behind = !self.deferred.contains_key(&key) && self.is_chained(attempt);
             let rest = self.deferred.range(key..=(attempt, u32::MAX)).next();
@@ -294,7 +310,8 @@ impl Agent {
         dependencies: Vec<Dependency>,
     ) {
         let Some(attempt) = self.attempts.get(&id) else { return };
-        let outcomes = UnacknowledgedOutcomes { batch: attempt.batch, range, segment, run_us, dependencies };
+        let outcomes =
+            UnacknowledgedOutcomes { batch: attempt.batch, range, segment, run_us, dependencies };
         if self.is_held_back(id, range) {
             self.deferred.insert((id, range.start), outcomes);
         } else {
@@ -337,8 +354,11 @@ impl Agent {
             how: RangeEnd::Blocked { on, run_us },
         });
         // The blocked task keeps the range's resources, so unstarted pieces would run without any.
-        let parts =
-            if self.needs_single_executor(attempt) { self.take_waiting(attempt) } else { Vec::new() };
+        let parts = if self.needs_single_executor(attempt) {
+            self.take_waiting(attempt)
+        } else {
+            Vec::new()
+        };
         let cancelled = self.attempts.get(&attempt).is_some_and(|attempt| attempt.cancelled);
         for range in parts.into_iter().chain([returned]).filter(|range| !range.is_empty()) {
             let how = if cancelled { RangeEnd::Cancelled } else { RangeEnd::Returned };
@@ -366,7 +386,12 @@ impl Agent {
     }
 
     /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
-    pub(crate) fn deliver_outcome(&mut self, owner: Option<&str>, given: &OutcomeReply, out: &mut Vec<AgentAction>) {
+    pub(crate) fn deliver_outcome(
+        &mut self,
+        owner: Option<&str>,
+        given: &OutcomeReply,
+        out: &mut Vec<AgentAction>,
+    ) {
         if let Some(call) = self.calls.find(given.awaited.task.batch) {
             // This response says "unknown task", and is about an earlier try of the same call. The next inventory makes the leader respond again.
             call.has_dropped_response = true;
@@ -392,7 +417,8 @@ impl Agent {
 
     /// The blocked tasks of an attempt, with the outcomes that they wait for.
     pub(crate) fn blocked_tasks(&self, now: Instant, id: AttemptId) -> Vec<Blocked> {
-        let suspended = self.executors.values().flat_map(|executor| executor.suspended.of_attempt(id));
+        let suspended =
+            self.executors.values().flat_map(|executor| executor.suspended.of_attempt(id));
         let blocked = suspended.map(|(index, Wait { on, since })| Blocked {
             index,
             awaited: on.iter().copied().collect(),

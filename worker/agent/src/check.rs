@@ -35,7 +35,10 @@ impl Agent {
             }
             let loads = executor.loads().len();
             if loads > executor.kind.pieces_max() {
-                return violation("an executor has a slot for each piece", format!("{id}: {loads}"));
+                return violation(
+                    "an executor has a slot for each piece",
+                    format!("{id}: {loads}"),
+                );
             }
             if !executor.suspended.is_consistent() {
                 return violation("who waits for an outcome is listed", format!("{id}"));

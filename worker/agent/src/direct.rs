@@ -17,7 +17,7 @@ use allhands_common::segment::{DONE, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
-use allhands_common::wire::worker::{RangeReport, FromWorker, RangeEnd};
+use allhands_common::wire::worker::{FromWorker, RangeEnd, RangeReport};
 
 use super::holdings::{Attempt, UnacknowledgedOutcomes};
 use super::{Agent, AgentAction};
@@ -105,7 +105,8 @@ impl DirectLinks {
     /// Drops outcomes that the leader does not want.
     pub(crate) fn discard_outcomes(&mut self, attempt: AttemptId, range: TaskRange) {
         for link in self.links.values_mut() {
-            link.outcomes.retain(|(of, _), one| *of != attempt || !range.covers(one.outcomes.range));
+            link.outcomes
+                .retain(|(of, _), one| *of != attempt || !range.covers(one.outcomes.range));
         }
     }
 
@@ -168,7 +169,10 @@ impl Agent {
             return;
         };
         let at = attempt.arguments.iter_mut().find(|(first, _)| *first == wanted.range.start);
-        let Some((_, stub)) = at.filter(|(_, segment)| Stub::from_segment(segment).is_some()) else { return };
+        let Some((_, stub)) = at.filter(|(_, segment)| Stub::from_segment(segment).is_some())
+        else {
+            return;
+        };
         if let Ok(real) = Segment::parse(segment.bytes)
             && real.tasks() == stub.tasks()
         {
@@ -193,7 +197,8 @@ impl Agent {
     /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The rest is reported to the leader, which must read the errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         // The client is not the only reader of a kept batch's outcomes.
-        let is_for_client = || self.batches.get(&outcomes.batch).is_some_and(|it| !it.shared.keeps_outcomes);
+        let is_for_client =
+            || self.batches.get(&outcomes.batch).is_some_and(|it| !it.shared.keeps_outcomes);
         let is_large = outcomes.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
         let Some(link) = is_large.then(|| self.link_of(outcomes.batch)).flatten() else {
             return self.report(id, outcomes);
@@ -249,7 +254,8 @@ impl Agent {
                 };
                 if is_kept {
                     let origin = Origin::Outcomes(attempt);
-                    outcomes.segment = Stub::segment(origin, outcomes.range, outcomes.segment.len());
+                    outcomes.segment =
+                        Stub::segment(origin, outcomes.range, outcomes.segment.len());
                 }
                 self.report(attempt, outcomes);
             }
@@ -283,7 +289,9 @@ impl Agent {
 
     fn send_requests(&self, client: &JobClient, link: &mut Link, out: &mut Vec<AgentAction>) {
         let mut send = |message| out.push(AgentAction::Direct { client: client.clone(), message });
-        for (id, asked) in link.arguments.iter_mut().filter(|(_, asked)| **asked != ArgumentRequest::OnLink) {
+        for (id, asked) in
+            link.arguments.iter_mut().filter(|(_, asked)| **asked != ArgumentRequest::OnLink)
+        {
             *asked = ArgumentRequest::OnLink;
             self.argument_requests(*id).map(WorkerToClient::WantArguments).for_each(&mut send);
         }
@@ -329,7 +337,9 @@ impl Agent {
                 ArgumentRequest::ViaLeader { .. } => continue,
             };
             *asked = ArgumentRequest::ViaLeader { at: now, resend_delay };
-            out.extend(self.argument_requests(*id).map(FromWorker::WantArguments).map(AgentAction::Send));
+            out.extend(
+                self.argument_requests(*id).map(FromWorker::WantArguments).map(AgentAction::Send),
+            );
         }
     }
 
@@ -342,7 +352,8 @@ impl Agent {
         for ((attempt, _), delivery) in link.outcomes.iter_mut() {
             if !delivery.is_announced && !self.attempts.contains_key(attempt) {
                 delivery.is_announced = true;
-                let (attempt, UnacknowledgedOutcomes { batch, range, .. }) = (*attempt, &delivery.outcomes);
+                let (attempt, UnacknowledgedOutcomes { batch, range, .. }) =
+                    (*attempt, &delivery.outcomes);
                 let how = RangeEnd::Delivering;
                 self.reports.push(RangeReport { attempt, batch: *batch, range: *range, how });
             }

@@ -83,7 +83,10 @@ impl Agent {
 
     /// The number of tasks with an uncommitted outcome, and the number of unfinished tasks.
     pub fn remaining_task_counts(&self) -> (u64, u64) {
-        let unacknowledged = self.all_unacknowledged().map(|(_, unacknowledged)| u64::from(unacknowledged.range.len())).sum();
+        let unacknowledged = self
+            .all_unacknowledged()
+            .map(|(_, unacknowledged)| u64::from(unacknowledged.range.len()))
+            .sum();
         let open = self.attempts.values().map(|attempt| u64::from(attempt.open.len())).sum();
         (unacknowledged, open)
     }

@@ -19,7 +19,7 @@ use allhands_common::wire::worker::{FromWorker, RangeEnd};
 
 use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
-use super::memory::{KillReason, Footprint};
+use super::memory::{Footprint, KillReason};
 use super::samples::SampledTasks;
 use super::starts::Phase;
 use super::suspended::SuspendedTasks;
@@ -204,7 +204,10 @@ impl Executor {
 
     /// Whether it is free for new work. While it holds custom resources, it is reserved for the blocked task that has them.
     pub(crate) fn is_idle(&self) -> bool {
-        !self.is_busy() && !self.is_stopping && self.allocated.custom.is_empty() && !self.is_reserved()
+        !self.is_busy()
+            && !self.is_stopping
+            && self.allocated.custom.is_empty()
+            && !self.is_reserved()
     }
 
     /// Whether it can be stopped without losing a task.
@@ -348,7 +351,9 @@ impl Agent {
                 }
             }
             ExecutorEvent::Finished { attempt } => self.handle_load_finished(now, id, attempt),
-            ExecutorEvent::TakenBack { attempt, range } => self.handle_tasks_taken_back(now, id, attempt, range),
+            ExecutorEvent::TakenBack { attempt, range } => {
+                self.handle_tasks_taken_back(now, id, attempt, range)
+            }
             ExecutorEvent::OutOfMemory => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     // If other executors held memory too, a death during the start does not count against the program.
@@ -388,7 +393,13 @@ impl Agent {
     }
 
     /// Handles unstarted tasks that were taken back from an executor.
-    fn handle_tasks_taken_back(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId, range: TaskRange) {
+    fn handle_tasks_taken_back(
+        &mut self,
+        now: Instant,
+        id: ExecutorId,
+        attempt: AttemptId,
+        range: TaskRange,
+    ) {
         if range.is_empty() {
             // The executor has started all of them, and its report is on the way.
             if let Some(executor) = self.executors.get_mut(&id) {
@@ -462,8 +473,10 @@ impl Agent {
         let stopped = running.iter().chain(begun).find(|(id, _)| cancelled(id)).copied();
         // The task that timed out may have ended at the last moment, and another may have started.
         let is_late = matches!(cause, Cause::TimedOut { .. });
-        let is_for_memory = executor.footprint.kill_reason.is_some() && !is_late && stopped.is_none();
-        let verdict = is_for_memory.then(|| self.classify_memory_kill(&executor, running, cause, out));
+        let is_for_memory =
+            executor.footprint.kill_reason.is_some() && !is_late && stopped.is_none();
+        let verdict =
+            is_for_memory.then(|| self.classify_memory_kill(&executor, running, cause, out));
         let blame = match (culprit.or(stopped), running) {
             (Some(task), _) => Blame::Task(task),
             _ if verdict == Some(None) => Blame::Nobody,
@@ -559,7 +572,11 @@ impl Agent {
     }
 
     fn idle_timeout(&self) -> Duration {
-        if self.executors.len() > self.executors_max() { SURPLUS_IDLE_TIMEOUT } else { IDLE_TIMEOUT }
+        if self.executors.len() > self.executors_max() {
+            SURPLUS_IDLE_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        }
     }
 
     /// Marks for stopping the executors that serve only a job that is not in `jobs`.

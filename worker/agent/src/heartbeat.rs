@@ -70,7 +70,8 @@ impl Agent {
         let number = self.heartbeats.count();
         let processed = self.registration.processed();
         let blocked: usize = self.executors.values().map(|it| it.suspended.len()).sum();
-        let is_in_sync = !self.heartbeats.is_inventory_required() && self.leader_supports_residents();
+        let is_in_sync =
+            !self.heartbeats.is_inventory_required() && self.leader_supports_residents();
         let heartbeat = if is_in_sync && blocked > BLOCKED_LISTED_MAX {
             let loads = self.executors.values().filter_map(|executor| executor.loads().front());
             let running =

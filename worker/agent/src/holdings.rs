@@ -3,14 +3,16 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Dependency, EarlierTries, OutcomeReply, DependencyKind};
+use allhands_common::execution::{Dependency, DependencyKind, EarlierTries, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::Stub;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{RangeReport, FromWorker, InventoryEntry, RangeEnd, WorkerBatch};
+use allhands_common::wire::worker::{
+    FromWorker, InventoryEntry, RangeEnd, RangeReport, WorkerBatch,
+};
 use bytes::Bytes;
 
 use super::memory::Grants;
@@ -115,7 +117,11 @@ impl UnacknowledgedOutcomes {
 
 impl Agent {
     /// Sends the inventory in parts, and returns the last part for the caller's message. Usually there is only one part.
-    pub(crate) fn send_inventory(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<InventoryEntry> {
+    pub(crate) fn send_inventory(
+        &self,
+        now: Instant,
+        out: &mut Vec<AgentAction>,
+    ) -> Vec<InventoryEntry> {
         let (mut part, mut bytes) = (Vec::new(), 0);
         for held in self.inventory(now) {
             let more = held.bytes();
@@ -167,7 +173,9 @@ impl Agent {
     }
 
     /// All uncommitted outcomes with their attempts, whether they were reported, or are being gathered, delivered or copied.
-    pub(crate) fn all_unacknowledged(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
+    pub(crate) fn all_unacknowledged(
+        &self,
+    ) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
         self.reports
             .outcomes()
             .chain(self.direct.delivering())
@@ -246,7 +254,8 @@ impl Agent {
 impl Attempt {
     /// The tasks of each argument segment that is a stub.
     pub(crate) fn stubs(&self) -> impl Iterator<Item = TaskRange> + '_ {
-        let stubs = self.arguments.iter().filter(|(_, segment)| Stub::from_segment(segment).is_some());
+        let stubs =
+            self.arguments.iter().filter(|(_, segment)| Stub::from_segment(segment).is_some());
         stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.tasks()))
     }
 

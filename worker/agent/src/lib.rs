@@ -54,7 +54,7 @@ use allhands_common::wire::history::Observation;
 use allhands_common::wire::measurement::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
 use allhands_common::wire::resident::{FromReplica, ToReplica};
-use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, WorkerBatch, ToWorker};
+use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, ToWorker, WorkerBatch};
 use bytes::Bytes;
 
 use calls::{Calls, PendingCancel};
@@ -62,7 +62,7 @@ use direct::DirectLinks;
 use drain::Draining;
 use executors::Executor;
 use heartbeat::Heartbeats;
-use holdings::{Attempt, Batch, UnacknowledgedOutcomes, Piece};
+use holdings::{Attempt, Batch, Piece, UnacknowledgedOutcomes};
 use memory::Memory;
 use programs::Programs;
 use registration::RegistrationState;
@@ -73,7 +73,7 @@ use samples::UnreportedUsage;
 use allhands_common::hash_map::HashMap;
 use allhands_common::sorted::SortedMap;
 pub use direct::{ClientEvent, JobClient};
-pub use resident::{ReplicaEvent, PeerLink};
+pub use resident::{PeerLink, ReplicaEvent};
 pub use samples::{ExecutorSample, Sample};
 
 /// A worker's identity and capacity.
@@ -414,7 +414,9 @@ impl Agent {
                 self.handle_executor_event(now, executor, event, out)
             }
             AgentEvent::Client(client, event) => self.handle_client_event(client, event, out),
-            AgentEvent::Replica(worker, event) => self.handle_replica_event(now, worker, event, out),
+            AgentEvent::Replica(worker, event) => {
+                self.handle_replica_event(now, worker, event, out)
+            }
             AgentEvent::Peer(link, request) => self.serve_peer(link, request, out),
             AgentEvent::Drain => self.drain(out),
             AgentEvent::Leaving(leaving) => self.draining.set_leaving(leaving),
@@ -514,8 +516,11 @@ impl Agent {
         let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
         let leaving = self.draining.leaving().map(Measurement::Leaving);
         let disk = self.disk_fault.clone().map(Measurement::Disk);
-        let all: Vec<_> =
-            [starting, leaving, disk].into_iter().chain(self.take_measurements(now)).flatten().collect();
+        let all: Vec<_> = [starting, leaving, disk]
+            .into_iter()
+            .chain(self.take_measurements(now))
+            .flatten()
+            .collect();
         if self.registration.may_send_measurements() && !all.is_empty() {
             out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
         }

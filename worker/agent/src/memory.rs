@@ -147,7 +147,8 @@ impl Agent {
 
     /// The largest grant among the tasks of `piece`.
     pub(crate) fn grant_of(&self, piece: Piece) -> Option<u64> {
-        let grants = self.batch_of(piece.attempt)?.memory_grants.range(piece.range.start..piece.range.end);
+        let grants =
+            self.batch_of(piece.attempt)?.memory_grants.range(piece.range.start..piece.range.end);
         grants.map(|(_, bytes)| *bytes).max()
     }
 
@@ -210,10 +211,15 @@ impl Agent {
         self.memory.has_warned &= !self.attempts.is_empty();
         let reserve = self.memory.reserve_bytes();
         for one in &sample.executors {
-            self.update_footprint(one.executor, one.memory_bytes, held - one.memory_bytes >= reserve);
+            self.update_footprint(
+                one.executor,
+                one.memory_bytes,
+                held - one.memory_bytes >= reserve,
+            );
         }
         // A dying process no longer shows its memory, and the machine does not have it back yet.
-        let is_dying = |id| self.executors.get(id).is_none_or(|it| it.footprint.kill_reason.is_some());
+        let is_dying =
+            |id| self.executors.get(id).is_none_or(|it| it.footprint.kill_reason.is_some());
         if sample.executors.iter().any(|one| is_dying(&one.executor)) {
             return;
         }
@@ -238,7 +244,9 @@ impl Agent {
                     && it.attempts().all(|id| self.may_run_again(id))
             };
             let filler = self.executors.iter().find(fills).map(|(id, _)| *id);
-            filler.into_iter().for_each(|id| _ = self.kill_for_memory(id, KillReason::OutOfMemory, out));
+            filler
+                .into_iter()
+                .for_each(|id| _ = self.kill_for_memory(id, KillReason::OutOfMemory, out));
         }
     }
 
@@ -307,7 +315,12 @@ impl Agent {
     }
 
     /// Kills an executor, and returns the bytes that it held.
-    fn kill_for_memory(&mut self, id: ExecutorId, reason: KillReason, out: &mut Vec<AgentAction>) -> u64 {
+    fn kill_for_memory(
+        &mut self,
+        id: ExecutorId,
+        reason: KillReason,
+        out: &mut Vec<AgentAction>,
+    ) -> u64 {
         let Some(executor) = self.executors.get_mut(&id) else { return 0 };
         (executor.is_stopping, executor.footprint.kill_reason) = (true, Some(reason));
         out.push(AgentAction::Kill { executor: id });
@@ -328,12 +341,14 @@ impl Agent {
         cause: &Cause,
         out: &mut Vec<AgentAction>,
     ) -> Option<Cause> {
-        let (took, total) = (MemorySize(executor.footprint.peak_bytes), MemorySize(self.memory.total_bytes));
+        let (took, total) =
+            (MemorySize(executor.footprint.peak_bytes), MemorySize(self.memory.total_bytes));
         let grant = |&(id, index): &TaskKey| self.batch_of(id)?.memory_grants.get(&index).copied();
         let granted = running.iter().filter_map(grant).max();
         // The task may fit in a new process, without what earlier tasks have leaked.
         let is_clean = executor.footprint.leftover_bytes <= self.memory.total_bytes / LEAK_DIVISOR;
-        let has_run_out = executor.footprint.kill_reason == Some(KillReason::OutOfMemory) && is_clean;
+        let has_run_out =
+            executor.footprint.kill_reason == Some(KillReason::OutOfMemory) && is_clean;
         let fills = has_run_out && self.fills_worker(executor) && executor.suspended.is_empty();
         let had_all = has_run_out && granted.is_some_and(|bytes| bytes >= self.memory.budget_bytes);
         let failure = if fills && running.len() == 1 && executor.sampled.has(running[0]) {

@@ -10,7 +10,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{ALL_TASKS, RangeReport, Order, RangeEnd, Run, ToWorker};
+use allhands_common::wire::worker::{ALL_TASKS, Order, RangeEnd, RangeReport, Run, ToWorker};
 
 use super::calls::Calls;
 use super::executors::{Executor, LoadedPiece};
@@ -103,7 +103,8 @@ impl Agent {
                 let attempts = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempts);
                 let (task_ns, memory_grants) =
                     batch_state.map(|it| (it.task_ns, it.memory_grants)).unwrap_or_default();
-                let batch_state = Batch { shared, attempts, is_closed: false, task_ns, memory_grants };
+                let batch_state =
+                    Batch { shared, attempts, is_closed: false, task_ns, memory_grants };
                 self.batches.insert(batch, batch_state);
             }
             Order::Run(run) => self.accept_run(now, run, out),
@@ -115,9 +116,15 @@ impl Agent {
             Order::NotReady { awaited } => {
                 let polls = self.polls.remove(&awaited).unwrap_or_default();
 
-                out.extend(polls.keys().map(|&executor| AgentAction::OutcomeNotReady { executor, of: awaited }));
+                out.extend(
+                    polls
+                        .keys()
+                        .map(|&executor| AgentAction::OutcomeNotReady { executor, of: awaited }),
+                );
             }
-            Order::SubmitAcknowledged { batch, attempt } => self.handle_call_opened((batch, attempt), out),
+            Order::SubmitAcknowledged { batch, attempt } => {
+                self.handle_call_opened((batch, attempt), out)
+            }
             Order::Forget { batch } => {
                 self.residents.store.remove(batch, TaskRange::new(0, u32::MAX));
                 self.forget_batch(batch);
@@ -262,8 +269,10 @@ impl Agent {
                 return;
             };
             let piece = &mut self.waiting[at];
-            let (all, tasks) =
-                (attempt.tasks_to_return == ALL_TASKS, attempt.tasks_to_return.min(piece.range.len()));
+            let (all, tasks) = (
+                attempt.tasks_to_return == ALL_TASKS,
+                attempt.tasks_to_return.min(piece.range.len()),
+            );
             // A range of fixed length returns whole: otherwise the leader would cut the rest differently.
             if fixed && !all && (tasks < piece.range.len() || piece.range != attempt.range) {
                 return;
@@ -282,7 +291,8 @@ impl Agent {
 
     /// Ends a retraction after an executor has responded. A retraction of all tasks continues, because other executors may still respond.
     pub(crate) fn end_retraction(&mut self, id: AttemptId) {
-        if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return != ALL_TASKS) {
+        if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return != ALL_TASKS)
+        {
             attempt.tasks_to_return = 0;
         }
     }

@@ -20,8 +20,10 @@ use super::{Agent, AgentAction};
 impl Agent {
     /// Queues the report of outcomes.
     pub(crate) fn report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
-        let waits = |attempt: &&Attempt| self.reports.is_gathering(id) || self.may_delay_report(attempt);
-        let attempt = self.attempts.get(&id).filter(|it| waits(it) && has_only_small_values(&outcomes));
+        let waits =
+            |attempt: &&Attempt| self.reports.is_gathering(id) || self.may_delay_report(attempt);
+        let attempt =
+            self.attempts.get(&id).filter(|it| waits(it) && has_only_small_values(&outcomes));
         match attempt {
             Some(attempt) => self.reports.gather(id, attempt, self.heartbeats.count(), outcomes),
             None => self.reports.push_outcomes(id, outcomes),

@@ -17,10 +17,10 @@ use alloc::vec::Vec;
 use allhands_common::id::WorkerId;
 use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::resident::ValueId;
-use allhands_common::resident::fetch::{Fetcher, FetchAction};
+use allhands_common::resident::fetch::{FetchAction, Fetcher};
 use allhands_common::time::Instant;
 use allhands_common::wire::direct::WorkerToClient;
-use allhands_common::wire::resident::{FromReplica, FromReader, ToReplica, ToReader, Value};
+use allhands_common::wire::resident::{FromReader, FromReplica, ToReader, ToReplica, Value};
 use allhands_common::wire::worker::FromWorker;
 
 use self::copies::Copies;
@@ -183,7 +183,8 @@ impl Agent {
         self.residents.fetcher.poll(now, &mut requests);
         self.flush_copies(now, &mut requests, out);
         let to_leader = |message| {
-            self.leader_supports_residents().then_some(AgentAction::Send(FromWorker::Reader(message)))
+            self.leader_supports_residents()
+                .then_some(AgentAction::Send(FromWorker::Reader(message)))
         };
         out.extend(requests.into_iter().filter_map(|request| match request {
             FetchAction::Link(worker) => to_leader(FromReader::WantAddress(worker)),
@@ -198,8 +199,9 @@ impl Agent {
     pub(crate) fn report_held_batches(&mut self, out: &mut Vec<AgentAction>) {
         if self.leader_supports_residents() {
             let batches = self.residents.store.take_unreported_batches();
-            let messages =
-                batches.chunks(WORKER_RESULTS_MAX).map(|some| FromWorker::HoldsResults(some.to_vec()));
+            let messages = batches
+                .chunks(WORKER_RESULTS_MAX)
+                .map(|some| FromWorker::HoldsResults(some.to_vec()));
             out.extend(messages.map(AgentAction::Send));
         }
     }

@@ -13,7 +13,7 @@ use allhands_common::segment::{ERROR, SegmentBuilder};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::Measurement;
-use allhands_common::wire::usage::{Load, TaskSample, TASKS_SHOWN_MAX, FunctionUsage};
+use allhands_common::wire::usage::{FunctionUsage, Load, TASKS_SHOWN_MAX, TaskSample};
 use bytes::Bytes;
 
 use super::executors::{Executor, TaskKey};
@@ -133,11 +133,16 @@ impl Agent {
         !self.attempts.is_empty()
     }
 
-    pub(crate) fn handle_sample(&mut self, now: Instant, sample: &Sample, out: &mut Vec<AgentAction>) {
+    pub(crate) fn handle_sample(
+        &mut self,
+        now: Instant,
+        sample: &Sample,
+        out: &mut Vec<AgentAction>,
+    ) {
         for one in &sample.executors {
             let executor_state = self.executors.get_mut(&one.executor);
-            let Some(executor) =
-                executor_state.filter(|executor_state| executor_state.footprint.kill_reason.is_none())
+            let Some(executor) = executor_state
+                .filter(|executor_state| executor_state.footprint.kill_reason.is_none())
             else {
                 continue;
             };
@@ -200,7 +205,8 @@ impl Agent {
     pub(crate) fn take_measurements(&mut self, now: Instant) -> [Option<Measurement>; 3] {
         let used = core::mem::take(&mut self.unreported.used).into_iter();
         let used: Vec<_> = used.map(|((job, function), used)| (job, function, used)).collect();
-        let running = (self.unreported.next_task_list_at <= now).then(|| self.running_tasks(now)).flatten();
+        let running =
+            (self.unreported.next_task_list_at <= now).then(|| self.running_tasks(now)).flatten();
         if running.is_some() {
             self.unreported.next_task_list_at = now + REPORT_INTERVAL;
         }

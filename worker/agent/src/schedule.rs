@@ -81,7 +81,8 @@ impl Agent {
             // must not run twice.
             let may_be_killed = self.may_be_killed(piece);
             let spares = |e: &Executor| {
-                let is_at_risk = may_be_killed && !e.suspended.is_empty() || e.suspended.has_non_idempotent();
+                let is_at_risk =
+                    may_be_killed && !e.suspended.is_empty() || e.suspended.has_non_idempotent();
                 is_at_risk && self.has_room_for_executors()
             };
             let idle = idle.filter(|(_, e)| !spares(e)).map(|(id, _)| *id);

@@ -60,12 +60,19 @@ impl Agent {
     }
 
     /// Handles the end of an executor's handshake.
-    pub(crate) fn handle_executor_started(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
+    pub(crate) fn handle_executor_started(
+        &mut self,
+        now: Instant,
+        id: ExecutorId,
+        out: &mut Vec<AgentAction>,
+    ) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         self.programs.reset_failed_starts(executor.kind.program);
         match executor.phase {
             Phase::Starting(_) => self.make_ready(now, id, out),
-            Phase::StartingSlowly => executor.phase = Phase::Parked(Some(now + SLOT_RESERVATION_TIMEOUT)),
+            Phase::StartingSlowly => {
+                executor.phase = Phase::Parked(Some(now + SLOT_RESERVATION_TIMEOUT))
+            }
             Phase::Parked(_) | Phase::Ready => {}
         }
     }
@@ -92,7 +99,8 @@ impl Agent {
         loop {
             let mut parked =
                 self.executors.iter_mut().filter(|(_, executor_state)| executor_state.is_parked());
-            let fits = parked.find(|(_, executor_state)| executor_state.lent_slots() <= self.free.cpus);
+            let fits =
+                parked.find(|(_, executor_state)| executor_state.lent_slots() <= self.free.cpus);
             let Some((&id, executor)) = fits else { return };
             executor.allocated.cpus = executor.lent_slots();
             self.free.cpus -= executor.allocated.cpus;
@@ -125,7 +133,8 @@ impl Agent {
 
     /// The attempts that only wait for a program, or for a slow start.
     pub(crate) fn starting_attempts(&self) -> Vec<AttemptId> {
-        let slow = || self.executors.values().filter(|executor| executor.phase == Phase::StartingSlowly);
+        let slow =
+            || self.executors.values().filter(|executor| executor.phase == Phase::StartingSlowly);
         let is_slow = |kind: &ExecutorKind| slow().any(|executor| executor.kind == *kind);
         let waiting = self.waiting.iter().copied().filter(|piece| {
             self.kind_of(*piece)
@@ -133,7 +142,8 @@ impl Agent {
         });
         let loaded = slow().flat_map(Executor::loads).map(|loaded| loaded.piece);
         let all: SortedSet<AttemptId> = waiting.chain(loaded).map(|piece| piece.attempt).collect();
-        let others = || self.executors.values().filter(|executor| executor.phase != Phase::StartingSlowly);
+        let others =
+            || self.executors.values().filter(|executor| executor.phase != Phase::StartingSlowly);
         all.into_iter().filter(|id| !others().any(|executor| executor.has_tasks_of(*id))).collect()
     }
 }

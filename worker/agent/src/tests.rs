@@ -11,7 +11,7 @@ use allhands_common::limit::PIECES_MAX;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::{DONE, SegmentBuilder};
-use allhands_common::wire::worker::{RangeReport, Order, RangeEnd, Run};
+use allhands_common::wire::worker::{Order, RangeEnd, RangeReport, Run};
 use proptest::prelude::*;
 
 use super::*;

@@ -19,7 +19,12 @@ const RESEND_HEARTBEATS: u64 = 2;
 
 impl Agent {
     /// Forwards a task's poll for an outcome to the leader.
-    pub(crate) fn forward_poll(&mut self, id: ExecutorId, awaited: Awaited, out: &mut Vec<AgentAction>) {
+    pub(crate) fn forward_poll(
+        &mut self,
+        id: ExecutorId,
+        awaited: Awaited,
+        out: &mut Vec<AgentAction>,
+    ) {
         let Some(executor) = self.executors.get(&id) else { return };
         self.polls.entry(awaited).or_default().insert(id, self.heartbeats.count());
         if self.registration.is_accepted() {
@@ -75,7 +80,8 @@ impl Agent {
             // After the last watch, start again from the first.
             executor.last_resent_watch = of.last().copied().filter(|_| !is_new_leader);
             let owner = &executor.kind.owner;
-            let watch = |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), awaited: of.into() };
+            let watch =
+                |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), awaited: of.into() };
             out.extend(of.chunks(WATCHED_MAX).map(watch).map(AgentAction::Send));
         }
     }

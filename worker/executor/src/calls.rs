@@ -14,7 +14,7 @@ use allhands_calls::arrays::handles;
 use allhands_calls::caller::{Caller, Carrier};
 use allhands_calls::inbox::Inbox;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{PromiseParams, Function, Promise};
+use allhands_calls::promise::{Function, Promise, PromiseParams};
 use allhands_calls::submission::Submission;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use crate::tasks::{self, CallBatch, TaskCallError};
 use children::Children;
-pub use outcomes::{poll_outcome, park, when_done};
+pub use outcomes::{park, poll_outcome, when_done};
 
 /// How long a polling task yields its slot, and how long a task with too many open calls waits for one group of them.
 const YIELD_TIME: Duration = Duration::from_millis(50);
@@ -72,7 +72,8 @@ impl Caller for Worker {
 /// only briefly, and no call is reported as a dependency of the task.
 fn wait_for_calls() -> Result<(), TaskCallError> {
     loop {
-        let promises = tasks::take_calls_to_check().into_iter().map(|batch| promise_of(batch, None));
+        let promises =
+            tasks::take_calls_to_check().into_iter().map(|batch| promise_of(batch, None));
         let promises: Vec<Arc<Promise>> = promises.collect();
         if promises.is_empty() {
             return Ok(());

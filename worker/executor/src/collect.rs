@@ -13,7 +13,7 @@ use allhands_common::id::TaskId;
 use allhands_common::limit::RANGE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
-use allhands_common::wire::executor::{StartedTaskRef, FromExecutor, Outcomes, OutcomePart};
+use allhands_common::wire::executor::{FromExecutor, OutcomePart, Outcomes, StartedTaskRef};
 use allhands_os::own_threads;
 
 use crate::link::Writer;
@@ -136,8 +136,7 @@ impl Collector {
         let shared = Arc::new(Shared(Mutex::new(state)));
         let theirs = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("allhands-flush".into());
-        let thread =
-            own_threads::spawn(thread.stack_size(256 << 10), move || flush_loop(&theirs))?;
+        let thread = own_threads::spawn(thread.stack_size(256 << 10), move || flush_loop(&theirs))?;
         Ok(Self { shared, flusher: thread.thread().clone() })
     }
 

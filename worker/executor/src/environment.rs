@@ -59,7 +59,8 @@ static TIME_ZONE: LazyLock<Option<String>> = LazyLock::new(|| zone_of(Path::new(
 /// The `LD_LIBRARY_PATH` that the loader has read.
 static LOADER_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
     let directories = variables::at_start("LD_LIBRARY_PATH")?;
-    let directories = std::env::split_paths(&directories).filter_map(|one| path::absolute(one).ok());
+    let directories =
+        std::env::split_paths(&directories).filter_map(|one| path::absolute(one).ok());
     std::env::join_paths(directories).ok()?.into_string().ok()
 });
 
@@ -76,7 +77,8 @@ fn zone_of(link: &Path) -> Option<String> {
 
 /// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
-    let setting = [STACK_VARIABLE, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
+    let setting =
+        [STACK_VARIABLE, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
     setting.into_iter().flatten().fold(*MAIN_STACK_BYTES, usize::max)
 }
 
@@ -99,7 +101,9 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
         }
         all.push((ECHO_VARIABLE, std::env::var(ECHO_VARIABLE).unwrap_or_else(|_| "1".into())));
         all.extend(LOADER_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
-        all.extend(FORWARDED_VARIABLES.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
+        all.extend(
+            FORWARDED_VARIABLES.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))),
+        );
         if std::env::var_os("TZ").is_none() {
             all.extend(TIME_ZONE.clone().map(|zone| ("TZ", zone)));
         }

@@ -20,18 +20,18 @@
 pub mod calls;
 mod collect;
 mod driver;
+pub mod environment;
 pub mod initializer;
-pub mod predicates;
 pub mod last_error;
 mod link;
 pub mod local;
 pub mod panics;
+pub mod predicates;
 pub mod program;
 mod run;
 mod stacks;
 mod stdout;
 mod subprocesses;
-pub mod environment;
 mod watch;
 pub mod workspace;
 
@@ -42,7 +42,7 @@ use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::wire::executor::{EXIT_LINK_FAILED, EXIT_CANNOT_RUN, SOCKET_VARIABLE};
+use allhands_common::wire::executor::{EXIT_CANNOT_RUN, EXIT_LINK_FAILED, SOCKET_VARIABLE};
 use allhands_os::{command_line, open_files, stack};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
@@ -71,7 +71,10 @@ pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
 /// Lets an interpreter write the stacks of its tasks, in place of the native ones. Call it before entering. Returns the file, and
 /// the signals that ask for a stack. The interpreter's handlers must call the ones that they replace.
 pub fn leave_stacks_to_interpreter() -> Option<(RawFd, [i32; 2])> {
-    Some((stacks::serve_requests(&parent_worker()?.1, None)?, [stack::DUMP_SIGNAL, stack::FINAL_DUMP_SIGNAL]))
+    Some((
+        stacks::serve_requests(&parent_worker()?.1, None)?,
+        [stack::DUMP_SIGNAL, stack::FINAL_DUMP_SIGNAL],
+    ))
 }
 
 /// Returns whether this process was an executor.
@@ -80,11 +83,17 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
         return false;
     };
     if let Err(error) = command_line::reexec_if_needed() {
-        exit_with(EXIT_CANNOT_RUN, &format!("cannot start the program with its command line: {error}"));
+        exit_with(
+            EXIT_CANNOT_RUN,
+            &format!("cannot start the program with its command line: {error}"),
+        );
     }
     IS_EXECUTOR.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
-        exit_with(EXIT_LINK_FAILED, &format!("cannot tie this process's lifetime to the worker: {error}"));
+        exit_with(
+            EXIT_LINK_FAILED,
+            &format!("cannot tie this process's lifetime to the worker: {error}"),
+        );
     }
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };
@@ -100,7 +109,9 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     }
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
-        Err(error) => exit_with(EXIT_LINK_FAILED, &format!("cannot take tasks from the worker: {error}")),
+        Err(error) => {
+            exit_with(EXIT_LINK_FAILED, &format!("cannot take tasks from the worker: {error}"))
+        }
     }
 }
 

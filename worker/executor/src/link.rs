@@ -76,7 +76,8 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         return Err(io::Error::other(message));
     }
     blob_socket::open(blob_fd);
-    let isolation = std::env::var(ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
+    let isolation =
+        std::env::var(ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
     let is_exclusive = isolation == Some(Isolation::Task);
     Ok(Link { reader, writer, cell, worker, lanes, is_exclusive })
 }

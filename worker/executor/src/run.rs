@@ -8,7 +8,6 @@
 //! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the history.
 
 pub(crate) mod call;
-mod stand_ins;
 mod futures;
 mod lanes;
 mod load;
@@ -16,6 +15,7 @@ mod notes;
 mod rate_limit;
 mod seats;
 mod stalls;
+mod stand_ins;
 pub mod tasks;
 pub(crate) mod threads;
 mod waiters;

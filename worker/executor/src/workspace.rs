@@ -32,13 +32,13 @@ use allhands_common::options::environment::{
 };
 use allhands_common::options::variables::{FILES_TREE, OUTPUTS, copy_variable};
 use allhands_common::wire::executor::StartedTaskRef;
-use allhands_common::wire::note::{WARNING_TOPIC_FIELD, Level, Line};
+use allhands_common::wire::note::{Level, Line, WARNING_TOPIC_FIELD};
 use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::under_root;
 
-use crate::program::Program;
 use crate::environment;
+use crate::program::Program;
 pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
 use lookups::{Lookups, Owner};
@@ -100,8 +100,11 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         return Ok(());
     };
     let outputs = hex::decode_paths(&std::env::var(OUTPUTS).unwrap_or_default());
-    let workspace_dir = std::env::var_os(WORKSPACE).filter(|workspace_dir| !workspace_dir.is_empty()).map(PathBuf::from);
-    let list = |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
+    let workspace_dir = std::env::var_os(WORKSPACE)
+        .filter(|workspace_dir| !workspace_dir.is_empty())
+        .map(PathBuf::from);
+    let list =
+        |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
     let (private, copies) = (list(WORKSPACE_PRIVATE)?, list(WORKSPACE_COPIES)?);
     let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
     let has_named_files =
@@ -175,13 +178,18 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     let Some((own, root)) = current().and_then(|own| Some((own, own.site.root.as_ref()?))) else {
         return Ok(());
     };
-    let missing = path.ancestors().take_while(|one| under_root(root, one).symlink_metadata().is_err());
+    let missing =
+        path.ancestors().take_while(|one| under_root(root, one).symlink_metadata().is_err());
     let missing: Vec<&Path> = missing.collect();
-    let is_private = |directory| own.site.is_output(directory) || lock(&own.strays).watches(directory);
+    let is_private =
+        |directory| own.site.is_output(directory) || lock(&own.strays).watches(directory);
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
     }
-    missing[1..].iter().rev().try_for_each(|directory| fs::create_dir(under_root(root, directory)))?;
+    missing[1..]
+        .iter()
+        .rev()
+        .try_for_each(|directory| fs::create_dir(under_root(root, directory)))?;
     let mut file = File::create_new(under_root(root, path))?;
     file.write_all(text)?;
     // Bytecode and numba's cache are reused if the modification time is equal. So the time is derived from the text's hash, between 1980 and 2014.
@@ -246,7 +254,8 @@ impl Workspace {
         let collected = unobserved(|| {
             let outputs = self.outputs.as_ref();
             let is_new = |path: &Path| {
-                self.site.is_output(path) && outputs.is_some_and(|it| !lock(it).is_in_baseline(path))
+                self.site.is_output(path)
+                    && outputs.is_some_and(|it| !lock(it).is_in_baseline(path))
             };
             lookups.extend(self.lookups.take(&self.site, is_new));
             let collected = outputs.map(|it| lock(it).collect(&self.site, &end, &mut warnings));
@@ -256,7 +265,11 @@ impl Workspace {
         observe::observe_new_libraries();
         lines.extend(warnings.into_iter().map(|Warning { subject, text }| {
             // Truncate the text, so that the line's limit does not cut off the field after it.
-            Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(WARNING_TOPIC_FIELD, &subject)])
+            Line::new(
+                Level::Warn,
+                &text[..text.floor_char_boundary(3000)],
+                &[(WARNING_TOPIC_FIELD, &subject)],
+            )
         }));
         collected.unwrap_or(Ok(None))
     }

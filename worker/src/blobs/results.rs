@@ -13,8 +13,8 @@ use allhands_common::blob::{BlobId, BlobRef, Content};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
-use allhands_common::result_refs::contents_of;
 use allhands_common::range::TaskRange;
+use allhands_common::result_refs::contents_of;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_store::blobs::Blob;
 use allhands_store::map::FileRange;
@@ -217,7 +217,8 @@ impl Blobs {
     /// Releases all blobs of these tasks of `batch`.
     pub(crate) fn release_tasks(&self, batch: BatchId, tasks: &[TaskRange]) {
         let mut results = self.results();
-        let theirs: Vec<_> = tasks.iter().flat_map(|tasks| results.keys_of(&batch, *tasks)).collect();
+        let theirs: Vec<_> =
+            tasks.iter().flat_map(|tasks| results.keys_of(&batch, *tasks)).collect();
         let gone: Vec<_> =
             theirs.into_iter().flat_map(|key| results.take(key, |_| false)).collect();
         drop(results);

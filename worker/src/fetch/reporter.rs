@@ -81,7 +81,9 @@ impl BlobReporter {
     fn compare(&self, mut listed: Vec<BlobInfo>) -> Vec<FromWorker> {
         listed.retain(|blob| blob.bytes == 0 || !blob.present.is_empty());
         // Pinned blobs come first: their owners may ask for them much later.
-        listed.sort_unstable_by_key(|blob| (blob.owners.is_empty(), std::cmp::Reverse(blob.last_use)));
+        listed.sort_unstable_by_key(|blob| {
+            (blob.owners.is_empty(), std::cmp::Reverse(blob.last_use))
+        });
         listed.truncate(WORKER_BLOBS_MAX);
         let listed: Vec<(BlobRef, bool)> =
             listed.iter().map(|blob| (reference(blob), is_whole(blob))).collect();

@@ -14,7 +14,8 @@ use allhands_common::net::random;
 use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
 use allhands_common::wire::direct::PrintedOutput;
 use allhands_common::wire::note::{
-    HISTORY_COPY, ECHO_VARIABLE, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED_FIELD, TaskMessage,
+    ECHO_VARIABLE, HISTORY_COPY, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED_FIELD,
+    TaskMessage,
 };
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
@@ -48,7 +49,8 @@ impl Route {
     pub(super) fn of(spawn: &Spawn, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
         let is_own = forwarder.is_some_and(|forwarder| forwarder.links().is_none());
         let session = spawn.options.variable(SESSION);
-        let is_wanted = spawn.options.variable(ECHO_VARIABLE).is_some_and(|it| !matches!(it, "" | "0"));
+        let is_wanted =
+            spawn.options.variable(ECHO_VARIABLE).is_some_and(|it| !matches!(it, "" | "0"));
         (is_own || is_wanted).then(|| Self {
             forwarder: forwarder.filter(|_| is_own || session.is_some()).cloned(),
             owner: spawn.owner.clone(),
@@ -105,7 +107,12 @@ impl Echo {
             is_last: false,
             bytes: Bytes::new().into(),
         };
-        let lines = Lines { stream, partial_line: Vec::new(), budget: (Instant::now(), 0), dropped_lines: 0 };
+        let lines = Lines {
+            stream,
+            partial_line: Vec::new(),
+            budget: (Instant::now(), 0),
+            dropped_lines: 0,
+        };
         let (flushes, asked) = mpsc::channel(1);
         let echo = Self { pipe, handle, route, has_unprinted: Cell::new(false), flushes };
         Ok((echo, Listener { flushes: asked, tail, piece, lines }))

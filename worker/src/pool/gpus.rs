@@ -31,7 +31,8 @@ fn restricting_variables_with(
     if gpus.is_empty() {
         return Vec::new();
     }
-    let [cuda, hip, rocr] = [CUDA, HIP, ROCR].map(|name| variable(name).as_deref().map(parse_device_list));
+    let [cuda, hip, rocr] =
+        [CUDA, HIP, ROCR].map(|name| variable(name).as_deref().map(parse_device_list));
     let cuda = cuda.or_else(|| hip.clone()).unwrap_or_else(|| {
         let count = rocr.map_or_else(device_count, |rocr| rocr.len());
         // If no device is found, trust the number of GPUs that the worker offers.
@@ -72,7 +73,10 @@ mod tests {
     /// The values for an executor with `gpus`, on a worker that has the variables `set` and so many `devices`.
     fn values(gpus: &[u32], set: &[(&str, &str)], devices: usize) -> Vec<String> {
         let variable = |name: &str| Some(set.iter().find(|one| one.0 == name)?.1.to_owned());
-        restricting_variables_with(gpus, variable, || devices).into_iter().map(|(_, value)| value).collect()
+        restricting_variables_with(gpus, variable, || devices)
+            .into_iter()
+            .map(|(_, value)| value)
+            .collect()
     }
 
     #[test]

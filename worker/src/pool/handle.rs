@@ -120,7 +120,8 @@ impl ExecutorHandle {
     }
 
     pub(super) fn load(&self, load: Load) {
-        let Load { attempt, range, shared, segments, chained, inputs, earlier_tries, deadlines } = load;
+        let Load { attempt, range, shared, segments, chained, inputs, earlier_tries, deadlines } =
+            load;
         let (batch, timeout_ms) = (shared.batch, shared.spec.policy.timeout_ms);
         self.job.set(shared.job);
         let is_only_for_program = !shared.keeps_outcomes && shared.spec.policy.caching.is_none();
@@ -173,7 +174,10 @@ impl ExecutorHandle {
         let slot = |sequence: u32| sequence as usize % self.cell.slots();
         let begun = self.once_blocked.borrow();
         let taken = |sequence: u32| {
-            let tasks = StartedTaskRef { sequence, position: 0 }..=StartedTaskRef { sequence, position: u32::MAX };
+            let tasks = StartedTaskRef { sequence, position: 0 }..=StartedTaskRef {
+                sequence,
+                position: u32::MAX,
+            };
             begun.range(tasks).next().is_some()
         };
         let busy = |sequence: u32| {
@@ -282,7 +286,8 @@ impl ExecutorHandle {
     /// The task that output is attributed to: a running one, or else the last one started.
     pub(super) fn current_task(&self) -> Option<StartedTask> {
         let running = self.cell.running(self.lanes);
-        let running = running.map(|task| StartedTaskRef { sequence: task.sequence, position: task.index });
+        let running =
+            running.map(|task| StartedTaskRef { sequence: task.sequence, position: task.index });
         let loads = self.loads.borrow();
         let last = loads.iter().filter_map(|load| {
             let (taken, _) = self.cell.taken(load.sequence);

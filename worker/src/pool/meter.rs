@@ -78,8 +78,7 @@ impl Meter {
     pub(crate) fn advance(&mut self, is_wanted: bool, targets: impl FnOnce() -> Vec<SampleTarget>) {
         match self.due {
             Some(due) if due <= Instant::now() => {
-                let (reader, targets, is_daemon) =
-                    (self.reader.take(), targets(), self.is_daemon);
+                let (reader, targets, is_daemon) = (self.reader.take(), targets(), self.is_daemon);
                 self.due = None;
                 self.reading = Some(spawn_blocking(move || {
                     let mut reader = reader.unwrap_or_else(Reader::new);
@@ -146,7 +145,8 @@ impl Reader {
         let executors = targets.iter().cloned().map(|(mut sample, id)| {
             let descendants = self.descendants.of(id.as_raw_pid());
             for process in descendants.iter().copied().chain([id.as_raw_pid()]) {
-                let own_share = (!descendants.is_empty()).then(|| proportional_bytes(process)).flatten();
+                let own_share =
+                    (!descendants.is_empty()).then(|| proportional_bytes(process)).flatten();
                 sample.memory_bytes += own_share.or_else(|| private_bytes(process)).unwrap_or(0);
                 sample.cpu_us += Stat::read(process).map_or(0, |stat| stat.cpu_us);
             }

@@ -161,7 +161,9 @@ impl Budget {
     }
 }
 
-fn start(mut write: impl FnMut(OutputLines) + Send + 'static) -> io::Result<mpsc::Sender<OutputLines>> {
+fn start(
+    mut write: impl FnMut(OutputLines) + Send + 'static,
+) -> io::Result<mpsc::Sender<OutputLines>> {
     let (sink, mut waiting) = mpsc::channel(WAITING_MAX);
     std::thread::Builder::new().name("allhands-output".into()).spawn(move || {
         while let Some(written) = waiting.blocking_recv() {

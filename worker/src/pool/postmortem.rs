@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId};
-use allhands_common::wire::executor::{EXIT_LINK_FAILED, StartedTaskRef, EXIT_CANNOT_RUN};
+use allhands_common::wire::executor::{EXIT_CANNOT_RUN, EXIT_LINK_FAILED, StartedTaskRef};
 use allhands_os::machine;
 use rustix::process::Signal;
 
@@ -76,7 +76,11 @@ pub(super) fn cause(
         None if signal.is_some() => {
             "this happened while the program was starting, before it ran any task".to_owned()
         }
-        None if matches!(status.and_then(|status| status.code()), Some(EXIT_LINK_FAILED | EXIT_HELPER_FAILED)) => {
+        None if matches!(
+            status.and_then(|status| status.code()),
+            Some(EXIT_LINK_FAILED | EXIT_HELPER_FAILED)
+        ) =>
+        {
             "the worker could not start the program".to_owned()
         }
         None => "the program did not reach allhands::init(): in Rust, call that first in main, \

@@ -9,7 +9,7 @@ use std::time::Duration;
 use allhands_agent::ExecutorEvent;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::usage::STACK_BYTES_MAX;
-use allhands_os::stack::{self, BEGIN_MARK, END_MARK, FINAL_DUMP_SIGNAL, DUMP_SIGNAL};
+use allhands_os::stack::{self, BEGIN_MARK, DUMP_SIGNAL, END_MARK, FINAL_DUMP_SIGNAL};
 use tokio::time::{Instant, sleep};
 
 use super::handle::ExecutorHandle;

@@ -16,10 +16,12 @@ use std::time::Duration;
 use allhands_agent::{ExecutorEvent, Spawn};
 use allhands_common::chain::chain;
 use allhands_common::id::ExecutorId;
-use allhands_common::wire::executor::{StartedTaskRef, FromExecutor, ToExecutor, VERSION, write_frame};
+use allhands_common::wire::executor::{
+    FromExecutor, StartedTaskRef, ToExecutor, VERSION, write_frame,
+};
 use allhands_common::wire::note::Note;
 use allhands_os::cell::monotonic_us;
-use allhands_os::{machine, open_files, fd_passing, stack};
+use allhands_os::{fd_passing, machine, open_files, stack};
 use allhands_store::scratch::Directory;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
@@ -35,7 +37,7 @@ use super::command::start_timeout;
 use super::echo::{Echo, Route};
 use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, ReadStatus};
-use super::output::{self, Stream, Tail, OutputLines};
+use super::output::{self, OutputLines, Stream, Tail};
 use super::spawner::Spawner;
 use super::template::{Fork, TemplateRef, kind_of};
 use super::timeouts::{self, TimeoutCheck};

@@ -139,7 +139,8 @@ impl Template {
         for (name, value) in variables(spawn).0.iter().chain(workspace.variables()) {
             request.extend(format!("\0{name}={value}").bytes());
         }
-        let (fork, parent) = self.request(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
+        let (fork, parent) =
+            self.request(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
         // Check that the process is the template's child, because the worker will later kill it.
         let fork = Pid::from_raw(fork.max(0)).filter(|fork| parent_of(*fork) == Some(parent))?;
         Some((fork, [out.into(), err.into()]))
@@ -157,7 +158,9 @@ impl Template {
         let State::Running(server @ Server { is_ready: true, .. }) = &*state else { return None };
         let process = server.child.as_ref()?.id();
         let response = match fd_passing::try_send(&server.socket, request, files) {
-            Ok(_) => timeout(RESPONSE_TIMEOUT, server.read_response()).await.ok().and_then(Result::ok),
+            Ok(_) => {
+                timeout(RESPONSE_TIMEOUT, server.read_response()).await.ok().and_then(Result::ok)
+            }
             Err(_) => None,
         };
         if response.is_none() {
@@ -177,7 +180,11 @@ impl Server {
         rustix::io::ioctl_fionbio(&socket, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
-        command.env(TEMPLATE_VARIABLE, "serve").stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .env(TEMPLATE_VARIABLE, "serve")
+            .stdin(theirs)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         Ok(Self {
             child: Some(spawner.spawn(command).await?),
             socket,
@@ -196,7 +203,9 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let (Some(mut child), mark) = (self.child.take(), self.marker_socket.clone()) else { return };
+        let (Some(mut child), mark) = (self.child.take(), self.marker_socket.clone()) else {
+            return;
+        };
         _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         // The runtime may be shutting down.
         _ = std::thread::Builder::new().name("allhands-template".into()).spawn(move || {

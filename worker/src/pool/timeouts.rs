@@ -25,7 +25,8 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its `Resumed` triggers a check.
     let begun = handle.once_blocked.borrow();
     let begun = handle.cell.running(handle.lanes).filter_map(|task| {
-        let running = begun.get(&StartedTaskRef { sequence: task.sequence, position: task.index })?;
+        let running =
+            begun.get(&StartedTaskRef { sequence: task.sequence, position: task.index })?;
         Some((task.sequence, running.timeout_ms?))
     });
     for (sequence, limit_ms) in loads.chain(begun) {

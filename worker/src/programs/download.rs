@@ -71,7 +71,8 @@ impl Download {
         let missing = assembly.missing();
         for chunk in missing.iter().copied() {
             let assembly = Arc::clone(&assembly);
-            self.fetch_piece(Piece::Chunk(chunk), move |bytes| assembly.add_chunk(chunk, bytes)).await?;
+            self.fetch_piece(Piece::Chunk(chunk), move |bytes| assembly.add_chunk(chunk, bytes))
+                .await?;
         }
         self.log("the leader", missing.len());
         Ok(blocking(move || Ok(assembly.finish().map(drop)?)).await?)
@@ -141,7 +142,9 @@ impl Download {
             loop {
                 match self.from_leader.recv().await.ok_or(DownloadError::Stopped)? {
                     LeaderMessage::Holders(named) => holders = named,
-                    LeaderMessage::Piece(number, bytes) if number == piece => return Ok((bytes, holders)),
+                    LeaderMessage::Piece(number, bytes) if number == piece => {
+                        return Ok((bytes, holders));
+                    }
                     // This is a duplicate response to a request that was resent.
                     LeaderMessage::Piece(..) => {}
                     LeaderMessage::Unknown => return Err(DownloadError::Unknown),

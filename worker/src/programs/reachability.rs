@@ -33,8 +33,9 @@ impl Reachability {
     /// The holder to fetch from. A worker is preferred, because all workers share the one relay.
     pub(super) fn choose(&self, holders: Holders, now: Instant) -> Option<Holder> {
         let cut_off = self.lock();
-        let may_be_reachable =
-            |holder: &Holder| cut_off.get(&holder.node.role).is_none_or(|at| *at + UNREACHABLE_BACKOFF <= now);
+        let may_be_reachable = |holder: &Holder| {
+            cut_off.get(&holder.node.role).is_none_or(|at| *at + UNREACHABLE_BACKOFF <= now)
+        };
         holders.worker.into_iter().chain(holders.relay).find(may_be_reachable)
     }
 }

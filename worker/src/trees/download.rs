@@ -122,7 +122,11 @@ impl<'a> Download<'a> {
     }
 
     /// Handles the next response, or requests `packs` if that is due first. Cancel-safe.
-    async fn poll_program(&mut self, packs: Vec<PackId>, missing_bytes: u64) -> Result<(), TreeError> {
+    async fn poll_program(
+        &mut self,
+        packs: Vec<PackId>,
+        missing_bytes: u64,
+    ) -> Result<(), TreeError> {
         let response = tokio::select! {
             response = self.responses.recv() => response.ok(),
             () = sleep_until(self.next_request_at) => {

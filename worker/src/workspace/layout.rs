@@ -99,7 +99,8 @@ impl<'a> Layout<'a> {
             None => return Ok(()),
             Some(source) => source,
         };
-        let is_private = self.requirements.is_private(path) || is_output && want != Some(&Requirement::WorkerDirectory);
+        let is_private = self.requirements.is_private(path)
+            || is_output && want != Some(&Requirement::WorkerDirectory);
         let fits = |name: &&OsStr| self.can_mount_on(&source.path.join(name), &path.join(name));
         let is_passable = || !source.is_own || may_enter(self.user, &source.path);
         let opens = is_private
@@ -132,7 +133,8 @@ impl<'a> Layout<'a> {
         if !is_in_opened {
             self.binds.push(Bind { kind: Kind::Writable, from: place, to: path.into() });
         }
-        if self.requirements.is_private(path) || source.as_ref().is_none_or(|source| !source.is_own) {
+        if self.requirements.is_private(path) || source.as_ref().is_none_or(|source| !source.is_own)
+        {
             self.private.push(path.into());
         }
         let source = source.filter(|source| !source.is_own || may_enter(self.user, &source.path));
@@ -142,7 +144,9 @@ impl<'a> Layout<'a> {
         had.chain(wanted).collect::<BTreeSet<_>>().into_iter().try_for_each(|name| {
             let below = source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_own));
             let entry = path.join(name);
-            if self.requirements.is_private(path) && below.as_ref().is_some_and(|below| below.is_own) {
+            if self.requirements.is_private(path)
+                && below.as_ref().is_some_and(|below| below.is_own)
+            {
                 self.foreign.push(entry.clone());
             }
             self.expose(&entry, below, true)

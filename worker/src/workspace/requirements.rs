@@ -54,7 +54,9 @@ impl Requirements {
 
     /// The paths of the files and directories of trees.
     pub(super) fn copies(&self) -> impl Iterator<Item = &PathBuf> {
-        self.by_path.iter().filter_map(|(path, requirement)| matches!(requirement, Requirement::Copy(_)).then_some(path))
+        self.by_path.iter().filter_map(|(path, requirement)| {
+            matches!(requirement, Requirement::Copy(_)).then_some(path)
+        })
     }
 
     pub(super) fn is_private(&self, path: &Path) -> bool {
@@ -115,7 +117,8 @@ impl Requirements {
                 unresolved.extend(followed.map(|(link, _)| (link.as_path(), kind)));
             }
         }
-        let is_inside = |path: &Path| path.ancestors().skip(1).any(|one| copied_roots.contains(one));
+        let is_inside =
+            |path: &Path| path.ancestors().skip(1).any(|one| copied_roots.contains(one));
         for whole in copied_roots.iter().filter(|whole| !is_inside(whole)) {
             self.add(whole, Requirement::Copy(under_root(&root, whole)))?;
         }
@@ -159,7 +162,11 @@ impl Requirements {
 }
 
 /// Resolves `path` through `links`. Adds each link that it follows to `passed_links`.
-fn resolve<'a>(path: &Path, links: &'a Links, passed_links: &mut BTreeSet<&'a Path>) -> Option<PathBuf> {
+fn resolve<'a>(
+    path: &Path,
+    links: &'a Links,
+    passed_links: &mut BTreeSet<&'a Path>,
+) -> Option<PathBuf> {
     let (mut done, mut rest, mut passed) = (PathBuf::from("/"), path.to_owned(), 0);
     while let Some(first) = rest.components().next() {
         let mut after = rest.components().skip(1).collect::<PathBuf>();

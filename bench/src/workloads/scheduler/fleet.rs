@@ -153,7 +153,8 @@ impl Worker {
         while !self.events.is_empty() {
             let mut actions = Vec::new();
             self.agent.handle(now, self.events.drain(..), &mut actions);
-            let responses = actions.into_iter().filter_map(|action| self.act(now, action, &mut send));
+            let responses =
+                actions.into_iter().filter_map(|action| self.act(now, action, &mut send));
             self.events = responses.collect();
         }
     }

@@ -58,7 +58,11 @@ impl<W: World> Leader<W> {
 
     pub(super) fn open_batch(&mut self, tasks: u32, batch_size: Option<u32>) {
         let (session, batch) = (SESSION, BATCH);
-        self.step(say(FromClient::Attach { session, low_water_mark: RequestId(0), batches: Vec::new() }));
+        self.step(say(FromClient::Attach {
+            session,
+            low_water_mark: RequestId(0),
+            batches: Vec::new(),
+        }));
         self.commit();
         let program = Program {
             id: ProgramId([3; 32]),

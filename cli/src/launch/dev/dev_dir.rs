@@ -21,7 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::{Dev, DurabilityName};
 use crate::directory;
-use crate::init::{Issuer, coordinator_name, is_missing_or_empty, initial_identities, worker_name, write_addresses};
+use crate::init::{
+    Issuer, coordinator_name, initial_identities, is_missing_or_empty, worker_name, write_addresses,
+};
 use crate::launch::supervisor::{Daemon, Role, Supervisor};
 use crate::ports::{self, Claim};
 
@@ -96,7 +98,8 @@ impl DevDir {
             );
         }
         saved.workers = command.workers.unwrap_or(saved.workers);
-        Issuer::load(&dir, IDENTITY_DAYS)?.issue_missing(initial_identities(coordinators, saved.workers))?;
+        Issuer::load(&dir, IDENTITY_DAYS)?
+            .issue_missing(initial_identities(coordinators, saved.workers))?;
         write_addresses(
             &dir,
             &saved.coordinators.iter().map(ToString::to_string).collect::<Vec<_>>(),

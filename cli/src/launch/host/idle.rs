@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::net::host_port::ADMIN_IDENTITY;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use tokio::time::{Instant, sleep};
 
 use super::{Plan, operator};
@@ -18,7 +18,8 @@ use crate::operator::Operator;
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// A host waits for unreachable coordinators for the idle timeout, clamped to these bounds.
-const UNREACHABLE_TIMEOUT_BOUNDS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+const UNREACHABLE_TIMEOUT_BOUNDS: (Duration, Duration) =
+    (Duration::from_secs(10), Duration::from_secs(600));
 
 /// Why a host stops its daemons.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,7 +34,10 @@ pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<StopReason> 
     let coordinates = plan.daemons.iter().any(|(role, _)| *role == Role::Coordinator);
     let (name, timeout) = match coordinates {
         true => (ADMIN_IDENTITY, plan.idle_timeout),
-        false => (Role::Worker.subcommand(), plan.idle_timeout.clamp(UNREACHABLE_TIMEOUT_BOUNDS.0, UNREACHABLE_TIMEOUT_BOUNDS.1)),
+        false => (
+            Role::Worker.subcommand(),
+            plan.idle_timeout.clamp(UNREACHABLE_TIMEOUT_BOUNDS.0, UNREACHABLE_TIMEOUT_BOUNDS.1),
+        ),
     };
     let operator = operator(dir, plan, name)?;
     let (mut last_needed_at, mut unused, mut last_job) = (Instant::now(), Duration::ZERO, None);
@@ -60,17 +64,26 @@ fn poll_interval(timeout: Duration) -> Duration {
 
 /// `unused` is how long the cluster is known to have had no job. The last polls may fail, because the other coordinators have stopped first.
 fn stop_reason(unused: Duration, timeout: Duration) -> StopReason {
-    if unused + 3 * poll_interval(timeout) >= timeout { StopReason::Idle } else { StopReason::NoLeader }
+    if unused + 3 * poll_interval(timeout) >= timeout {
+        StopReason::Idle
+    } else {
+        StopReason::NoLeader
+    }
 }
 
 /// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it keeps results. `None` without
 /// a leader.
 async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<bool> {
-    let Ok(AdminResponse::Jobs(jobs)) = operator.request(&AdminRequest::Jobs).await else { return None };
+    let Ok(AdminResponse::Jobs(jobs)) = operator.request(&AdminRequest::Jobs).await else {
+        return None;
+    };
     if !jobs.jobs.is_empty() {
         return Some(true);
     }
-    let Ok(AdminResponse::Summaries(over)) = operator.request(&AdminRequest::FinishedJobs).await else { return None };
+    let Ok(AdminResponse::Summaries(over)) = operator.request(&AdminRequest::FinishedJobs).await
+    else {
+        return None;
+    };
     let latest = over.jobs.iter().map(|job| job.job).max();
     Some(std::mem::replace(last_job, latest) != latest)
 }

@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::idle::StopReason;
-use super::{PLAN_FILE, Plan, STATE_DIR, FAILURE_FILE, idle, orphans, read_plan};
+use super::{FAILURE_FILE, PLAN_FILE, Plan, STATE_DIR, idle, orphans, read_plan};
 use crate::invocation::Invocation;
 use crate::launch::supervisor::{Daemon, Supervisor};
 use crate::{directory, output};
@@ -35,7 +35,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     let _lock = directory::lock(dir, "lock", "another allhands process")?;
     let plan = read_plan(dir).with_context(|| {
-        format!("cannot read {} (run `allhands up` again to rewrite it)", dir.join(PLAN_FILE).display())
+        format!(
+            "cannot read {} (run `allhands up` again to rewrite it)",
+            dir.join(PLAN_FILE).display()
+        )
     })?;
     if !plan.in_step {
         setsid().context("the host does not let allhands run in the background (setsid)")?;
@@ -69,7 +72,11 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
 }
 
 /// Returns when the daemons are no longer needed.
-async fn supervise(dir: &Path, plan: &Plan, supervisor: &mut Supervisor) -> anyhow::Result<StopReason> {
+async fn supervise(
+    dir: &Path,
+    plan: &Plan,
+    supervisor: &mut Supervisor,
+) -> anyhow::Result<StopReason> {
     let mut idle = pin!(idle::wait(dir, plan));
     let mut children = signal(SignalKind::child())?;
     loop {

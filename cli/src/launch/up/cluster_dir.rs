@@ -12,7 +12,9 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY, CLUSTER_VARIABLE};
+use allhands_common::net::host_port::{
+    ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY, CLUSTER_VARIABLE,
+};
 use allhands_common::net::tunnel::GATEWAYS_FILE;
 use allhands_common::net::{issuing, random};
 use anyhow::{Context, ensure};
@@ -76,7 +78,9 @@ pub(super) struct ClusterDir {
 impl UpDir {
     pub(super) fn path(&self) -> anyhow::Result<PathBuf> {
         let exported = std::env::var_os(CLUSTER_VARIABLE).map(PathBuf::from);
-        if let Some(dir) = self.dir.clone().or_else(|| exported.filter(|dir| ClusterDir::exists_at(dir))) {
+        if let Some(dir) =
+            self.dir.clone().or_else(|| exported.filter(|dir| ClusterDir::exists_at(dir)))
+        {
             return Ok(dir);
         }
         let home = std::env::home_dir().context("cannot find your home directory: give --dir")?;
@@ -126,12 +130,23 @@ impl ClusterDir {
     }
 
     pub(super) fn save(&self) -> anyhow::Result<()> {
-        directory::write_private(&self.dir.join(STATE_FILE), &serde_json::to_vec_pretty(&self.saved)?)
+        directory::write_private(
+            &self.dir.join(STATE_FILE),
+            &serde_json::to_vec_pretty(&self.saved)?,
+        )
     }
 
     /// Removes the authority, the identities and the addresses.
     pub(super) fn forget_cluster(&self) -> anyhow::Result<()> {
-        let own = ["ca.pem", "ca.key", "cluster-id", ADDRESSES_FILE, GATEWAYS_FILE, CLIENT_IDENTITY, ADMIN_IDENTITY];
+        let own = [
+            "ca.pem",
+            "ca.key",
+            "cluster-id",
+            ADDRESSES_FILE,
+            GATEWAYS_FILE,
+            CLIENT_IDENTITY,
+            ADMIN_IDENTITY,
+        ];
         let own = own.into_iter().chain(issuing::FILES).map(str::to_owned);
         let numbered = (1..=self.saved.numbers).flat_map(|n| [worker_name(n), coordinator_name(n)]);
         own.chain(numbered).try_for_each(|name| self.remove_entry(&name))
@@ -140,7 +155,9 @@ impl ClusterDir {
     /// Removes what `allhands up` has made. The directory stays if it has other files.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         self.forget_cluster()?;
-        [LOGS_DIR, STATE_FILE, LOCK_FILE].into_iter().try_for_each(|name| self.remove_entry(name))?;
+        [LOGS_DIR, STATE_FILE, LOCK_FILE]
+            .into_iter()
+            .try_for_each(|name| self.remove_entry(name))?;
         let Self { dir, _lock: lock, .. } = self;
         // Close the lock file first: NFS keeps a deleted file in its directory while it is open.
         drop(lock);

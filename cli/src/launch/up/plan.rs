@@ -17,9 +17,13 @@ use crate::launch::supervisor::Role;
 
 impl ClusterDir {
     /// Makes a new authority, for a cluster with coordinators on these hosts.
-    pub(super) fn create_cluster(&mut self, coordinators: &[(&Host, &HostInfo)]) -> anyhow::Result<()> {
+    pub(super) fn create_cluster(
+        &mut self,
+        coordinators: &[(&Host, &HostInfo)],
+    ) -> anyhow::Result<()> {
         self.forget_cluster()?;
-        Issuer::create(&self.dir, IDENTITY_DAYS)?.issue_missing(initial_identities(coordinators.len() as u32, 0))?;
+        Issuer::create(&self.dir, IDENTITY_DAYS)?
+            .issue_missing(initial_identities(coordinators.len() as u32, 0))?;
         let places = coordinators.iter().map(|(host, info)| {
             (host.number, format!("{}:{}", info.address, host.port.unwrap_or(info.port)))
         });
@@ -104,7 +108,10 @@ impl ClusterDir {
         let mut read = || {
             for entry in fs::read_dir(&directory)? {
                 let entry = entry?;
-                files.insert(PathBuf::from(remote_name).join(entry.file_name()), fs::read(entry.path())?);
+                files.insert(
+                    PathBuf::from(remote_name).join(entry.file_name()),
+                    fs::read(entry.path())?,
+                );
             }
             std::io::Result::Ok(())
         };

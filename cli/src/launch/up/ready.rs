@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
-use allhands_common::wire::admin::{AdminResponse, AdminRequest, Status};
+use allhands_common::net::identity::Identity;
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, Status};
 use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
 
@@ -26,7 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
 
 /// Returns how many of `waiting` have joined, and reports the others.
-pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut ConnectedHost>) -> anyhow::Result<usize> {
+pub(super) fn wait(
+    cluster_dir: &ClusterDir,
+    mut waiting: Vec<&mut ConnectedHost>,
+) -> anyhow::Result<usize> {
     // The connections need their own thread, because this one blocks while it queries hosts.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
@@ -97,7 +100,11 @@ fn describe_daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> O
 }
 
 /// Returns an error if one of the host's daemons has failed, or if the host `is_late`.
-fn check_host(cluster_dir: &ClusterDir, connected: &mut ConnectedHost, is_late: bool) -> anyhow::Result<()> {
+fn check_host(
+    cluster_dir: &ClusterDir,
+    connected: &mut ConnectedHost,
+    is_late: bool,
+) -> anyhow::Result<()> {
     let logs = connected.info.dir.join(STATE_DIR);
     if let Report { trouble: Some(trouble) } = connected.login.request(&())? {
         bail!("{trouble}; its log is in {}", logs.display());

@@ -131,7 +131,11 @@ fn reading_a_detached_job_times_out_without_a_leader() {
     let given_up = bench.pass(config().leader_timeout);
     let ends = [0, 1].map(|number| Action::End {
         batch: id(number),
-        end: BatchEnd::Leaderless { waited: config().leader_timeout, reached: false, fatal_error: None },
+        end: BatchEnd::Leaderless {
+            waited: config().leader_timeout,
+            reached: false,
+            fatal_error: None,
+        },
     });
     assert_eq!(given_up, ends);
 }
@@ -140,8 +144,9 @@ fn reading_a_detached_job_times_out_without_a_leader() {
 fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() {
     let mut bench = bench(JobKind::Detached { retention_ms: 5 });
     let asked = bench.attach();
-    let opens =
-        |message: &&&FromClient| matches!(message, FromClient::OpenJob { detached_retention_ms: Some(5), .. });
+    let opens = |message: &&&FromClient| {
+        matches!(message, FromClient::OpenJob { detached_retention_ms: Some(5), .. })
+    };
     assert_eq!(sent_messages(&asked).iter().filter(opens).count(), 1);
     let opened = bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });
     assert!(matches!(&opened[..], [Action::JobOpen(AttachedJob { job: JOB, .. })]));

@@ -108,7 +108,9 @@ fn dropped_arguments_are_answered_with_a_segment_of_as_many_tasks() {
     let wanted = WantArguments { attempt: ATTEMPT, batch, range: TaskRange::new(3, 8) };
     let asked = WorkerEvent::Received(WorkerToClient::WantArguments(wanted));
     let responses = bench.step(Event::Worker(LINK, asked));
-    let [Action::SendToWorker { message: ClientToWorker::Arguments(response), .. }] = &responses[..] else {
+    let [Action::SendToWorker { message: ClientToWorker::Arguments(response), .. }] =
+        &responses[..]
+    else {
         panic!("{responses:?}")
     };
     let segment = Segment::parse(response.segment.bytes.clone()).unwrap();

@@ -3,7 +3,7 @@
 use alloc::vec;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind};
+use allhands_common::execution::{Awaited, DependencyKind, OutcomeReply};
 use allhands_common::id::TaskId;
 
 use super::*;
@@ -138,7 +138,8 @@ fn client_requests_an_awaited_result_from_each_new_leader_until_it_arrives() {
     assert_eq!(asked(&bench.hear(appended(own, 1, false))), [of_own]);
     let again = bench.hear(ToClient::Attached { term: Term(2), batches: vec![(own, 1)], slots: 2 });
     assert_eq!(asked(&again).len(), 2);
-    let given = OutcomeReply { awaited: foreign, first: 0, outcome: Bytes::from_static(b"out").into() };
+    let given =
+        OutcomeReply { awaited: foreign, first: 0, outcome: Bytes::from_static(b"out").into() };
     let actions = bench.hear(ToClient::AwaitedOutcomes(vec![given.clone()]));
     assert_eq!(actions, [Action::AwaitedOutcomes(vec![given.clone()])]);
     // It comes twice after two leaders were asked.
@@ -166,7 +167,11 @@ fn client_requests_an_awaited_result_even_if_its_batch_has_already_ended() {
         }
         // Its last task has ended with the entry that has committed it.
         actions.extend(bench.hear(outcomes(own, 0, TaskRange::new(0, 2))));
-        actions.extend(bench.hear(ToClient::Ended { batch: own, segments: 1, remaining_failure: None }));
+        actions.extend(bench.hear(ToClient::Ended {
+            batch: own,
+            segments: 1,
+            remaining_failure: None,
+        }));
         if !awaited_first {
             actions = bench.step(Event::Await(vec![of]));
         }

@@ -191,7 +191,9 @@ impl Model {
                 Action::CacheResponse { .. } | Action::CacheHits { .. } => {
                     unreachable!("nobody asks the cache")
                 }
-                Action::Holders { .. } | Action::BlobRequestsResent => unreachable!("nothing is wanted"),
+                Action::Holders { .. } | Action::BlobRequestsResent => {
+                    unreachable!("nothing is wanted")
+                }
                 Action::JobOpen(_)
                 | Action::ProgramStored(_)
                 | Action::JobRefused(_)
@@ -199,7 +201,9 @@ impl Model {
                 | Action::PlacementsChanged(_) => {
                     unreachable!("the job is the session's own")
                 }
-                Action::AwaitedOutcomes(_) | Action::SessionReplaced(_) => unreachable!("nothing is awaited"),
+                Action::AwaitedOutcomes(_) | Action::SessionReplaced(_) => {
+                    unreachable!("nothing is awaited")
+                }
                 Action::BlobLost(_) => unreachable!("nothing is kept"),
             }
         }
@@ -239,7 +243,8 @@ impl Model {
                     mine.given += 2;
                     let segment = Bytes::from_static(b"ab");
                     let named = self.last.into_iter();
-                    let dependencies = named.map(|on| Dependency { index, on, need: DependencyKind::Value });
+                    let dependencies =
+                        named.map(|on| Dependency { index, on, need: DependencyKind::Value });
                     let dependencies = dependencies.collect();
                     if kept {
                         self.last = Some(TaskId { batch, index: index + 1 });

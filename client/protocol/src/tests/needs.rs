@@ -5,7 +5,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, SegmentNeeds, Run};
+use allhands_common::wire::needs::{BlobPart, Run, SegmentNeeds};
 
 use super::*;
 

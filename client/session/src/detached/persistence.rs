@@ -13,7 +13,7 @@ use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_protocol::{Event, JobKind};
 
-use super::{Session, JobRequestError};
+use super::{JobRequestError, Session};
 
 /// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
@@ -51,15 +51,18 @@ impl Persistence {
             Placement::NoWorker | Placement::Lost => !only_permanent,
             Placement::Kept | Placement::Coming => false,
         };
-        let placements =
-            self.blobs.iter().filter_map(|(id, persisted)| Some((*id, persisted.placement.clone()?)));
+        let placements = self
+            .blobs
+            .iter()
+            .filter_map(|(id, persisted)| Some((*id, persisted.placement.clone()?)));
         placements.filter(|(_, placement)| is_stuck(placement)).collect()
     }
 
     /// The blobs that are on their way to workers, or have no status yet.
     fn in_transit(&self) -> Vec<(BlobId, Placement)> {
-        let waits =
-            |persisted: &PersistedBlob| matches!(persisted.placement, None | Some(Placement::Coming));
+        let waits = |persisted: &PersistedBlob| {
+            matches!(persisted.placement, None | Some(Placement::Coming))
+        };
         let coming = self.blobs.iter().filter(|(_, persisted)| waits(persisted));
         coming.map(|(id, _)| (*id, Placement::Coming)).collect()
     }
@@ -92,7 +95,10 @@ impl Session {
                 return Err(Error::new(ErrorKind::TooManyPersisted));
             }
             let request = PersistRequest { blob, replicas: replicas.unwrap_or(JOB_REPLICAS) };
-            table.persistence.blobs.insert(blob.id, PersistedBlob { request, placement: None, keep_alive });
+            table
+                .persistence
+                .blobs
+                .insert(blob.id, PersistedBlob { request, placement: None, keep_alive });
             table.events.push(Event::Persist { blobs: vec![request] });
             drop(table);
             self.wake_loop.notify_one();
@@ -103,9 +109,11 @@ impl Session {
     /// The event that persists all blobs again when the job of named runs is replaced, so that the new job can outlive this process too.
     pub(crate) fn persist_again(&self) -> Option<Event> {
         let table = self.detached.table();
-        let blobs: Vec<_> = table.persistence.blobs.values().map(|persisted| persisted.request).collect();
+        let blobs: Vec<_> =
+            table.persistence.blobs.values().map(|persisted| persisted.request).collect();
         drop(table);
-        (self.job_kind() == JobKind::NamedRuns && !blobs.is_empty()).then_some(Event::Persist { blobs })
+        (self.job_kind() == JobKind::NamedRuns && !blobs.is_empty())
+            .then_some(Event::Persist { blobs })
     }
 
     /// Records the status of blobs, as reported by the leader.
@@ -135,7 +143,9 @@ impl Session {
             let waited = self.detached.wait(Some(timeout), |table| {
                 let stuck = table.persistence.stuck(true);
                 match stuck.is_empty() {
-                    true if table.persistence.kept_count == table.persistence.blobs.len() => Some(Ok(())),
+                    true if table.persistence.kept_count == table.persistence.blobs.len() => {
+                        Some(Ok(()))
+                    }
                     true => None,
                     false => Some(Err(PlacementError::Stuck(stuck))),
                 }

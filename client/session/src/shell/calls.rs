@@ -15,7 +15,7 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
-use allhands_protocol::{Resubmission, Event, JobKind};
+use allhands_protocol::{Event, JobKind, Resubmission};
 use bytes::Bytes;
 
 use super::{ActiveBatch, Shell};
@@ -59,7 +59,17 @@ impl PartBatch {
     ) -> Self {
         let (consumed, unfinished) = (outbox.inbox.rules().hold.then_some(0), RangeSet::new());
         let (first, next, has_dependencies) = (0, Some(0), false);
-        Self { outbox, spec, context, opened_at, first, next, unfinished, consumed, has_dependencies }
+        Self {
+            outbox,
+            spec,
+            context,
+            opened_at,
+            first,
+            next,
+            unfinished,
+            consumed,
+            has_dependencies,
+        }
     }
 
     /// Turns this into a sealed batch with one unfinished task.
@@ -101,7 +111,12 @@ impl PartBatch {
 
     /// The batches that replace this one, with their arguments. `None` if it cannot be submitted again.
     fn resubmissions(&self, now: Instant) -> Option<Vec<(Self, Segments)>> {
-        let planned = Resubmission::plan(&self.spec.policy, now - self.opened_at, &self.unfinished, self.next);
+        let planned = Resubmission::plan(
+            &self.spec.policy,
+            now - self.opened_at,
+            &self.unfinished,
+            self.next,
+        );
         let batch = |Resubmission { tasks, policy, is_sealed }| {
             let spec = Arc::new(BatchSpec { policy, ..(*self.spec).clone() });
             let call = Self {
@@ -166,7 +181,12 @@ impl Shell {
     }
 
     /// Notes the end of one of a part's batches. Returns whether the part ends with it.
-    pub(super) fn ends_part(&mut self, outbox: &Arc<Outbox>, batch: BatchId, end: &BatchEnd) -> bool {
+    pub(super) fn ends_part(
+        &mut self,
+        outbox: &Arc<Outbox>,
+        batch: BatchId,
+        end: &BatchEnd,
+    ) -> bool {
         let Some(mut others) = self.replacements.remove(&outbox_key(outbox)) else { return true };
         others.retain(|other| *other != batch);
         if *end == (BatchEnd::Complete { rest: None }) && !others.is_empty() {
@@ -186,7 +206,9 @@ impl Shell {
                 Some(ActiveBatch::Singles(singles)) => singles.into_calls(self.now()),
                 None => continue,
             };
-            calls.into_iter().for_each(|it| parts.entry(outbox_key(&it.outbox)).or_default().push(it));
+            calls
+                .into_iter()
+                .for_each(|it| parts.entry(outbox_key(&it.outbox)).or_default().push(it));
         }
         self.replacements.clear();
         // A detached job keeps running after the expiry but accepts no more calls, so nothing is resubmitted to it.
@@ -195,13 +217,15 @@ impl Shell {
         for (address, mut calls) in parts {
             calls.sort_by_key(|call| call.first);
             let outbox = Arc::clone(&calls[0].outbox);
-            let again = calls.iter().map(|call| call.resubmissions(self.now()).filter(|_| is_allowed));
+            let again =
+                calls.iter().map(|call| call.resubmissions(self.now()).filter(|_| is_allowed));
             let end = match again.collect::<Option<Vec<_>>>() {
                 None => BatchEnd::Expired,
                 Some(again) if again.iter().all(Vec::is_empty) => BatchEnd::Complete { rest: None },
                 Some(again) => {
                     tasks += calls.iter().map(|call| u64::from(call.unfinished.len())).sum::<u64>();
-                    let opened = again.into_iter().flatten().filter_map(|it| self.open_resubmission(it));
+                    let opened =
+                        again.into_iter().flatten().filter_map(|it| self.open_resubmission(it));
                     let opened = opened.collect();
                     self.replacements.insert(address, opened);
                     continue;

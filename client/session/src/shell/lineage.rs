@@ -13,14 +13,14 @@ use std::sync::mpsc::SyncSender;
 
 use allhands_calls::error::error_of_end;
 use allhands_calls::outcomes::large_result_of;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::Content;
 use allhands_common::chain::chain;
 use allhands_common::codec;
-use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_protocol::Event;
 use bytes::Bytes;
@@ -155,7 +155,9 @@ impl Shell {
         self.events.push(Event::Recomputed { blob, by: None });
         for requester in waiting {
             match requester {
-                Requester::Outcomes(lost) => self.complete_fetch(blob, &Err(format!("{lost}. {why}"))),
+                Requester::Outcomes(lost) => {
+                    self.complete_fetch(blob, &Err(format!("{lost}. {why}")))
+                }
                 requester => requester.notify(Err(why.to_owned())),
             }
         }

@@ -9,7 +9,7 @@ use allhands_common::id::{BatchId, SessionId};
 use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
 use allhands_common::outputs::Outputs;
 use allhands_common::segment::Segment;
-use allhands_common::wire::note::{WARNING_TOPIC_FIELD, LOOKUPS_FIELD, Note, TaskMessage};
+use allhands_common::wire::note::{LOOKUPS_FIELD, Note, TaskMessage, WARNING_TOPIC_FIELD};
 use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
 
@@ -144,7 +144,9 @@ impl Shell {
         if !has_files && !is_behind && self.output_writer.pending_lookups == 0 {
             return self.deliver_arrival(arrival);
         }
-        batch.into_iter().for_each(|batch| *self.output_writer.waiting.entry(batch).or_default() += 1);
+        batch
+            .into_iter()
+            .for_each(|batch| *self.output_writer.waiting.entry(batch).or_default() += 1);
         self.send_to_writer(WriterCommand::Write(arrival));
     }
 
@@ -156,7 +158,8 @@ impl Shell {
         }
         for arrival in written {
             if let Arrival::Outcomes { batch, .. } | Arrival::End(batch, _) = &arrival
-                && let Some(count) = self.output_writer.waiting.remove(batch).filter(|count| *count > 1)
+                && let Some(count) =
+                    self.output_writer.waiting.remove(batch).filter(|count| *count > 1)
             {
                 self.output_writer.waiting.insert(*batch, count - 1);
             }

@@ -8,8 +8,8 @@ use allhands_calls::outcomes::{large_result_of, mark_lost};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::execution::OutcomeReply;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_common::wire::client::KeepRequest;
 use allhands_protocol::Event;
@@ -57,8 +57,8 @@ impl Shell {
             }
             // If the limit of handles is reached, the worker still keeps the result as long as the execution exists.
             let large = large.map(|large| large.content());
-            let kept =
-                large.map(|large| self.pin_array(large, true, producer, lineage.as_ref(), &mut pins));
+            let kept = large
+                .map(|large| self.pin_array(large, true, producer, lineage.as_ref(), &mut pins));
             arrays.extend(kept.and_then(Result::ok).flatten());
         }
         if !pins.is_empty() {
@@ -105,7 +105,9 @@ impl Shell {
         }
         let blob = BlobRef { id, bytes };
         let Some(data_plane) = self.data.data_plane() else {
-            return Ok(self.data.claim_array(TaskId { batch: producer.batch, index: producer.task }, &id));
+            return Ok(self
+                .data
+                .claim_array(TaskId { batch: producer.batch, index: producer.task }, &id));
         };
         if !self.session.try_count_pin() {
             return Err(mapping::too_many_pins_message());
@@ -113,7 +115,12 @@ impl Shell {
         let replicas = self.replicas_of(producer.batch, producer.task);
         let lineage = lineage.filter(|_| made).cloned();
         let is_recomputable = lineage.is_some();
-        pins.push(KeepRequest { blob, replicas, known_holder: producer.worker.filter(|_| made), is_recomputable });
+        pins.push(KeepRequest {
+            blob,
+            replicas,
+            known_holder: producer.worker.filter(|_| made),
+            is_recomputable,
+        });
         Ok(Some(Mapping::remote(Box::new(RemoteArray::new(
             blob,
             producer,
@@ -132,7 +139,9 @@ impl Shell {
     fn replicas_of(&self, batch: BatchId, task: u32) -> u8 {
         match self.batches.get(&batch) {
             Some(ActiveBatch::Call(call)) => call.outbox.replicas(),
-            Some(ActiveBatch::Singles(singles)) => singles.call(task).map_or(1, |call| call.replicas()),
+            Some(ActiveBatch::Singles(singles)) => {
+                singles.call(task).map_or(1, |call| call.replicas())
+            }
             None => 1,
         }
     }

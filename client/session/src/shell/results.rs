@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::Outcomes;
-use allhands_common::blob::BlobRef;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::blob::BlobRef;
 use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::lineage::Requester;
 use super::{ActiveBatch, Shell};
 use crate::deliveries::Delivery;
-use crate::fetching::{LoadError, FetchOrder, FetchedResult};
+use crate::fetching::{FetchOrder, FetchedResult, LoadError};
 use crate::holdings::ReceivedBlob;
 use crate::outputs::Arrival;
 
@@ -27,14 +27,19 @@ impl Shell {
             return;
         }
         let called = self.batches.contains_key(&batch);
-        if !called && !self.session.is_kept_batch(batch) && !self.session.detached.is_reading(&batch) {
+        if !called
+            && !self.session.is_kept_batch(batch)
+            && !self.session.detached.is_reading(&batch)
+        {
             return;
         }
         let segment = match Segment::parse(segment) {
             Ok(segment) if segment.tasks() == range.len() => segment,
             Ok(_) => {
-                return self
-                    .fail_unreadable(batch, "the number of results does not match the number of tasks");
+                return self.fail_unreadable(
+                    batch,
+                    "the number of results does not match the number of tasks",
+                );
             }
             Err(error) => return self.fail_unreadable(batch, &error.to_string()),
         };
@@ -133,8 +138,10 @@ impl Shell {
             match delivery {
                 Delivery::Outcomes(ready) => {
                     let (segment, arrays) = ready.outcomes;
-                    let stored =
-                        ready.fetched.into_iter().map(|(id, result)| (id, result.map(|it| it as _)));
+                    let stored = ready
+                        .fetched
+                        .into_iter()
+                        .map(|(id, result)| (id, result.map(|it| it as _)));
                     let outcomes = Outcomes::received(segment, stored);
                     let outcomes = outcomes.map(|outcomes| outcomes.with_arrays(arrays));
                     self.deliver(batch, ready.range, outcomes);

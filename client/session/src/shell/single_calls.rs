@@ -115,7 +115,12 @@ impl SingleCalls {
 
 impl Shell {
     /// Adds the single call in `cut` to the open batch for `spec`.
-    pub(super) fn add_single_call(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: CallSegment) {
+    pub(super) fn add_single_call(
+        &mut self,
+        call: Arc<Outbox>,
+        spec: &BatchSpec,
+        cut: CallSegment,
+    ) {
         let Ok(arguments) = Segment::parse(cut.segment) else {
             let end = BatchEnd::Unreadable(
                 "the call was never sent, because a bug in allhands damaged its arguments".into(),

@@ -9,14 +9,15 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::*;
 use crate::submits::tests::{spec, submit};
-use crate::thread::{SessionTimeouts, JobSpec, config};
+use crate::thread::{JobSpec, SessionTimeouts, config};
 
 /// A session that is about to begin with `peers` coordinators, and what it hears of its links.
 fn beginning(peers: usize) -> (LoopParameters, UnboundedSender<LinkEvent>) {
     let (events, links) = unbounded_channel();
     let cluster = allhands_common::id::ClusterId([9; 16]);
     let (config, executable) =
-        config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), Executable::for_remote()).unwrap();
+        config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), Executable::for_remote())
+            .unwrap();
     (
         LoopParameters {
             config,

@@ -10,14 +10,14 @@ use allhands_calls::outbox::TaskArguments;
 use allhands_calls::outcomes::large_result_rows;
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_calls::promise::{Outcome, Promise, Settled, error_text_of};
-use allhands_common::blob::Content;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::blob::Content;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::result_refs::contents_of;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resident::Resident;
+use allhands_common::result_refs::contents_of;
 use allhands_common::segment::{MERGED, Segment, is_value};
 use allhands_protocol::Event;
 use bytes::Bytes;
@@ -179,7 +179,8 @@ impl KeptBatch {
         if !keep_alives.is_empty() {
             self.keep_alives.insert(self.tasks, keep_alives);
         }
-        let dependencies = needs.iter().map(|dependencies| Arc::clone(&dependencies.promise)).collect();
+        let dependencies =
+            needs.iter().map(|dependencies| Arc::clone(&dependencies.promise)).collect();
         self.uncommitted.push_back(UncommittedCall { bytes, dependencies });
         self.promises.push_back(Arc::downgrade(promise));
         self.tasks += 1;
@@ -190,7 +191,10 @@ impl KeptBatch {
     /// Counts a further promise of a task.
     pub(super) fn add_promise(&mut self, index: u32) {
         self.live_promises += 1;
-        self.live_promises_by_task.get_mut(index as usize).into_iter().for_each(|alive| *alive += 1);
+        self.live_promises_by_task
+            .get_mut(index as usize)
+            .into_iter()
+            .for_each(|alive| *alive += 1);
     }
 
     /// Counts a promise as dropped. Returns the event that frees the task's large value, if that was its last promise.

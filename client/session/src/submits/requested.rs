@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::FetchedBlob;
 use allhands_calls::promise::{FetchedValue, Outcome, Promise, Settled, outcome_of};
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
-use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_protocol::Event;
 

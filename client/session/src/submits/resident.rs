@@ -104,7 +104,8 @@ impl Session {
         let mut table = self.submits.table();
         for value in all.iter().rev() {
             let is_missing = |table: &mut Table| table.unfetched.0.contains_key(&value.id.task);
-            let waited = self.submits.calls_ended.wait_timeout_while(table, FINAL_FETCH_TIMEOUT, is_missing);
+            let waited =
+                self.submits.calls_ended.wait_timeout_while(table, FINAL_FETCH_TIMEOUT, is_missing);
             let waited = waited.unwrap_or_else(PoisonError::into_inner);
             if waited.1.timed_out() {
                 return;

@@ -199,7 +199,8 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
         }
         session.take_submits(Instant(0));
         // All of its batch that there is.
-        let batch = promises.last().map_or(BatchId([0; 16]), |promise| promise.awaited().task.batch);
+        let batch =
+            promises.last().map_or(BatchId([0; 16]), |promise| promise.awaited().task.batch);
         session.on_submits_committed(batch, promises.len() as u32);
     }
     caller.join().unwrap();
@@ -214,7 +215,10 @@ fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     let unseen = submit(&session, "other", &[]).unwrap();
     session.replace_session_id(SessionId([3; 16]));
     for promise in [&execution, &unseen] {
-        assert!(matches!(promise.settled(), Some(Settled::Ended(BatchEnd::Expired))), "{promise:?}");
+        assert!(
+            matches!(promise.settled(), Some(Settled::Ended(BatchEnd::Expired))),
+            "{promise:?}"
+        );
     }
     let next = submit(&session, "one", &[]).unwrap();
     assert_eq!(
@@ -224,7 +228,9 @@ fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     let seen = seen(&session, 0);
     assert!(seen.contains(&("append", next.awaited().task.batch, 1)), "{seen:?}");
     assert!(
-        !seen.iter().any(|(what, batch, _)| *what == "append" && *batch == unseen.awaited().task.batch)
+        !seen
+            .iter()
+            .any(|(what, batch, _)| *what == "append" && *batch == unseen.awaited().task.batch)
     );
     session.close_submits(&BatchEnd::Closed);
     assert!(matches!(next.settled(), Some(Settled::Ended(BatchEnd::Closed))));

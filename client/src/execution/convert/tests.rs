@@ -26,8 +26,11 @@ fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, DependencyKind, u8
     assert_eq!(call.call.arguments.stand_ins(), 1);
     let string = call.call.arguments.iter().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
-    let needs =
-        call.call.dependencies().iter().map(|named| (named.promise.awaited().task, named.need, named.place));
+    let needs = call
+        .call
+        .dependencies()
+        .iter()
+        .map(|named| (named.promise.awaited().task, named.need, named.place));
     (filling, needs.collect())
 }
 
@@ -77,7 +80,10 @@ fn dependency_result_is_unwrapped_unless_the_parameter_type_is_std_result() {
 #[test]
 fn task_handle_returned_by_a_dependency_is_resolved_to_its_value_for_the_dependant() {
     let (filling, needs) = filling_of(&given::<u8>(&unknown::<Execution<u8>>(task(1))));
-    assert_eq!((filling.is_passthrough, needs), (true, vec![(task(1), DependencyKind::Returned, 0)]));
+    assert_eq!(
+        (filling.is_passthrough, needs),
+        (true, vec![(task(1), DependencyKind::Returned, 0)])
+    );
     let fallible = &unknown::<Result<Execution<u8>, String>>(task(1));
     let (filling, needs) = filling_of(&given::<u8>(fallible));
     assert_eq!((filling.is_passthrough, needs), (true, vec![(task(1), DependencyKind::Value, 0)]));
@@ -154,7 +160,10 @@ fn nested_task_handle_is_flattened_when_passed_to_a_parameter_that_takes_a_handl
     let outer = unknown::<Execution<u8>>(task(1));
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.
-    assert_eq!((call.call.arguments.stand_ins(), call.call.dependencies()[0].need), (0, DependencyKind::Handle));
+    assert_eq!(
+        (call.call.arguments.stand_ins(), call.call.dependencies()[0].need),
+        (0, DependencyKind::Handle)
+    );
     let bytes = call.call.arguments.iter().next().unwrap();
     let read: Execution<u8> = decode(call.call.codec(), bytes).unwrap();
     assert_eq!(read.untyped.promise().awaited(), Awaited { task: task(1), follow: true });

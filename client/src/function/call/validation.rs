@@ -4,7 +4,7 @@ use std::fmt;
 use std::slice;
 use std::sync::Arc;
 
-use allhands_common::caching::{CacheResponse, CacheKey, CacheRequest, CachedResult};
+use allhands_common::caching::{CacheKey, CacheRequest, CacheResponse, CachedResult};
 use allhands_executor as executor;
 use allhands_session::thread::LEADER_TIMEOUT;
 
@@ -73,8 +73,8 @@ pub(crate) fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Opti
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
     match cluster.session().ask_cache(CacheRequest::Find(keys), LEADER_TIMEOUT)? {
         CacheResponse::Found(found) => Ok(found),
-        CacheResponse::Functions { .. } | CacheResponse::Evicted(_) | CacheResponse::Failed { .. } => {
-            Ok(Vec::new())
-        }
+        CacheResponse::Functions { .. }
+        | CacheResponse::Evicted(_)
+        | CacheResponse::Failed { .. } => Ok(Vec::new()),
     }
 }

@@ -157,7 +157,16 @@ fn wait_option_makes_a_call_wait_for_the_tasks_whose_handles_are_its_arguments()
         let needs = apply_wait_mask(call.call.dependencies().to_vec(), waits);
         (0..3).map(|place| needs.iter().find(|one| one.place == place).unwrap().need).collect()
     };
-    assert_eq!(needs(0), [DependencyKind::Handle, DependencyKind::Handle, DependencyKind::Returned]);
-    assert_eq!(needs(0b10), [DependencyKind::Handle, DependencyKind::End, DependencyKind::Returned]);
-    assert_eq!(needs(u8::MAX), [DependencyKind::End, DependencyKind::End, DependencyKind::Returned]);
+    assert_eq!(
+        needs(0),
+        [DependencyKind::Handle, DependencyKind::Handle, DependencyKind::Returned]
+    );
+    assert_eq!(
+        needs(0b10),
+        [DependencyKind::Handle, DependencyKind::End, DependencyKind::Returned]
+    );
+    assert_eq!(
+        needs(u8::MAX),
+        [DependencyKind::End, DependencyKind::End, DependencyKind::Returned]
+    );
 }

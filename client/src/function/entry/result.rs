@@ -12,7 +12,7 @@ use super::{CallStatus, Entry};
 use crate::function::registry::state_of;
 use crate::payload::released::shape::{self, Shape};
 use crate::payload::{
-    Codec, Echo, Encode, echo, encoder, error_text, fits, call_status_of, register_echo,
+    Codec, Echo, Encode, call_status_of, echo, encoder, error_text, fits, register_echo,
 };
 
 /// The type of a function's result.

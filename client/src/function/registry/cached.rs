@@ -80,7 +80,9 @@ impl CacheSettings {
         let collision = task.map_or(KeyCollision::None, KeyCollision::of);
         let chosen = match collision {
             KeyCollision::SamePath => Version::Program,
-            KeyCollision::None | KeyCollision::SameName => declared.map_or(Version::Source, |it| it.version),
+            KeyCollision::None | KeyCollision::SameName => {
+                declared.map_or(Version::Source, |it| it.version)
+            }
         };
         let version = match (task, chosen) {
             (Some(task), Version::Source) => format!("{:032x}", task.digest.0),
@@ -150,8 +152,9 @@ impl KeyCollision {
                 && other.name == task.name
                 && version(other) == version(task)
         };
-        let kind =
-            |twin: &Task| if (twin.path)() == (task.path)() { Self::SamePath } else { Self::SameName };
+        let kind = |twin: &Task| {
+            if (twin.path)() == (task.path)() { Self::SamePath } else { Self::SameName }
+        };
         TASKS.iter().filter(is_twin).map(kind).max().unwrap_or(Self::None)
     }
 }

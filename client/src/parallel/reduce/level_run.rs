@@ -7,7 +7,7 @@ use allhands_calls::inbox::ArrivedSegment;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_WEIGHT_DIVISOR};
 use allhands_common::result_refs::ResultRefs;
 
-use super::merged::{MergeableCalls, ForwardFn};
+use super::merged::{ForwardFn, MergeableCalls};
 use super::piece::{Long, Piece};
 use super::tree::FAN_IN;
 use crate::cluster::Cluster;
@@ -72,7 +72,11 @@ impl LevelRun {
     }
 
     /// Gives the next result to `decode`, unless it is large. After a failure, reading continues until the limit of failures is reached.
-    fn read(&mut self, source: &mut dyn CallSource, decode: Decode<'_>) -> Result<Option<ReadResult>> {
+    fn read(
+        &mut self,
+        source: &mut dyn CallSource,
+        decode: Decode<'_>,
+    ) -> Result<Option<ReadResult>> {
         let Some(cluster) = &mut self.cluster else { return Ok(None) };
         let (mut first, mut failures) = (None, 0);
         loop {
@@ -102,7 +106,8 @@ impl LevelRun {
                 Poll::Ready(Some((_, Ok(())))) if first.is_some() => {}
                 Poll::Ready(Some((index, Ok(())))) => {
                     let large = large.transpose()?.map(Box::new);
-                    let weight = large.as_ref().map_or(weight, |it| it.bytes.len() / STORED_WEIGHT_DIVISOR);
+                    let weight =
+                        large.as_ref().map_or(weight, |it| it.bytes.len() / STORED_WEIGHT_DIVISOR);
                     return Ok(Some((index, large, weight)));
                 }
                 Poll::Ready(Some((_, Err(error)))) => {
@@ -112,7 +117,9 @@ impl LevelRun {
                     if is_over || self.stop_after.is_some_and(|most| failures >= most.into()) {
                         let many = Reason::TooManyFailures { failures, first: first.clone() };
                         let is_one = is_over || failures == 1;
-                        return Err(if is_one { RunError::from(first) } else { run_error(many) }.into());
+                        return Err(
+                            if is_one { RunError::from(first) } else { run_error(many) }.into()
+                        );
                     }
                 }
                 Poll::Ready(None) => {

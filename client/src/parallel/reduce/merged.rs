@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::function::Arg;
-use crate::function::call::{Call, ParallelOptions, CallSource};
+use crate::function::call::{Call, CallSource, ParallelOptions};
 use crate::function::delayed::{self, Delayed};
 use crate::parallel::Options;
 use crate::parallel::run::Run;
@@ -52,8 +52,11 @@ impl MergeableCalls {
     fn submit(&mut self, mut call: Call) -> Result<Call> {
         let Options { call_options, call: number, cluster, .. } = &self.options;
         if self.base_options.is_none() {
-            let base =
-                ParallelOptions::new(call_options.clone(), self.batch_options.clone(), number.clone());
+            let base = ParallelOptions::new(
+                call_options.clone(),
+                self.batch_options.clone(),
+                number.clone(),
+            );
             let inputs = self.options.settings_digest()?;
             self.base_options = Some(Arc::new(ParallelOptions { inputs, ..base }));
         }

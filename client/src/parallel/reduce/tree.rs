@@ -47,7 +47,13 @@ struct Group<R> {
 
 impl<R> Level<R> {
     const fn new() -> Self {
-        Self { open_groups: VecDeque::new(), first_group: 0, complete: Vec::new(), bytes: 0, results: 0 }
+        Self {
+            open_groups: VecDeque::new(),
+            first_group: 0,
+            complete: Vec::new(),
+            bytes: 0,
+            results: 0,
+        }
     }
 
     /// Adds result number `index`. Returns whether a round is due.
@@ -73,7 +79,8 @@ impl<R> Level<R> {
 
     /// Marks the last group as complete, once all results have arrived.
     fn close_last_group(&mut self) {
-        self.complete.extend(self.open_groups.pop_front().flatten().map(|group| (self.first_group, group)));
+        self.complete
+            .extend(self.open_groups.pop_front().flatten().map(|group| (self.first_group, group)));
     }
 }
 

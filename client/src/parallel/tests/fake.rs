@@ -7,7 +7,7 @@ use std::time::Duration;
 use allhands_calls::context;
 use allhands_calls::promise::referenced;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Dependency, OutcomeReply, DependencyKind, StandIn};
+use allhands_common::execution::{Awaited, Dependency, DependencyKind, OutcomeReply, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, JobId, TaskId, Term};
 use allhands_common::net::channel::Channel;
@@ -409,7 +409,8 @@ impl Batch {
             let ran = filled(&strings[..arity], stand_ins, codec, &dependencies, outcomes);
             let ran = ran.and_then(|strings| {
                 let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
-                let (ran, _) = referenced::gather(|| panics::catch(|| call(codec, &strings, &mut out)));
+                let (ran, _) =
+                    referenced::gather(|| panics::catch(|| call(codec, &strings, &mut out)));
                 ran
             });
             let tag = match ran {
@@ -467,7 +468,8 @@ fn filled(
         for task in filling.tasks {
             let is_it =
                 |dependency: &&&Dependency| dependency.on == task && dependency.need.takes_value();
-            let takes_errors = dependencies.iter().rfind(is_it).unwrap().need == DependencyKind::Returned;
+            let takes_errors =
+                dependencies.iter().rfind(is_it).unwrap().need == DependencyKind::Returned;
             match lead(outcomes, task).unwrap() {
                 (ERROR, ..) => {
                     let message = "has no value".into();

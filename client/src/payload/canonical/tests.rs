@@ -114,7 +114,11 @@ fn wrong_size_hint_does_not_change_the_hash() {
     for there in [0, 3, 200_000, 600_000u64] {
         let honest = array::from_type_name(number, 0..there).unwrap();
         for says in [0, 3, 1_000_000] {
-            assert_eq!(array::from_type_name(number, Says(says, 0..there)).unwrap(), honest, "{says} {there}");
+            assert_eq!(
+                array::from_type_name(number, Says(says, 0..there)).unwrap(),
+                honest,
+                "{says} {there}"
+            );
         }
     }
 }

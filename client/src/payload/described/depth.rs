@@ -49,9 +49,12 @@ impl DepthBudget {
 
 /// Calls `attempt` with more levels, and a stack that holds them, until the value is not too deep.
 #[cold]
-pub(super) fn retry_on_larger_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<()>) -> Result<()> {
-    let mut with =
-        |levels| stacker::grow(levels as usize * STACK_BYTES_PER_LEVEL, || attempt(DepthBudget::new(levels)));
+pub(super) fn retry_on_larger_stack(
+    attempt: &mut dyn FnMut(DepthBudget) -> Result<()>,
+) -> Result<()> {
+    let mut with = |levels| {
+        stacker::grow(levels as usize * STACK_BYTES_PER_LEVEL, || attempt(DepthBudget::new(levels)))
+    };
     // Try a small stack first, since few values need the address space of the full one.
     match with(LEVELS_MAX / 16) {
         Err(error) if error.is_too_deep() => with(LEVELS_MAX),
@@ -72,5 +75,7 @@ pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<(
 /// # Errors
 /// The value is too deep.
 pub(crate) fn with_stack(attempt: &mut dyn FnMut(u32) -> bool) -> Result<()> {
-    with_enough_stack(&mut |levels| if attempt(levels.left) { Ok(()) } else { Err(Error::too_deep()) })
+    with_enough_stack(&mut |levels| {
+        if attempt(levels.left) { Ok(()) } else { Err(Error::too_deep()) }
+    })
 }

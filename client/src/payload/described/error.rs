@@ -30,7 +30,9 @@ impl Error {
     /// The error for bytes that no writer of this release produces.
     #[cold]
     pub(super) fn damaged() -> Self {
-        Self::from_message(&"the bytes are of another type, damaged, or from a newer release of allhands")
+        Self::from_message(
+            &"the bytes are of another type, damaged, or from a newer release of allhands",
+        )
     }
 
     pub(super) fn is_too_deep(&self) -> bool {

@@ -127,7 +127,12 @@ fn decode_with(bytes: &[u8], read: Read<'_>, echo: &dyn Fn() -> Option<Echo>) ->
 }
 
 #[inline]
-fn try_read(bytes: &[u8], mode: ReadMode, levels: DepthBudget, read: Read<'_>) -> Result<Ambiguity> {
+fn try_read(
+    bytes: &[u8],
+    mode: ReadMode,
+    levels: DepthBudget,
+    read: Read<'_>,
+) -> Result<Ambiguity> {
     if mode == ReadMode::Bincode {
         let in_bincode = to_bincode(bytes, levels)?;
         let mut reader = PositionalReader::new(&in_bincode, levels, bytes.len());
@@ -142,7 +147,9 @@ fn try_read(bytes: &[u8], mode: ReadMode, levels: DepthBudget, read: Read<'_>) -
 #[cold]
 fn read_as(bytes: &[u8], mode: ReadMode, read: Read<'_>) -> Result<Ambiguity> {
     let mut ambiguity = Ambiguity::None;
-    depth::with_enough_stack(&mut |levels| try_read(bytes, mode, levels, read).map(|met| ambiguity = met))?;
+    depth::with_enough_stack(&mut |levels| {
+        try_read(bytes, mode, levels, read).map(|met| ambiguity = met)
+    })?;
     Ok(ambiguity)
 }
 
@@ -160,8 +167,7 @@ fn try_other_modes(
     }
     let echo = echo();
     let is_right = |mode: &ReadMode| {
-        echo.and_then(|echo| echo(bytes, Some(*mode)))
-            .is_some_and(|again| is_same(bytes, &again))
+        echo.and_then(|echo| echo(bytes, Some(*mode))).is_some_and(|again| is_same(bytes, &again))
     };
     let all =
         [ReadMode::Usual, ReadMode::Readable, ReadMode::Compact, ReadMode::Json, ReadMode::Bincode];

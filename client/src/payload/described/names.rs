@@ -60,7 +60,8 @@ impl Names {
     /// Takes this thread's `Names`, with an empty table. If another value is written before they are put back, it gets a new instance.
     #[inline]
     pub(super) fn take() -> Box<Self> {
-        let mut names = THREAD_NAMES.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
+        let mut names =
+            THREAD_NAMES.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
         names.table.clear();
         (names.value_id, names.table_entries) = (names.value_id + 1, 0);
         names
@@ -129,7 +130,8 @@ impl Names {
         let place = match self.layout_index.get(&(path, kind, number)) {
             Some(place) => *place,
             None => {
-                let (place, bytes) = (self.layouts.len() as u32, self.encode_entry(kind, number, path)?);
+                let (place, bytes) =
+                    (self.layouts.len() as u32, self.encode_entry(kind, number, path)?);
                 self.layouts.push(Layout { bytes, last_use: (0, 0) });
                 self.layout_index.insert((path, kind, number), place);
                 place

@@ -13,8 +13,8 @@ use serde::de::{DeserializeSeed, Deserializer, Expected, Visitor};
 use self::access::{Elements, Entries, Variant};
 use super::depth::DepthBudget;
 use super::error::{Error, Result};
-use super::parse::{Cursor, Items, Layout, NAME, Parser};
 use super::fallback::ReadMode;
+use super::parse::{Cursor, Items, Layout, NAME, Parser};
 use super::{
     BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE, SOME, STRUCT, TEXT,
     TRUE, TWO_FORMS, Tag, U8, U16, U32, U64, U128, UNIT, rows, width,
@@ -398,7 +398,8 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
             return self.deserialize_map(visitor);
         }
         self.reader.parser.levels.enter()?;
-        let inner = Value { reader: self.reader, tag: self.tag, queried_readable: self.queried_readable };
+        let inner =
+            Value { reader: self.reader, tag: self.tag, queried_readable: self.queried_readable };
         let value = visitor.visit_newtype_struct(inner);
         self.reader.parser.levels.leave();
         value

@@ -356,7 +356,10 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
             self.walk.is_error = true;
             self.walk.seen.reached.extend(part);
         }
-        visitor.visit_enum(VariantChoice { probe: Self { depth: self.depth + 1, part, ..self }, variant })
+        visitor.visit_enum(VariantChoice {
+            probe: Self { depth: self.depth + 1, part, ..self },
+            variant,
+        })
     }
 
     fn is_human_readable(&self) -> bool {

@@ -16,10 +16,11 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, StartedTaskRef, BlobRequest, RELEASE_MAPPED_BLOBS, Reply, STORE_VARIABLE, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, Reply, STORE_VARIABLE,
+    StartedTaskRef, WRITERS_MAX,
 };
-use allhands_os::own_threads;
 use allhands_os::fd_passing;
+use allhands_os::own_threads;
 use allhands_store::map::FileRange;
 use allhands_store::pieces::PiecesWriter;
 use rustix::fs::{
@@ -117,13 +118,18 @@ pub fn deposit_result(task: StartedTaskRef, pieces: &[&[u8]]) -> Result<BlobRef,
     send_to_store(task, pieces, true)
 }
 
-fn send_to_store(task: StartedTaskRef, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
+fn send_to_store(
+    task: StartedTaskRef,
+    pieces: &[&[u8]],
+    as_result: bool,
+) -> Result<BlobRef, Cause> {
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
         message: format!("sending {bytes} bytes to the worker for storage failed: {error}"),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
-    let file = write_store_file(pieces).map_or_else(|| write_sealed_memfd(pieces), Ok).map_err(failed)?;
+    let file =
+        write_store_file(pieces).map_or_else(|| write_sealed_memfd(pieces), Ok).map_err(failed)?;
     let request = match as_result {
         true => BlobRequest::Result { task, bytes },
         false => BlobRequest::Deposit { task, bytes },

@@ -59,7 +59,9 @@ pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
             Some(ReferencedArray { bytes, .. }) => {
                 *bytes = bytes.start.min(range.start)..bytes.end.max(range.end);
             }
-            None => named.push(ReferencedArray { mapping: Arc::clone(mapping), bytes: range.clone() }),
+            None => {
+                named.push(ReferencedArray { mapping: Arc::clone(mapping), bytes: range.clone() })
+            }
         }
     });
 }

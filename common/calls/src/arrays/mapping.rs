@@ -147,7 +147,8 @@ impl Mapping {
     }
 
     fn new(content: Content, mapped: Range<u64>, map: Option<Map>, origin: Origin) -> Self {
-        let (as_blob, last_used, made_here) = (OnceLock::new(), LastUsed::default(), AtomicBool::new(false));
+        let (as_blob, last_used, made_here) =
+            (OnceLock::new(), LastUsed::default(), AtomicBool::new(false));
         let map = map.map_or_else(OnceLock::new, OnceLock::from);
         let replication = Mutex::new(None);
         Self { content, mapped, map, origin, made_here, replication, as_blob, last_used }
@@ -266,7 +267,8 @@ impl Mapping {
         };
         let mut replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
         let replicas = workers.max(1);
-        if !pinner.keep(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false }) {
+        if !pinner.keep(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false })
+        {
             return Err(Error::new(ErrorKind::Shape(too_many_pins_message())));
         }
         *replication = Some(ReplicationGuard { pinner, blob: blob.id, workers: replicas });
@@ -389,7 +391,8 @@ pub fn note_remote_session() {
 }
 
 fn handles_may_leave_machine() -> bool {
-    static IS_CLUSTER_CONFIGURED: LazyLock<bool> = LazyLock::new(|| std::env::var_os(CLUSTER_VARIABLE).is_some());
+    static IS_CLUSTER_CONFIGURED: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os(CLUSTER_VARIABLE).is_some());
     HAS_REMOTE_SESSION.load(Ordering::Relaxed) || *IS_CLUSTER_CONFIGURED
 }
 

@@ -40,7 +40,8 @@ pub fn run<R>(
     is_refused: impl FnOnce(&R) -> bool,
 ) -> Result<R, Cause> {
     // A task may run other tasks inline, each with its own state. `run` is called in one place only, so that it is inlined.
-    let outer = handles::is_enabled().then(|| TASK.replace(TaskArrays { lent, ..TaskArrays::default() }));
+    let outer =
+        handles::is_enabled().then(|| TASK.replace(TaskArrays { lent, ..TaskArrays::default() }));
     let ran = run();
     match outer {
         Some(outer) => check_after_run(TASK.replace(outer), ran, is_refused),
@@ -50,7 +51,11 @@ pub fn run<R>(
     }
 }
 
-fn check_after_run<R>(task: TaskArrays, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, Cause> {
+fn check_after_run<R>(
+    task: TaskArrays,
+    ran: R,
+    is_refused: impl FnOnce(&R) -> bool,
+) -> Result<R, Cause> {
     if let Some(failure) = task.failure
         && (task.must_fail || is_refused(&ran))
     {

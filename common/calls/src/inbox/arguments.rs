@@ -87,7 +87,8 @@ impl PendingArguments {
             if pending.range.start >= range.end {
                 break;
             }
-            pending.unfinished = pending.unfinished.saturating_sub(pending.range.intersection(range).len());
+            pending.unfinished =
+                pending.unfinished.saturating_sub(pending.range.intersection(range).len());
             ended += 1;
         }
         for at in (from..ended).rev() {

@@ -76,7 +76,8 @@ fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
     _ = outbox.seal();
     let needs: Vec<_> = outbox.take().segments.into_iter().map(|cut| cut.needs).collect();
     let [Some(first), None, Some(last)] = &needs[..] else { panic!("{needs:?}") };
-    let runs = |needs: &SegmentNeeds| needs.runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
+    let runs =
+        |needs: &SegmentNeeds| needs.runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
     let of_first: Vec<_> = runs(first);
     assert_eq!((first.blobs[0], of_first), (BlobId([1; 32]), vec![(1, 0), (1, 1)]));
     let of_last: Vec<_> = runs(last);

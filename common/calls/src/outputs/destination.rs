@@ -27,7 +27,8 @@ impl Destination {
     /// Makes the directories above `path`, which lies in the named `output`. A `root` that is not empty stands for `/`.
     pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
         let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
-        let start = if root.as_os_str().is_empty() { above.into() } else { under_root(root, above) };
+        let start =
+            if root.as_os_str().is_empty() { above.into() } else { under_root(root, above) };
         let open = || rustix::fs::open(&start, DIRECTORY_FLAGS, Mode::empty());
         let mut directory = match open() {
             Err(Errno::NOENT) => fs::create_dir_all(&start).and_then(|()| Ok(open()?))?,

@@ -106,7 +106,8 @@ pub fn argument_mask_of(named: &[ReferencedExecution]) -> u8 {
 
 fn sorted(mut named: Vec<ReferencedExecution>) -> Vec<ReferencedExecution> {
     if named.len() > 1 {
-        let key = |named: &ReferencedExecution| (named.promise.awaited().task, named.need, named.place);
+        let key =
+            |named: &ReferencedExecution| (named.promise.awaited().task, named.need, named.place);
         named.sort_by_key(key);
         named.dedup_by_key(|named| key(named));
     }

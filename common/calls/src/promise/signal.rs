@@ -23,7 +23,8 @@ thread_local! {
 impl Signal {
     /// Calls `wait` with this thread's signal and a waker that sets it.
     pub fn with_current<R>(wait: impl FnOnce(&Arc<Self>, &Waker) -> R) -> R {
-        let (signal, waker) = THREAD_SIGNAL.with(|(signal, waker)| (Arc::clone(signal), waker.clone()));
+        let (signal, waker) =
+            THREAD_SIGNAL.with(|(signal, waker)| (Arc::clone(signal), waker.clone()));
         wait(&signal, &waker)
     }
 
@@ -44,7 +45,10 @@ impl Signal {
                     if left.is_zero() {
                         return false;
                     }
-                    self.condvar.wait_timeout(is_set, left).unwrap_or_else(PoisonError::into_inner).0
+                    self.condvar
+                        .wait_timeout(is_set, left)
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .0
                 }
             };
         }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use crate::net::cause::Cause;
 use crate::net::hint;
-use crate::net::peer::PeerIdentityError;
 use crate::net::host_port::HostPortError;
+use crate::net::peer::PeerIdentityError;
 use crate::net::tls::TlsError;
 
 /// Why an endpoint could not be bound.

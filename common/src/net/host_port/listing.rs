@@ -82,7 +82,7 @@ impl Listing {
             }
             Err(error) => {
                 let error = crate::chain::chain(&error);
-                tracing::warn!(target: LOG_TARGET, 
+                tracing::warn!(target: LOG_TARGET,
                     error,
                     "cannot refresh the coordinators' addresses; using the previous ones"
                 );

@@ -10,8 +10,8 @@ use crate::codec::{DecodeError, EncodeError};
 use crate::frame::FrameError;
 use crate::net::authority::AuthorityError;
 use crate::net::cause::Cause;
-use crate::net::identity::IdentityError;
 use crate::net::host_port::HostPortError;
+use crate::net::identity::IdentityError;
 use crate::net::tls::TlsError;
 
 /// Why joining failed.

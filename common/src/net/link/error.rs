@@ -53,7 +53,9 @@ impl LinkError {
         let peer = Arc::clone(peer);
         match error {
             ReadError::Reset(_) => Self::Abandoned { peer },
-            ReadError::ConnectionLost(error) => Self::Lost { peer, source: Cause::from_error(&error) },
+            ReadError::ConnectionLost(error) => {
+                Self::Lost { peer, source: Cause::from_error(&error) }
+            }
             // We use only ordered reads and no 0-RTT, so this can only be a stream that we have stopped ourselves.
             ReadError::ClosedStream
             | ReadError::IllegalOrderedRead
@@ -65,7 +67,9 @@ impl LinkError {
         let peer = Arc::clone(peer);
         match error {
             WriteError::Stopped(_) => Self::Stopped { peer },
-            WriteError::ConnectionLost(error) => Self::Lost { peer, source: Cause::from_error(&error) },
+            WriteError::ConnectionLost(error) => {
+                Self::Lost { peer, source: Cause::from_error(&error) }
+            }
             WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::AlreadyClosed { peer },
         }
     }

@@ -108,20 +108,23 @@ impl FrameReader {
     }
 
     pub(in crate::net) fn decode<T: Message>(&self, head: &[u8]) -> Result<T, LinkError> {
-        codec::decode(head)
-            .map_err(|source| self.close_on_violation(LinkError::Decode { peer: self.peer(), source }))
+        codec::decode(head).map_err(|source| {
+            self.close_on_violation(LinkError::Decode { peer: self.peer(), source })
+        })
     }
 
     /// Distributes a frame's bulk over the fields of its message.
     pub(super) fn attach<T: HasBulk>(&self, message: &mut T, bulk: Bytes) -> Result<(), LinkError> {
-        bulk::attach(message, bulk)
-            .map_err(|source| self.close_on_violation(LinkError::Bulk { peer: self.peer(), source }))
+        bulk::attach(message, bulk).map_err(|source| {
+            self.close_on_violation(LinkError::Bulk { peer: self.peer(), source })
+        })
     }
 
     /// As [`Self::attach`], for bulk that is joined elsewhere.
     pub(super) fn check<T: HasBulk>(&self, message: &mut T, bytes: usize) -> Result<(), LinkError> {
-        bulk::check(message, bytes)
-            .map_err(|source| self.close_on_violation(LinkError::Bulk { peer: self.peer(), source }))
+        bulk::check(message, bytes).map_err(|source| {
+            self.close_on_violation(LinkError::Bulk { peer: self.peer(), source })
+        })
     }
 
     /// The next frame, if it is one of `kinds`. Its lengths are checked before anything is allocated.

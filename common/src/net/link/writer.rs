@@ -95,7 +95,11 @@ impl FrameWriter {
     }
 
     pub(in crate::net) async fn flush_if_full(&mut self) -> Result<(), LinkError> {
-        if self.queued_bytes + self.tail.len() < QUEUE_BYTES_MAX { Ok(()) } else { self.flush().await }
+        if self.queued_bytes + self.tail.len() < QUEUE_BYTES_MAX {
+            Ok(())
+        } else {
+            self.flush().await
+        }
     }
 
     pub(in crate::net) async fn flush(&mut self) -> Result<(), LinkError> {

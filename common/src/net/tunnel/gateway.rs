@@ -5,8 +5,8 @@ use std::process::Command;
 use std::{fmt, fs, io};
 
 use crate::net::access::Role;
-use crate::net::identity::Identity;
 use crate::net::host_port::{ADDRESSES_FILE, command_of};
+use crate::net::identity::Identity;
 
 /// The file in a cluster's directory that has a gateway on each line: `HOST`, `HOST COMMAND` or `exec:COMMAND`.
 pub const GATEWAYS_FILE: &str = "ssh";

@@ -1,7 +1,7 @@
 //! Lets a command inspect a coordinator of protocol 18, which has a separate request for each part
 //! of an [`InspectRequest`].
 
-use super::{AdminResponse, InspectRequest, InspectResponse, AdminRequest, WorkerDetails};
+use super::{AdminRequest, AdminResponse, InspectRequest, InspectResponse, WorkerDetails};
 use crate::frame::INSPECT_VERSION;
 
 impl AdminRequest {

@@ -97,7 +97,11 @@ impl Blob {
     ///
     /// # Errors
     /// The id is not that of chunk `index`, or the write fails.
-    pub fn write_verified(&self, index: u32, chunk: &VerifiedChunk) -> Result<WriteOutcome, WriteError> {
+    pub fn write_verified(
+        &self,
+        index: u32,
+        chunk: &VerifiedChunk,
+    ) -> Result<WriteOutcome, WriteError> {
         self.body.check_verified(index, chunk)?;
         self.write_checked(index, chunk.bytes())
     }

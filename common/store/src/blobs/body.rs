@@ -109,7 +109,18 @@ impl Body {
         let checksums = Checksums::unknown(manifest.chunks().len());
         let (manifest, is_external, io_finished) = (Arc::new(manifest), false, Condvar::new());
         let (writing, allocating) = (Mutex::new(()), Mutex::new(()));
-        Self { id, manifest, paths, is_external, disk, checksums, writing, state, io_finished, allocating }
+        Self {
+            id,
+            manifest,
+            paths,
+            is_external,
+            disk,
+            checksums,
+            writing,
+            state,
+            io_finished,
+            allocating,
+        }
     }
 
     /// Marks it as an external blob, which has no entry.
@@ -149,7 +160,11 @@ impl Body {
     }
 
     /// [`Body::check_chunk`] of a chunk that was hashed before.
-    pub(super) fn check_verified(&self, index: u32, verified: &VerifiedChunk) -> Result<(), WriteError> {
+    pub(super) fn check_verified(
+        &self,
+        index: u32,
+        verified: &VerifiedChunk,
+    ) -> Result<(), WriteError> {
         self.check(index, verified.bytes(), || verified.id())
     }
 
@@ -231,7 +246,11 @@ impl Body {
     }
 
     /// [`Self::write_hashed`] for two consecutive chunks, in one system call if neither is here.
-    pub(super) fn write_pair(&self, first: u32, pair: [HashedChunk<'_>; 2]) -> Result<(), WriteError> {
+    pub(super) fn write_pair(
+        &self,
+        first: u32,
+        pair: [HashedChunk<'_>; 2],
+    ) -> Result<(), WriteError> {
         let mut state = self.lock();
         let is_free = |index: u32| {
             matches!(state.chunks[index as usize], ChunkState::Unallocated | ChunkState::Absent)
@@ -257,7 +276,10 @@ impl Body {
         file: &dyn DiskFile,
     ) -> Result<(), WriteError> {
         let indices = first..first + chunks.len() as u32;
-        indices.clone().zip(chunks).for_each(|(index, it)| self.checksums.record(index, it.checksum));
+        indices
+            .clone()
+            .zip(chunks)
+            .for_each(|(index, it)| self.checksums.record(index, it.checksum));
         let offset = u64::from(first) * u64::from(CHUNK_BYTES);
         let turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let written = match chunks {

@@ -95,7 +95,11 @@ fn parse(bytes: &[u8], id: &BlobId) -> Option<Entry> {
     let (ids, claims) = rest.split_at_checked(chunks * CHUNK_ID_BYTES)?;
     let (ids, _) = ids.as_chunks();
     let manifest = Manifest::new(blob_bytes, ids.iter().map(|id| ChunkId(*id)).collect()).ok()?;
-    (manifest.id() == *id).then(|| Entry { manifest, last_use: number(16), claims: claims.to_vec() })
+    (manifest.id() == *id).then(|| Entry {
+        manifest,
+        last_use: number(16),
+        claims: claims.to_vec(),
+    })
 }
 
 #[cfg(test)]

@@ -71,7 +71,8 @@ impl Blob {
     /// Copies a chunk from `file`, if the file has the right bytes there.
     fn copy_from(&self, file: &File, index: u32, bytes: &mut Buffer) -> Result<(), GatherError> {
         let Some(range) = self.manifest().range_of(index) else { return Ok(()) };
-        let is_read = file.read_exact_at(bytes.resize(range.end - range.start), range.start).is_ok();
+        let is_read =
+            file.read_exact_at(bytes.resize(range.end - range.start), range.start).is_ok();
         if is_read && self.body.check_chunk(index, bytes).is_ok() {
             self.body.write_hashed(index, HashedChunk::of(bytes)).map_err(GatherError::Copy)?;
         }

@@ -80,7 +80,8 @@ impl IndexedBlob {
 
     /// Whether its idle chunks may be evicted: all handles are partial, and at most the cache pins it.
     fn may_evict_idle(&self) -> bool {
-        self.handles == self.partial_handles && self.owners.iter().all(|owner| *owner == Owner::Cache)
+        self.handles == self.partial_handles
+            && self.owners.iter().all(|owner| *owner == Owner::Cache)
     }
 
     /// The part that can be evicted now, and the bytes that this would free.
@@ -133,8 +134,14 @@ impl Index {
         for (at, chunk) in (0..).zip(body.manifest.chunks()) {
             self.by_chunk.entry((*chunk, id)).or_insert(at);
         }
-        let held =
-            IndexedBlob { body, last_use, owners: BTreeSet::new(), handles: 0, partial_handles: 0, disk_bytes };
+        let held = IndexedBlob {
+            body,
+            last_use,
+            owners: BTreeSet::new(),
+            handles: 0,
+            partial_handles: 0,
+            disk_bytes,
+        };
         self.blobs.insert(id, held);
     }
 
@@ -236,7 +243,9 @@ impl Index {
         let mut victims = Vec::new();
         let mut by_loss = self.victims();
         while excess > 0 {
-            let Some((victim, bytes)) = by_loss.next() else { return Err(self.full_error(needed_bytes)) };
+            let Some((victim, bytes)) = by_loss.next() else {
+                return Err(self.full_error(needed_bytes));
+            };
             excess = excess.saturating_sub(bytes);
             victims.push(victim);
         }

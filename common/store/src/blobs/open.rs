@@ -21,7 +21,7 @@ use super::entry::{self, Entry};
 use super::error::OpenStoreError;
 use super::index::Index;
 use super::layout::{self, BlobFile, Layout};
-use super::{StoreInner, Store, FullCallbacks};
+use super::{FullCallbacks, Store, StoreInner};
 
 /// The first bytes of a store's stamp; the cluster's id follows.
 const MAGIC: [u8; 8] = *b"AHSTORE1";
@@ -80,7 +80,11 @@ fn lock_directory(layout: &Layout) -> Result<File, OpenStoreError> {
 }
 
 /// Checks the stamp's version and cluster, or writes the stamp of a new store.
-fn check_or_write_stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), OpenStoreError> {
+fn check_or_write_stamp(
+    disk: &dyn Disk,
+    layout: &Layout,
+    cluster: ClusterId,
+) -> Result<(), OpenStoreError> {
     let (dir, path) = (layout.root.clone(), layout.stamp());
     let io = |source| OpenStoreError::Io {
         dir: dir.clone(),

@@ -96,7 +96,8 @@ impl Store {
             }
             let used = index.tick();
             let made = self.create(&body.paths, manifest, used);
-            made.inspect_err(|_| self.remove_files(&body.paths)).map_err(|error| reserve_error(&body, error))?;
+            made.inspect_err(|_| self.remove_files(&body.paths))
+                .map_err(|error| reserve_error(&body, error))?;
             Ok(self.add(&mut index, body.clone(), used, partial))
         })
     }
@@ -124,7 +125,9 @@ impl Store {
         loop {
             let full = match take() {
                 Err(ReserveError::Full(full)) => full,
-                Err(ReserveError::DiskFull { .. }) if self.shared.full_callbacks.release() => continue,
+                Err(ReserveError::DiskFull { .. }) if self.shared.full_callbacks.release() => {
+                    continue;
+                }
                 Err(ReserveError::DiskFull { .. }) if self.wait_for_disk_space(start) => continue,
                 taken => return taken,
             };
@@ -148,7 +151,8 @@ impl Store {
     /// On a disk that has been full since `start`, notifies the holders of maps and pauses. Returns whether to try again.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn wait_for_disk_space(&self, start: Instant) -> bool {
-        let may = start.elapsed() < DISK_WAIT_MAX && self.shared.full_callbacks.notify_map_holders();
+        let may =
+            start.elapsed() < DISK_WAIT_MAX && self.shared.full_callbacks.notify_map_holders();
         if may {
             thread::sleep(DISK_PAUSE);
         }
@@ -178,7 +182,8 @@ impl Store {
         index.grow(&body.id, bytes);
         drop(index);
         let take = || body.allocate_space(&unallocated).map_err(|error| reserve_error(body, error));
-        self.retry_with_eviction(body.id, bytes, take).inspect_err(|_| self.shrink_usage(body, bytes))
+        self.retry_with_eviction(body.id, bytes, take)
+            .inspect_err(|_| self.shrink_usage(body, bytes))
     }
 
     /// Calls `take`, which allocates disk space. While others have filled the disk, evicts even within the quota and
@@ -247,7 +252,10 @@ impl Store {
 
     /// Evicts until `needed_bytes` fit into the quota, and returns the locked index. The index is unlocked while space
     /// is freed.
-    pub(super) fn make_room_and_lock(&self, needed_bytes: u64) -> Result<MutexGuard<'_, Index>, StoreFull> {
+    pub(super) fn make_room_and_lock(
+        &self,
+        needed_bytes: u64,
+    ) -> Result<MutexGuard<'_, Index>, StoreFull> {
         loop {
             let mut index = self.lock();
             let victims = index.choose_victims(needed_bytes)?;

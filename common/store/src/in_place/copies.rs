@@ -52,8 +52,10 @@ impl Copies {
     /// # Errors
     /// The disk has no room or fails, or there are too many copies.
     pub fn put(&self, bytes: &[u8]) -> io::Result<FileInPlace> {
-        let path =
-            self.directory.path().join(self.next_number.fetch_add(1, Ordering::Relaxed).to_string());
+        let path = self
+            .directory
+            .path()
+            .join(self.next_number.fetch_add(1, Ordering::Relaxed).to_string());
         let open = OPEN_COPIES.fetch_add(1, Ordering::Relaxed);
         let removal = RemoveOnDrop { path: path.clone(), _directory: Arc::clone(&self.directory) };
         if open >= open_max() || scratch::usable_bytes(&path)? < bytes.len() as u64 {

@@ -12,7 +12,7 @@ use allhands_common::blob::CHUNK_BYTES;
 use bytes::Bytes;
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name};
 
-use super::{read_chunk, offset_of, read_up_to};
+use super::{offset_of, read_chunk, read_up_to};
 
 /// zstd's default. It keeps a line of some hundred Mbit/s busy on one core.
 const LEVEL: i32 = 3;

@@ -71,7 +71,10 @@ fn program_download_rejects_a_wrong_manifest_or_chunk() {
     let assembly = begin(&list, u64::MAX).unwrap();
     let second = Bytes::copy_from_slice(&bytes[CHUNK..2 * CHUNK]);
     for chunk in [0, 3] {
-        assert!(matches!(assembly.add_chunk(chunk, second.clone()), Err(AssemblyError::Damaged { .. })));
+        assert!(matches!(
+            assembly.add_chunk(chunk, second.clone()),
+            Err(AssemblyError::Damaged { .. })
+        ));
     }
     assert_eq!(assembly.missing(), [0, 1, 2]);
 }

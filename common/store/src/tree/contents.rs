@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use super::scan::Scan;
-use super::{error_context, digest};
+use super::{digest, error_context};
 use crate::program::manifest_of;
 
 /// Reads all files of a scan. Blocks.

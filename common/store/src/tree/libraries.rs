@@ -58,7 +58,8 @@ impl Loader {
             let text = fs::read_to_string(file).unwrap_or_default();
             system_directories.extend(text.lines().map(str::trim).filter_map(absolute));
         }
-        system_directories.extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(absolute));
+        system_directories
+            .extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(absolute));
         let library_path = library_path.iter().filter_map(absolute).collect();
         Self { interpreter_rpath: Vec::new(), library_path, system_directories }
     }
@@ -69,19 +70,30 @@ impl Loader {
 
     /// Sorts resolved directories into the loader's search order. Directories that only an individual file refers to come first.
     pub(super) fn sort(&self, directories: &mut [OsString]) {
-        let all = || self.interpreter_rpath.iter().chain(&self.library_path).chain(&self.system_directories);
-        let is =
-            |one: &LibraryLocation, other: &OsString| one.path.canonicalize().is_ok_and(|one| one == *other);
+        let all = || {
+            self.interpreter_rpath.iter().chain(&self.library_path).chain(&self.system_directories)
+        };
+        let is = |one: &LibraryLocation, other: &OsString| {
+            one.path.canonicalize().is_ok_and(|one| one == *other)
+        };
         directories.sort_by_cached_key(|directory| all().position(|one| is(one, directory)));
     }
 
     /// Finds the libraries of the file at `path`. `rpath` comes from [`rpath_for_dependencies`]. A library that is not found is skipped: its package may load it first, or never need it.
-    pub(super) fn find(&self, path: &Path, needs: &Dependencies, rpath: &[LibraryLocation]) -> Vec<LibraryLocation> {
+    pub(super) fn find(
+        &self,
+        path: &Path,
+        needs: &Dependencies,
+        rpath: &[LibraryLocation],
+    ) -> Vec<LibraryLocation> {
         let runpath = expand_origin(path, &needs.runpath);
-        let rpath = rpath.iter().chain(&self.interpreter_rpath).filter(|_| needs.runpath.is_empty());
-        let directories = rpath.chain(&self.library_path).chain(&runpath).chain(&self.system_directories);
+        let rpath =
+            rpath.iter().chain(&self.interpreter_rpath).filter(|_| needs.runpath.is_empty());
+        let directories =
+            rpath.chain(&self.library_path).chain(&runpath).chain(&self.system_directories);
         let find = |name: &String| {
-            let in_directory = |it: &LibraryLocation| LibraryLocation { path: it.path.join(name), ..*it };
+            let in_directory =
+                |it: &LibraryLocation| LibraryLocation { path: it.path.join(name), ..*it };
             let exists = |found: &LibraryLocation| needs_of(&found.path).is_some();
             match name.contains('/') {
                 true => expand_origin(path, std::slice::from_ref(name)).into_iter().find(exists),
@@ -93,8 +105,13 @@ impl Loader {
 }
 
 /// The `RPATH` that the file at `path` passes on to its libraries: its own entries, followed by the `inherited` ones.
-pub(super) fn rpath_for_dependencies(path: &Path, needs: &Dependencies, inherited: &[LibraryLocation]) -> Vec<LibraryLocation> {
-    let mut all = if needs.runpath.is_empty() { expand_origin(path, &needs.rpath) } else { Vec::new() };
+pub(super) fn rpath_for_dependencies(
+    path: &Path,
+    needs: &Dependencies,
+    inherited: &[LibraryLocation],
+) -> Vec<LibraryLocation> {
+    let mut all =
+        if needs.runpath.is_empty() { expand_origin(path, &needs.rpath) } else { Vec::new() };
     all.retain(|directory| !inherited.contains(directory));
     all.extend_from_slice(inherited);
     all
@@ -112,7 +129,10 @@ fn expand_origin(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
         else {
             return absolute(name);
         };
-        Some(LibraryLocation { path: path.parent()?.join(rest.trim_start_matches('/')), is_relative: true })
+        Some(LibraryLocation {
+            path: path.parent()?.join(rest.trim_start_matches('/')),
+            is_relative: true,
+        })
     };
     names.iter().filter_map(expand).collect()
 }
@@ -132,7 +152,8 @@ pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
         };
         if let Some(at) = others.iter().position(has_name) {
             let path = others.remove(at);
-            names.extend(needs_of(path).unwrap_or_default().libraries.into_iter().filter(must_send));
+            names
+                .extend(needs_of(path).unwrap_or_default().libraries.into_iter().filter(must_send));
             needed.push(path.clone());
         }
     }
@@ -167,11 +188,13 @@ mod tests {
         });
         let file = all.path().join("module.so");
         let found = |library_path: &[OsString], needs: &Dependencies, above: &Dependencies| {
-            let rpath = rpath_for_dependencies(&file, needs, &rpath_for_dependencies(&file, above, &[]));
+            let rpath =
+                rpath_for_dependencies(&file, needs, &rpath_for_dependencies(&file, above, &[]));
             let found = Loader::new(library_path).find(&file, needs, &rpath);
             found.first().map(|library| library.path.parent().unwrap().to_owned())
         };
-        let plain = || Dependencies { libraries: vec!["libsolve.so".into()], ..Dependencies::default() };
+        let plain =
+            || Dependencies { libraries: vec!["libsolve.so".into()], ..Dependencies::default() };
         let old = || Dependencies { rpath: vec!["$ORIGIN/rpath".into()], ..plain() };
         let new = Dependencies { runpath: vec!["$ORIGIN/runpath".into()], ..old() };
         let set = [variable.clone().into()];

@@ -22,7 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::scan::{Entry, PackedFile, is_unavailable};
-use super::{ListedPack, Listing, error_context, encoded};
+use super::{ListedPack, Listing, encoded, error_context};
 use crate::blobs::{Claim, round_to_blocks};
 
 const BLOCK_BYTES: usize = 1 << 20;
@@ -79,8 +79,9 @@ pub(super) fn unpack(
 ) -> io::Result<Claim> {
     let mut stream = BlockReader::new(blob, decompress);
     let files: Vec<PackedFile> = read_head(&mut stream)?;
-    let room =
-        claim(files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.bytes))))?;
+    let room = claim(
+        files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.bytes))),
+    )?;
     // Python trusts bytecode if the time and length of its source are equal. So each version of a module gets a time of its own,
     // between 1980 and 2014.
     let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::libraries::{self, LibraryLocation, Loader};
-use super::{Kind, ListedPack, Listing, Selection, error_context, digest, secrets, stamp};
+use super::{Kind, ListedPack, Listing, Selection, digest, error_context, secrets, stamp};
 use crate::blobs::round_to_blocks;
 use crate::scratch;
 

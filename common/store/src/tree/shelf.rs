@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::stamp::User;
-use super::{ListedPack, Listing, PathStyle, error_context, encoded, pack};
+use super::{ListedPack, Listing, PathStyle, encoded, error_context, pack};
 use crate::blobs::{Claim, ReserveError, Store};
 
 /// Most trees that are kept without being in use. Each edit of an editable package makes one.
@@ -103,13 +103,17 @@ impl Shelf {
         for (_, directory, seal) in found {
             let packs = seal.packs.iter().flatten().map(|key| state.get(key)).collect();
             match (packs, store.claim_now(seal.bytes)) {
-                (Some(_packs), Ok(_quota_claim)) => _ = state.add(Item { directory, seal, _packs, _quota_claim }),
+                (Some(_packs), Ok(_quota_claim)) => {
+                    _ = state.add(Item { directory, seal, _packs, _quota_claim })
+                }
                 _ => remove(&directory),
             }
         }
         let shelf = Arc::new(Self { directory, state: Mutex::new(state) });
         let weak = Arc::downgrade(&shelf);
-        store.set_release_callback(move || weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true)));
+        store.set_release_callback(move || {
+            weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true))
+        });
         Ok(shelf)
     }
 
@@ -143,7 +147,9 @@ impl Shelf {
             true => Ok(room),
             false => store.claim(bytes).map_err(storage_full),
         };
-        self.create_item(key, None, |directory| pack::unpack(blob, pack, &directory.join("root"), claim))
+        self.create_item(key, None, |directory| {
+            pack::unpack(blob, pack, &directory.join("root"), claim)
+        })
     }
 
     /// Links the packs of a listing into a tree. `user` is set if tasks run as a different user than this process. Blocks.
@@ -166,7 +172,8 @@ impl Shelf {
             }
             // Grant access through the group. As the owner, the user could replace the seal and pass the tree off as another user's.
             if let Some((_, group)) = user {
-                chown(directory, None, Some(group)).map_err(error_context("give away", directory))?;
+                chown(directory, None, Some(group))
+                    .map_err(error_context("give away", directory))?;
                 make_directory(directory, 0o750)?;
             }
             store.claim(directories * DIRECTORY_BYTES).map_err(storage_full)
@@ -197,7 +204,12 @@ impl Shelf {
             Ok((seal, room))
         };
         let (seal, _quota_claim) = make().inspect_err(|_: &io::Error| remove(&directory))?;
-        Ok(self.lock().add(Item { directory, seal, _packs: packs.unwrap_or_default(), _quota_claim }))
+        Ok(self.lock().add(Item {
+            directory,
+            seal,
+            _packs: packs.unwrap_or_default(),
+            _quota_claim,
+        }))
     }
 
     /// Removes the least recently used idle item for which `is_evictable` holds. Returns whether there was one.

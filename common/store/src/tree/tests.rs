@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::scan::{Scan, scan};
 use super::shelf::{Item, Shelf};
-use super::{Kind, Selection, PathStyle, digest, pack, stamp, under_root};
+use super::{Kind, PathStyle, Selection, digest, pack, stamp, under_root};
 use crate::blobs::Store;
 
 struct Rig {

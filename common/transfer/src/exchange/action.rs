@@ -3,7 +3,7 @@
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::ChunkRange;
 
-use super::{Peer, FetchRequestId, Ticket, WantFailure, WantId};
+use super::{FetchRequestId, Peer, Ticket, WantFailure, WantId};
 
 /// An instruction for the shell. Actions are carried out in order; failures are reported as events.
 #[derive(Debug, Clone, PartialEq, Eq)]

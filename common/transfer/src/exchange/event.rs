@@ -3,7 +3,7 @@
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
-use super::{Peer, FetchRequestId, Ticket, WantId, WantSpec};
+use super::{FetchRequestId, Peer, Ticket, WantId, WantSpec};
 
 /// Why a holder did not send a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 //!
 //! *Sources* are the holders that the leader named as having the whole blob. Every other holder is a *secondary*: a node that is fetching the blob too, or has fetched it. A chunk that a secondary has is requested from a source only if the secondary failed, so a source sends about one copy, however many nodes want it. Each node starts at a different offset, so nodes get different chunks from the source and the rest from each other.
 
-mod responses;
 mod blob;
 mod choose;
+mod responses;
 #[cfg(test)]
 mod tests;
 mod wants;
@@ -18,7 +18,7 @@ use allhands_common::wire::data::ChunkSet;
 
 use self::blob::{BlobFetch, RetryState};
 use super::machine::Violation;
-use super::{Action, Config, Peer, FetchRequestId};
+use super::{Action, Config, FetchRequestId, Peer};
 
 /// The chunks that a local caller wants, and where and until when to fetch them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,7 +132,9 @@ impl Fetcher {
         blob: BlobId,
         chunk: u32,
     ) -> bool {
-        let hangs = |request: &InFlight| request.received_at.is_some_and(|came| came + config.park_timeout <= now);
+        let hangs = |request: &InFlight| {
+            request.received_at.is_some_and(|came| came + config.park_timeout <= now)
+        };
         self.blobs.get(&blob).is_some_and(|blob| blob.may_park_for(chunk))
             && !self.requests.values().any(hangs)
     }
@@ -183,7 +185,8 @@ impl Fetcher {
     /// Records that a response has arrived and is being stored.
     pub(super) fn on_response_received(&mut self, now: Instant, request: FetchRequestId) {
         let Some(asked) = self.requests.get_mut(&request) else { return };
-        if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| asked.received_at.is_none()) {
+        if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| asked.received_at.is_none())
+        {
             load.storing += 1;
         }
         asked.received_at.get_or_insert(now);
@@ -203,7 +206,8 @@ impl Fetcher {
         if request.received_at.is_some() {
             return None;
         }
-        let responded = self.loads.get(&request.peer).map_or(request.sent_at, |load| load.last_response_at);
+        let responded =
+            self.loads.get(&request.peer).map_or(request.sent_at, |load| load.last_response_at);
         let last = request.sent_at + config.response_timeout * config.peer_chunks_max;
         Some((request.sent_at.max(responded) + config.response_timeout).min(last))
     }

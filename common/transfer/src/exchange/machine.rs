@@ -43,7 +43,9 @@ impl Exchange {
                 server.on_chunk_stored(config, now, blob, chunk);
             }
             Event::Damaged { blob, chunk } => fetcher.on_chunk_damaged(blob, chunk),
-            Event::VerificationFailed { request } => fetcher.on_verification_failed(now, request, out),
+            Event::VerificationFailed { request } => {
+                fetcher.on_verification_failed(now, request, out)
+            }
             Event::Redirected { request, to } => fetcher.on_redirected(config, now, request, to),
             Event::Refused { request, reason } => fetcher.on_refused(config, now, request, reason),
             Event::StoreFailed { blob } => fetcher.store_failed(blob, out),

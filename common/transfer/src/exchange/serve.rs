@@ -114,7 +114,8 @@ impl Server {
             return;
         }
         let usable = |peer: Peer| {
-            !failed.contains(&peer) && requesters.get(&peer).is_some_and(|requester| requester.reachable)
+            !failed.contains(&peer)
+                && requesters.get(&peer).is_some_and(|requester| requester.reachable)
         };
         if let Some(to) = self.recent.redirect_target(now, key, ticket.peer, &usable) {
             out.push(Action::Redirect { ticket, to });
@@ -165,7 +166,10 @@ impl Server {
         out: &mut Vec<Action>,
     ) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
-        let Some(ActiveSend { key, has_arrived }) = requester.sending.remove(&ticket.request) else { return };
+        let Some(ActiveSend { key, has_arrived }) = requester.sending.remove(&ticket.request)
+        else {
+            return;
+        };
         self.sending -= 1;
         if found {
             self.recent.served(key, ticket.peer, now + config.redirect_window);
@@ -182,10 +186,17 @@ impl Server {
     }
 
     /// Handles a newly stored chunk: queues the requests parked for it, and schedules an advert to followers.
-    pub(super) fn on_chunk_stored(&mut self, config: &Config, now: Instant, blob: BlobId, chunk: u32) {
+    pub(super) fn on_chunk_stored(
+        &mut self,
+        config: &Config,
+        now: Instant,
+        blob: BlobId,
+        chunk: u32,
+    ) {
         self.adverts.on_chunk_stored(now + config.advert_delay, blob, chunk);
         // A read that is under way may have just missed it.
-        let sending = self.requesters.values_mut().flat_map(|requester| requester.sending.values_mut());
+        let sending =
+            self.requesters.values_mut().flat_map(|requester| requester.sending.values_mut());
         sending.filter(|one| one.key == (blob, chunk)).for_each(|one| one.has_arrived = true);
         for ticket in self.parked.remove(&(blob, chunk)).unwrap_or_default() {
             if let Some(requester) = self.requesters.get_mut(&ticket.peer) {
@@ -205,7 +216,8 @@ impl Server {
     ) {
         let requesters = &self.requesters;
         let Some(requester) = requesters.get(&peer) else { return };
-        let reachable = |peer: Peer| requesters.get(&peer).is_some_and(|requester| requester.reachable);
+        let reachable =
+            |peer: Peer| requesters.get(&peer).is_some_and(|requester| requester.reachable);
         if self.adverts.add_follower(config, now, peer, blob, requester.reachable, &reachable) {
             out.push(Action::LookUp { blob, peer });
         }
@@ -277,7 +289,11 @@ impl Server {
                 let ticket = Ticket { peer: *peer, request };
                 unpark(&mut self.parked, key, ticket);
                 self.recent.withdraw(key, *peer);
-                let reason = if may_park(key.0, key.1) { RefusalReason::Busy } else { RefusalReason::NotHere };
+                let reason = if may_park(key.0, key.1) {
+                    RefusalReason::Busy
+                } else {
+                    RefusalReason::NotHere
+                };
                 out.push(Action::Refuse { ticket, reason });
             }
         }
@@ -285,7 +301,8 @@ impl Server {
 
     pub(super) fn check(&self, config: &Config) -> Result<(), Violation> {
         let wrong = |what: &str| Err(Violation(what.to_owned()));
-        let sending: usize = self.requesters.values().map(|requester| requester.sending.len()).sum();
+        let sending: usize =
+            self.requesters.values().map(|requester| requester.sending.len()).sum();
         if sending != self.sending as usize || self.sending > config.total_sends_max {
             return wrong(
                 "the counter of chunks being sent differs from their actual number, or exceeds \

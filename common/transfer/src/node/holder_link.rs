@@ -8,7 +8,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::{OpenError, open_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
-use allhands_common::wire::data::{DataResponse, DataRequest, Node};
+use allhands_common::wire::data::{DataRequest, DataResponse, Node};
 use bytes::Bytes;
 use std::net::SocketAddr;
 use tokio::sync::mpsc;
@@ -101,7 +101,8 @@ async fn serve(
             connection
         }
     };
-    let (link, _): (Link<DataRequest, DataResponse>, _) = open_link(&connection, Purpose::Chunks, BUILD).await?;
+    let (link, _): (Link<DataRequest, DataResponse>, _) =
+        open_link(&connection, Purpose::Chunks, BUILD).await?;
     let (mut sender, receiver) = link.split();
     sender.feed_message(DataRequest::Hello { addresses: own_addresses }).await?;
     tokio::select! {

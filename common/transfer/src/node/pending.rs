@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use allhands_common::blob::{BlobId, ChunkId};
 use bytes::Bytes;
 
-use crate::exchange::{Peer, FetchRequestId};
+use crate::exchange::{FetchRequestId, Peer};
 
 /// The most cancelled requests whose answer is still accepted: twice the limit of requests in flight.
 const CANCELLED_MAX: usize = 128;
@@ -109,10 +109,15 @@ mod tests {
     fn blob_manifest_is_assembled_from_its_pages() {
         let mut pages = PartialManifest::default();
         assert_eq!(pages.add(3 * MIB, 0, &ids(2)), ManifestProgress::More(2));
-        let whole =
-            ManifestProgress::Complete(3 * MIB, vec![ChunkId([0; 32]), ChunkId([1; 32]), ChunkId([0; 32])]);
+        let whole = ManifestProgress::Complete(
+            3 * MIB,
+            vec![ChunkId([0; 32]), ChunkId([1; 32]), ChunkId([0; 32])],
+        );
         assert_eq!(pages.add(3 * MIB, 2, &ids(1)), whole);
-        assert_eq!(PartialManifest::default().add(0, 0, &Bytes::new()), ManifestProgress::Complete(0, Vec::new()));
+        assert_eq!(
+            PartialManifest::default().add(0, 0, &Bytes::new()),
+            ManifestProgress::Complete(0, Vec::new())
+        );
     }
 
     #[test]
@@ -129,7 +134,11 @@ mod tests {
             (4 * MIB, 2, ids(1)),
             (3 * MIB, 2, ids(1).slice(1..)),
         ] {
-            assert_eq!(after_two(bytes, first, page.clone()), ManifestProgress::Invalid, "{first} {page:?}");
+            assert_eq!(
+                after_two(bytes, first, page.clone()),
+                ManifestProgress::Invalid,
+                "{first} {page:?}"
+            );
         }
     }
 }

@@ -12,8 +12,8 @@ use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 use tokio::sync::{mpsc, oneshot};
 
-use super::store_io::{self, Store};
 use super::shell::{Input, NewWant};
+use super::store_io::{self, Store};
 use super::{Fetch, WantIds};
 
 /// The most concurrent repairs. Other damaged chunks are repaired when they are requested again.
@@ -82,7 +82,8 @@ async fn fetch(
     let (done, outcome) = oneshot::channel();
     let length = manifest.bytes();
     let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], timeout: TRY_TIMEOUT };
-    let new = NewWant { want: want_ids.next(), fetch, local, repair: true, is_pipelined: false, done };
+    let new =
+        NewWant { want: want_ids.next(), fetch, local, repair: true, is_pipelined: false, done };
     inputs.send(Input::Want(Box::new(new))).await?;
     outcome.await??;
     Ok(())

@@ -15,7 +15,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::IncomingLink;
 use allhands_common::time;
-use allhands_common::wire::data::{DataRequest, ChunkRange, ChunkSet, Holder, Node};
+use allhands_common::wire::data::{ChunkRange, ChunkSet, DataRequest, Holder, Node};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
@@ -24,17 +24,17 @@ use tokio_util::sync::CancellationToken;
 
 use self::expected_clients::ExpectedClients;
 use self::idle::Sweeper;
-use super::holder_link::{HolderResponse, HolderLinkError};
 use super::error::FetchError;
-use super::store_io::{OpenedBlob, Store, WriteResult};
+use super::holder_link::{HolderLinkError, HolderResponse};
 use super::peers::Peers;
 use super::pending::Requests;
 use super::repair::Repairs;
 use super::serving::{self, OutgoingResponse};
+use super::store_io::{OpenedBlob, Store, WriteResult};
 use super::traffic::TrafficCounter;
-use super::{Fetch, CompletedFetch, Options, Report, WantIds};
-use crate::exchange::{Action, Event, Exchange, Peer, FetchRequestId, Ticket, WantId};
-use crate::store::{ChunkLookup, BlobGuard, StoreError};
+use super::{CompletedFetch, Fetch, Options, Report, WantIds};
+use crate::exchange::{Action, Event, Exchange, FetchRequestId, Peer, Ticket, WantId};
+use crate::store::{BlobGuard, ChunkLookup, StoreError};
 
 type Outcome = Result<CompletedFetch, FetchError>;
 

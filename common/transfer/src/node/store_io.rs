@@ -9,7 +9,7 @@ use allhands_common::wire::data::{ChunkSet, MANIFEST_PAGE_IDS_MAX};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::CompletedFetch;
-use crate::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
+use crate::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_transfer::node::jobs";

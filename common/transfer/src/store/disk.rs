@@ -9,7 +9,7 @@ use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::blobs::{Blob, GatherError, ReadError, Store, VerifiedChunk, WriteError};
 
-use super::{ChunkStore, ChunkLookup, BlobGuard, StoreError};
+use super::{BlobGuard, ChunkLookup, ChunkStore, StoreError};
 
 /// The message of write errors. The caller adds the blob's id, and the error's source gives the cause.
 const NOT_STORED: &str = "cannot store the data";
@@ -21,8 +21,9 @@ impl ChunkStore for Store {
 
     fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         // Space is reserved later, by `gather`.
-        let blob =
-            self.reserve_part(manifest, 0..0).map_err(|source| store_error(NOT_STORED, true, source))?;
+        let blob = self
+            .reserve_part(manifest, 0..0)
+            .map_err(|source| store_error(NOT_STORED, true, source))?;
         Ok(BlobGuard::new(blob))
     }
 
@@ -47,9 +48,9 @@ impl ChunkStore for Store {
         match held.read_chunk(chunk) {
             Ok(bytes) => Ok(ChunkLookup::Intact(bytes)),
             Err(ReadError::Damaged { .. }) => Ok(ChunkLookup::Damaged),
-            Err(ReadError::Missing { .. } | ReadError::OutOfRange { .. } | ReadError::Gone { .. }) => {
-                Ok(ChunkLookup::Absent)
-            }
+            Err(
+                ReadError::Missing { .. } | ReadError::OutOfRange { .. } | ReadError::Gone { .. },
+            ) => Ok(ChunkLookup::Absent),
             Err(source @ (ReadError::Io { .. } | ReadError::Map { .. })) => {
                 Err(store_error("the stored copy is unusable", true, source))
             }

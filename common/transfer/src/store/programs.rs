@@ -17,7 +17,7 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::program::{self, Assembly};
 use tokio::sync::watch;
 
-use super::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
+use super::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 
 /// A chunk store that holds the chunks of programs, and delegates all other blobs to the data store.
 pub struct ProgramOverlay {
@@ -105,7 +105,9 @@ impl ChunkStore for ProgramOverlay {
         let read = match self.assembly(blob) {
             Some(assembly) => assembly.read(chunk),
             None => match self.file(blob) {
-                Some((file, chunks)) if chunk < chunks => program::read_chunk(&file, chunk).map(Some),
+                Some((file, chunks)) if chunk < chunks => {
+                    program::read_chunk(&file, chunk).map(Some)
+                }
                 Some(_) | None => Ok(None),
             },
         };

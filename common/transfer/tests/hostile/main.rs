@@ -11,7 +11,7 @@ use allhands_common::frame::{Header, Kind};
 use allhands_common::id::BlobId;
 use allhands_common::net::access::Role;
 use allhands_common::net::cause::{Cause, CloseCode, PeerCode};
-use allhands_common::wire::data::{DataResponse, DataRequest, ChunkRange, Holder, Node};
+use allhands_common::wire::data::{ChunkRange, DataRequest, DataResponse, Holder, Node};
 use allhands_transfer::node::FetchError;
 use proptest::prelude::*;
 

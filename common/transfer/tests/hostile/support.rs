@@ -21,7 +21,7 @@ use allhands_common::wire::data::{Holder, Node};
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;
 use allhands_transfer::exchange::Config;
-use allhands_transfer::node::{Fetch, FetchError, CompletedFetch, Options, Transfer};
+use allhands_transfer::node::{CompletedFetch, Fetch, FetchError, Options, Transfer};
 use tempfile::TempDir;
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
@@ -98,7 +98,8 @@ impl Cluster {
         let addresses = vec![endpoint.local_address().unwrap()];
         let ms = Duration::from_millis;
         let (silence_timeout, grace, backoff) = (DEADLINE, ms(50), ms(10));
-        let config = Config { silence_timeout, grace, backoff, redials_max: 0, ..Config::default() };
+        let config =
+            Config { silence_timeout, grace, backoff, redials_max: 0, ..Config::default() };
         let options = Options { addresses: addresses.clone(), config };
         let (transfer, _) = Transfer::start(endpoint, Arc::new(store.clone()), options);
         let node = Node { role: Role::Worker, name: name.to_owned() };
@@ -127,7 +128,11 @@ impl Honest {
         self.store.get(&put.blob).unwrap().map(0..put.length).unwrap()
     }
 
-    pub(crate) async fn fetch(&self, put: Put, from: &[Holder]) -> Result<CompletedFetch, FetchError> {
+    pub(crate) async fn fetch(
+        &self,
+        put: Put,
+        from: &[Holder],
+    ) -> Result<CompletedFetch, FetchError> {
         self.fetch_bytes(put, None, from).await
     }
 

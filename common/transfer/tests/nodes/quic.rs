@@ -13,7 +13,7 @@ use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::endpoint::ExpectedPeer;
 use allhands_common::net::handshake::{OpenError, Refusal, open_link};
 use allhands_common::net::link::Link;
-use allhands_common::wire::data::{DataResponse, DataRequest, Holder, Node};
+use allhands_common::wire::data::{DataRequest, DataResponse, Holder, Node};
 use allhands_test_support::eventually_async;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Fetch, FetchError, Options, Report, Transfer};
@@ -230,7 +230,8 @@ async fn reconnected_peer_gets_no_responses_to_its_earlier_requests() {
         .await;
     slow.release();
     for number in [1, 2] {
-        let response = tokio::time::timeout(DEADLINE, responses.recv_message()).await.unwrap().unwrap();
+        let response =
+            tokio::time::timeout(DEADLINE, responses.recv_message()).await.unwrap().unwrap();
         let Some(DataResponse::Chunk { request, bytes }) = response else { panic!("{response:?}") };
         assert_eq!(request, number);
         assert!(*bytes.bytes == content[number as usize * MIB..][..MIB]);

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use allhands_history::graph::Relation;
 use allhands_history::formatting::count;
+use allhands_history::graph::Relation;
 use dagre::graph::{Graph, GraphOptions};
 use dagre::layout::types::{GraphLabel, LabelPos, Point};
 use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};

@@ -8,9 +8,9 @@ use std::ops::Range;
 use allhands_common::id::WorkerId;
 use allhands_common::wire::history::QueueReason;
 use allhands_history::Run;
+use allhands_history::formatting::{count, duration, short_name};
 use allhands_history::phase::{Bar, Phase};
 use allhands_history::tracks::Tracks;
-use allhands_history::formatting::{count, duration, short_name};
 use maud::{Markup, html};
 
 use super::colour::Colour;
@@ -165,7 +165,8 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
         let last = shapes.iter_mut().rfind(|shape| shape.first.phase == bar.phase).filter(|last| {
             let is_small = is_narrow(&during) && (is_narrow(&last.during) || !last.is_single_bar);
             during.start
-                < last.during.end + if is_small && bars.len() > UNMERGED_BARS_MAX { narrow } else { 0 }
+                < last.during.end
+                    + if is_small && bars.len() > UNMERGED_BARS_MAX { narrow } else { 0 }
         });
         match last {
             Some(last) => {
@@ -215,7 +216,9 @@ const fn class(phase: Phase) -> &'static str {
         Phase::GivenUp => "lost",
         Phase::Fetching => "fetches",
         Phase::Queued(QueueReason::Slot | QueueReason::Cache) | Phase::Assigned => "queued",
-        Phase::Queued(QueueReason::Memory | QueueReason::Resource | QueueReason::ConcurrencyLimit) => "limited",
+        Phase::Queued(
+            QueueReason::Memory | QueueReason::Resource | QueueReason::ConcurrencyLimit,
+        ) => "limited",
         Phase::Waiting => "waits",
         Phase::Blocked => "blocked",
         Phase::Delayed => "delayed",

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use allhands_common::caching::{CacheResponse, CacheRequest};
-use allhands_common::wire::admin::{AdminResponse, NodeStatusView, AdminRequest, Status};
+use allhands_common::caching::{CacheRequest, CacheResponse};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, NodeStatusView, Status};
 use allhands_coordinator::Observer;
 use allhands_history::formatting::{count, duration};
 use axum::Extension;
@@ -118,7 +118,10 @@ pub(super) async fn coordinators(
     let observer = check_access(&site, &viewer)?;
     let members = observer.members().all;
     let own = members.iter().map(async |one| {
-        match observer.ask_coordinator(one.coordinator, viewer.name(), AdminRequest::NodeStatus).await? {
+        match observer
+            .ask_coordinator(one.coordinator, viewer.name(), AdminRequest::NodeStatus)
+            .await?
+        {
             AdminResponse::NodeStatus(own) => Some(own),
             _ => None,
         }

@@ -5,7 +5,7 @@ use allhands_history::{ErrorGroup, Run};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
-use crate::layout::{pager, task_link, query_link};
+use crate::layout::{pager, query_link, task_link};
 
 /// Groups, or errors of one group, on a page.
 const ROWS: usize = 50;

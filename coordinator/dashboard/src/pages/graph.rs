@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::wire::history::Span;
 use allhands_history::Run;
-use allhands_history::graph::{self, Edge};
 use allhands_history::formatting::{count, short_name};
+use allhands_history::graph::{self, Edge};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use super::task::state;
 use crate::draw::colour::Colour;
 use crate::draw::graph::{Edges, Node, draw};
-use crate::layout::{task_link, query_link};
+use crate::layout::{query_link, task_link};
 
 /// Limit on the boxes of an expanded function.
 const EXPANDED_BOXES_MAX: usize = 12;
@@ -77,8 +77,9 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         opened.sort_by_key(|span| span.stretch.submitted);
         let all = opened.len();
         opened = opened.into_iter().skip(params.skip).take(EXPANDED_BOXES_MAX).collect();
-        let skip =
-            Some(params.skip.saturating_add(EXPANDED_BOXES_MAX)).filter(|next| *next < all).unwrap_or(0);
+        let skip = Some(params.skip.saturating_add(EXPANDED_BOXES_MAX))
+            .filter(|next| *next < all)
+            .unwrap_or(0);
         nodes[open] = nodes[open].take().filter(|_| opened.len() < all).map(|node| Node {
             text: format!("{} more", count((all - opened.len()) as u64)),
             link: query_link(&Params { skip, ..params }),

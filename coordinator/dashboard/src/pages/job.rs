@@ -5,8 +5,8 @@ use std::sync::Arc;
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::AdminRequest;
 use allhands_history::Run;
-use allhands_history::progress::exit_text;
 use allhands_history::formatting::count;
+use allhands_history::progress::exit_text;
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::header::CONTENT_DISPOSITION;
@@ -15,7 +15,7 @@ use axum::routing::{MethodRouter, get};
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
-use crate::layout::{Page, Problem, Refresh, badge, is_settled, progress, time, job_duration};
+use crate::layout::{Page, Problem, Refresh, badge, is_settled, job_duration, progress, time};
 use crate::site::{Site, Viewer};
 
 /// Name, path and shortcut key of each tab.

@@ -4,18 +4,18 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::Summary;
-use allhands_history::progress::exit_text;
 use allhands_history::formatting::{count, headline, short_name};
+use allhands_history::progress::exit_text;
 use axum::Extension;
 use axum::extract::{Query, State};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{
-    Page, Refresh, badge, count_cell, matches_search, is_settled, progress, search, tasks_unit, time, job_duration,
-    query_link, wrapping_table,
+    Page, Refresh, badge, count_cell, is_settled, job_duration, matches_search, progress,
+    query_link, search, tasks_unit, time, wrapping_table,
 };
 use crate::site::{Site, Viewer};
 

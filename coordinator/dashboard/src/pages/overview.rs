@@ -8,20 +8,20 @@ use allhands_common::wire::usage::RunningTasks;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
 use allhands_history::concurrent_job::ConcurrentJob;
-use allhands_history::tracks::Tracks;
 use allhands_history::formatting::{count, duration, short_name};
+use allhands_history::tracks::Tracks;
 use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};
 
 use super::job::frame;
 use super::running;
+use crate::concurrent_jobs::ConcurrentJobs;
 use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, track_rows};
 use crate::layout::{
     Page, Problem, count_cell, percent, progress, task_link, tasks_unit, wrapping_table,
 };
-use crate::concurrent_jobs::ConcurrentJobs;
 use crate::site::{Site, Viewer};
 
 /// Causes with a smaller share are not shown.

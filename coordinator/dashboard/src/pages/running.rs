@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
-use allhands_history::running::{NO_STACK, straggler_note, fetch_stacks};
 use allhands_history::formatting::{duration, short_name};
+use allhands_history::running::{NO_STACK, fetch_stacks, straggler_note};
 use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use allhands_common::id::{JobId, TaskId};
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::{QueueReason, Span};
-use allhands_history::phase::bars;
 use allhands_history::formatting::{count, headline};
+use allhands_history::phase::bars;
 use allhands_history::{Run, State};
 use axum::Extension;
 use axum::extract::{self, Path};

@@ -7,14 +7,14 @@ use std::ops::Range;
 use allhands_common::id::TaskId;
 use allhands_common::wire::history::Span;
 use allhands_history::Run;
+use allhands_history::formatting::count;
 use allhands_history::phase::bars;
 use allhands_history::tracks::Tracks;
-use allhands_history::formatting::count;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use crate::draw::timeline::{Row, draw, track_rows};
-use crate::layout::{pager, task_link, query_link};
+use crate::layout::{pager, query_link, task_link};
 
 const ROWS: usize = 100;
 

@@ -131,6 +131,9 @@ fn job_summary_shows_the_latest_exit_status_even_if_reports_arrive_out_of_order(
     copy(&one, &mut two);
     copy(&two, &mut one);
     for journal in [one, two, open(dir.path(), 1, 1 << 20)] {
-        assert_eq!(journal.finished_jobs().map(Summary::state).collect::<Vec<_>>(), ["interrupted"]);
+        assert_eq!(
+            journal.finished_jobs().map(Summary::state).collect::<Vec<_>>(),
+            ["interrupted"]
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! Attempts: ranges of tasks that are assigned to one worker each, from their start to the commit of their outcomes.
 
-pub(super) mod cancel;
 mod assign;
+pub(super) mod cancel;
 mod outcomes;
 mod reconcile;
 pub(super) mod report;
@@ -91,7 +91,9 @@ impl Attempts {
     /// Counts whatever was sent in a worker's earlier registration as sent in message 0 of its new one.
     pub(super) fn on_worker_registered(&mut self, worker: &Worker) {
         for id in &worker.attempts {
-            if let Some(attempt) = self.by_id.get_mut(id).filter(|attempt| attempt.sent_in_message != UNSENT) {
+            if let Some(attempt) =
+                self.by_id.get_mut(id).filter(|attempt| attempt.sent_in_message != UNSENT)
+            {
                 attempt.sent_in_message = 0;
                 attempt.retract_sent_at = None;
             }
@@ -99,7 +101,10 @@ impl Attempts {
     }
 
     /// The worker and thread count of each range of a batch that occupies slots.
-    pub(super) fn threads_in_use(&self, active: &ActiveBatch) -> impl Iterator<Item = (WorkerId, u32)> {
+    pub(super) fn threads_in_use(
+        &self,
+        active: &ActiveBatch,
+    ) -> impl Iterator<Item = (WorkerId, u32)> {
         let attempts = active.attempts.iter().filter_map(|attempt| self.get(attempt));
         attempts
             .filter(|attempt| attempt.occupies_slots())
@@ -107,7 +112,12 @@ impl Attempts {
     }
 
     /// Whether a task is blocked on this worker.
-    pub(super) fn is_blocked_on_worker(&self, backlog: &Backlog, worker: WorkerId, task: TaskId) -> bool {
+    pub(super) fn is_blocked_on_worker(
+        &self,
+        backlog: &Backlog,
+        worker: WorkerId,
+        task: TaskId,
+    ) -> bool {
         let attempts = backlog.get(&task.batch).into_iter().flat_map(|active| &active.attempts);
         let mut live = attempts.filter_map(|id| self.get(id));
         live.any(|attempt| attempt.worker == worker && attempt.blocked.contains(task.index))
@@ -127,7 +137,9 @@ impl Attempts {
             let worker_state = workers.get(&attempt.worker);
             let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
             if !listed
-                && [&attempt.open, &attempt.copied, &attempt.unreported].iter().any(|set| !set.is_empty())
+                && [&attempt.open, &attempt.copied, &attempt.unreported]
+                    .iter()
+                    .any(|set| !set.is_empty())
             {
                 return violated(
                     "an unfinished attempt must be in its worker's list of attempts",
@@ -255,7 +267,9 @@ impl Attempt {
     }
 
     fn is_finished(&self) -> bool {
-        [&self.open, &self.copied, &self.unreported, &self.committing].iter().all(|set| set.is_empty())
+        [&self.open, &self.copied, &self.unreported, &self.committing]
+            .iter()
+            .all(|set| set.is_empty())
     }
 }
 
@@ -265,7 +279,9 @@ impl AttemptHandler<'_> {
     fn update_hold(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let hold = match attempt.expected_hold() {
-            ResourceHold::AllButSlots if crate::planted("blocked_keeps_its_slot") => ResourceHold::All,
+            ResourceHold::AllButSlots if crate::planted("blocked_keeps_its_slot") => {
+                ResourceHold::All
+            }
             hold => hold,
         };
         let left = (attempt.open.len() - attempt.blocked.len()).clamp(1, attempt.width);
@@ -277,10 +293,15 @@ impl AttemptHandler<'_> {
         (attempt.hold, attempt.need.cpus) = (hold, slots);
         let (occupies_now, after) = (attempt.occupies_slots(), attempt.held_resources());
         let Attempt { batch, job, worker, width, .. } = **attempt;
-        let long_ranges_delta = attempt.long_range_count().cast_signed() * (i32::from(occupies_now) - i32::from(occupied_before));
+        let long_ranges_delta = attempt.long_range_count().cast_signed()
+            * (i32::from(occupies_now) - i32::from(occupied_before));
         self.workers.update_held(worker, &before, &after, long_ranges_delta);
         if occupied_before && !occupies_now && has_several_owners(self.state) {
-            self.backlog.sharing.charge(self.state, job, self.now.since(attempt.assigned_at) * width);
+            self.backlog.sharing.charge(
+                self.state,
+                job,
+                self.now.since(attempt.assigned_at) * width,
+            );
         }
         if occupied_before != occupies_now {
             self.task_handler().adjust_range_count(job, batch, width, occupies_now);

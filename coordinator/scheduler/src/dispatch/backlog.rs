@@ -1,8 +1,8 @@
 //! The backlog: which tasks of each batch wait, which are assigned, and which batch is next.
 
 pub(super) mod cap;
-mod invariants;
 mod demand;
+mod invariants;
 pub(super) mod queue;
 
 use alloc::boxed::Box;
@@ -22,7 +22,7 @@ use super::attempts::Attempts;
 use super::blobs::unfetched::UnfetchedResults;
 use super::handlers::TaskHandler;
 use super::place::FULL_RANGE;
-use super::place::limits::{earliest_start, deadline_after};
+use super::place::limits::{deadline_after, earliest_start};
 use super::place::memory::MemoryNeed;
 use super::place::retries::TriedTasks;
 use super::place::shares::FairShare;
@@ -140,7 +140,12 @@ impl ActiveBatch {
     }
 
     /// Makes a pending task wait for `unmet` dependencies; 0 means that it is about to be failed. Returns whether the task was pending.
-    pub(super) fn wait_for_dependencies(&mut self, index: u32, unmet: u32, applied: LogIndex) -> bool {
+    pub(super) fn wait_for_dependencies(
+        &mut self,
+        index: u32,
+        unmet: u32,
+        applied: LogIndex,
+    ) -> bool {
         let waits = self.pending.contains(index);
         if waits {
             self.pending.remove(TaskRange::new(index, index + 1));
@@ -406,7 +411,8 @@ impl Backlog {
             Ordering::Greater => false,
         };
         let is_pending = active.pending.contains(task.index);
-        active.has_unmet_dependencies(task.index) || is_pending && (active.position.is_none() || later())
+        active.has_unmet_dependencies(task.index)
+            || is_pending && (active.position.is_none() || later())
     }
 
     /// The queue position of a batch. `None` if it has no range to assign, or may not have more attempts now.
@@ -489,7 +495,8 @@ impl TaskHandler<'_> {
         let limits = [policy.deadline_ms, policy.queue_timeout_ms, policy.task_deadline_ms];
         let waits = limits.into_iter().flatten().min();
         if let Some(wait) = waits {
-            self.timers.set_at_cluster_time(deadline_after(batch.opened_at, wait), Timer::Batch(id));
+            self.timers
+                .set_at_cluster_time(deadline_after(batch.opened_at, wait), Timer::Batch(id));
         }
         let all = TaskRange::new(0, batch.tasks).intersection(among);
         let is_cached = self.queue_cache_lookup(id, all);
@@ -576,7 +583,13 @@ impl TaskHandler<'_> {
     }
 
     /// Removes a batch from the backlog.
-    pub(super) fn remove_from_backlog(&mut self, id: BatchId, job: JobId, sequence: u32, call: u32) {
+    pub(super) fn remove_from_backlog(
+        &mut self,
+        id: BatchId,
+        job: JobId,
+        sequence: u32,
+        call: u32,
+    ) {
         let Some(active) = self.backlog.active.remove(&id) else {
             self.unregister_cap(id, (job, call), 0);
             return self.backlog.queues.remove_never_assigned(job, sequence, id);

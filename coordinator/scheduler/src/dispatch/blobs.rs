@@ -5,14 +5,14 @@
 //! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that has asked is listed for later requesters, because it will have chunks soon. If a complete holder exists, one is always listed: all partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
 
 mod call_claims;
-mod invariants;
 mod claims;
+mod invariants;
 mod job_claims;
-mod replication;
 mod locations;
 pub(super) mod needs;
 mod offers;
 mod relay;
+mod replication;
 mod sessions;
 pub(super) mod unfetched;
 mod view;
@@ -37,9 +37,9 @@ use bytes::Bytes;
 use super::clients::Clients;
 use super::handlers::BlobHandler;
 use crate::{Action, Requester};
-use replication::ClaimedBlob;
 use locations::ChunkLocations;
 use needs::ChunkNeeds;
+use replication::ClaimedBlob;
 
 /// Maximum number of complete holders in one answer.
 const COMPLETE_HOLDERS_MAX: usize = HOLDERS_LISTED_MAX / 2;
@@ -189,7 +189,12 @@ impl Blobs {
     }
 
     /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose chunks are unknown.
-    pub(super) fn estimate_chunks_held(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> u32 {
+    pub(super) fn estimate_chunks_held(
+        &self,
+        worker: WorkerId,
+        blob: &BlobId,
+        chunks: ChunkRange,
+    ) -> u32 {
         let entry = self.directory.get(blob);
         if entry.is_some_and(|entry| entry.complete_holders.contains(&worker)) {
             return chunks.len();
@@ -210,8 +215,12 @@ impl Blobs {
     ) -> impl Iterator<Item = WorkerId> + '_ {
         const HOLDERS_PER_KIND_MAX: usize = 2;
         let entry = self.directory.get(&blob);
-        let whole = entry.into_iter().flat_map(|entry| entry.complete_holders.iter().take(HOLDERS_PER_KIND_MAX));
-        let part = entry.into_iter().flat_map(|entry| entry.partial_holders.iter().take(HOLDERS_PER_KIND_MAX));
+        let whole = entry
+            .into_iter()
+            .flat_map(|entry| entry.complete_holders.iter().take(HOLDERS_PER_KIND_MAX));
+        let part = entry
+            .into_iter()
+            .flat_map(|entry| entry.partial_holders.iter().take(HOLDERS_PER_KIND_MAX));
         let last = self.locations.last_assignees(blob, chunks).take(HOLDERS_PER_KIND_MAX);
         last.chain(whole.chain(part).copied())
     }
@@ -316,7 +325,12 @@ impl Blobs {
     }
 
     /// Classifies a response that names these holders.
-    fn availability(&self, clients: &Clients, blob: BlobId, named: Option<&ChosenHolders>) -> Availability {
+    fn availability(
+        &self,
+        clients: &Clients,
+        blob: BlobId,
+        named: Option<&ChosenHolders>,
+    ) -> Availability {
         let Some(named) = named else { return Availability::NoHolder };
         let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
         if has_all || !self.may_be_offered_again(clients, blob) {
@@ -430,7 +444,12 @@ impl BlobHandler<'_> {
     }
 
     /// Handles a worker's request for the holders of a blob.
-    pub(super) fn on_blob_wanted(&mut self, worker: WorkerId, blob: BlobRef, out: &mut Vec<Action>) {
+    pub(super) fn on_blob_wanted(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobRef,
+        out: &mut Vec<Action>,
+    ) {
         if !self.blobs.stores.contains_key(&worker) {
             return;
         }
@@ -454,8 +473,10 @@ impl BlobHandler<'_> {
     fn notify_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(entry) = self.blobs.directory.get(&blob) else { return };
         let there = |id: &WorkerId| self.workers.is_present(*id);
-        let waiting =
-            entry.wanting_workers.iter().filter(|(id, availability)| **availability != Availability::Complete && there(id));
+        let waiting = entry
+            .wanting_workers
+            .iter()
+            .filter(|(id, availability)| **availability != Availability::Complete && there(id));
         let waiting: Vec<(WorkerId, Availability)> =
             waiting.map(|(id, availability)| (*id, *availability)).collect();
         let reference = BlobRef { id: blob, bytes: entry.bytes };
@@ -524,7 +545,8 @@ impl BlobHandler<'_> {
             self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
         // A confirmed replica has the blob, even if its own list of blobs omits it.
         let kept = replicas.iter().copied().filter(usable);
-        let whole = rotate_after(last_whole, |range| entry.complete_holders.range(range)).filter(usable);
+        let whole =
+            rotate_after(last_whole, |range| entry.complete_holders.range(range)).filter(usable);
         let whole = whole.filter(|id| !replicas.contains(id)).chain(kept);
         let mut whole: Vec<WorkerId> = whole.take(COMPLETE_HOLDERS_MAX).collect();
         // A worker whose disk hangs can still serve what it has in memory, so it remains as a last resort.
@@ -539,21 +561,27 @@ impl BlobHandler<'_> {
             clients.extend(entry.offered_by.iter().filter(attached).take(CLIENT_HOLDERS_MAX));
         }
         let left = HOLDERS_LISTED_MAX - whole.len() - clients.len();
-        let part = rotate_after(last_part, |range| entry.partial_holders.range(range)).filter(usable);
+        let part =
+            rotate_after(last_part, |range| entry.partial_holders.range(range)).filter(usable);
         let part = part.filter(|id| !replicas.contains(id));
         let part: Vec<WorkerId> = part.take(left).collect();
         if whole.is_empty() && part.is_empty() && clients.is_empty() {
             return None;
         }
         let holds = |id: &WorkerId| {
-            entry.complete_holders.contains(id) || entry.partial_holders.contains(id) || replicas.contains(id)
+            entry.complete_holders.contains(id)
+                || entry.partial_holders.contains(id)
+                || replicas.contains(id)
         };
-        let soon = rotate_after(last_wanting, |range| entry.wanting_workers.range(range).map(|(id, _)| id));
+        let soon = rotate_after(last_wanting, |range| {
+            entry.wanting_workers.range(range).map(|(id, _)| id)
+        });
         let soon = soon.filter(|id| usable(id) && !holds(id)).take(left - part.len());
         let soon: Vec<WorkerId> = soon.collect();
         let last = [whole.last(), part.last(), soon.last()].map(Option::<&_>::copied);
         if let Some(entry) = self.blobs.directory.get_mut(&blob) {
-            entry.rotation_cursors = [0, 1, 2].map(|list| last[list].or(entry.rotation_cursors[list]));
+            entry.rotation_cursors =
+                [0, 1, 2].map(|list| last[list].or(entry.rotation_cursors[list]));
         }
         let whole = whole.into_iter().map(|id| (id, true));
         let partly = part.into_iter().chain(soon).map(|id| (id, false));

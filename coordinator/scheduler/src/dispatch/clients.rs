@@ -22,7 +22,7 @@ use super::timers::{SilenceCheck, Timers};
 use super::view::messages::MessageBudget;
 use super::{Config, Dispatcher, Timer, cancelled};
 use crate::state::Batch;
-use crate::{Action, Requester, Command, State};
+use crate::{Action, Command, Requester, State};
 use deliver::Delivery;
 
 /// The clients, with the outcomes and notices that are still to be sent to each.
@@ -168,7 +168,12 @@ impl Clients {
     }
 
     /// Sends a client outcomes that it awaits.
-    pub(super) fn send_outcomes(&mut self, session: SessionId, awaited: Vec<Awaited>, out: &mut Vec<Action>) {
+    pub(super) fn send_outcomes(
+        &mut self,
+        session: SessionId,
+        awaited: Vec<Awaited>,
+        out: &mut Vec<Action>,
+    ) {
         self.messaged_this_step.insert(session);
         out.push(Action::SendAwaited { session, awaited });
     }
@@ -244,7 +249,12 @@ impl Clients {
     }
 
     /// Sends all clients the name of a worker that has joined.
-    pub(super) fn announce_worker(&mut self, state: &State, worker: WorkerId, out: &mut Vec<Action>) {
+    pub(super) fn announce_worker(
+        &mut self,
+        state: &State,
+        worker: WorkerId,
+        out: &mut Vec<Action>,
+    ) {
         let Some(record) = state.workers.get(&worker) else { return };
         let sessions: Vec<SessionId> = self.by_session.keys().copied().collect();
         for session in sessions {
@@ -371,10 +381,19 @@ impl Dispatcher {
             | FromClient::ProgramPiece { .. } => return,
             FromClient::OpenJob { request, program, name, detached_retention_ms } => {
                 let low_water_mark = client.lowest_open_request;
-                Command::OpenJob { session, request, low_water_mark, program, name, detached_retention_ms }
+                Command::OpenJob {
+                    session,
+                    request,
+                    low_water_mark,
+                    program,
+                    name,
+                    detached_retention_ms,
+                }
             }
             FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
-            FromClient::Read(batches) => return self.clients.start_delivery(state, session, batches, out),
+            FromClient::Read(batches) => {
+                return self.clients.start_delivery(state, session, batches, out);
+            }
             FromClient::PollJob(job) => return self.send_job_summary(state, session, job, out),
             FromClient::CancelJob { job, reason } => {
                 if state.jobs.get(&job).is_none_or(|job_state| job_state.session != session) {
@@ -452,7 +471,12 @@ impl Dispatcher {
                 Command::DropValues { batch, tasks }
             }
             FromClient::Reader(FromReader::Want(ids)) => {
-                return self.values.on_values_requested(state, (Requester::Session(session), Some(&owner)), ids, out);
+                return self.values.on_values_requested(
+                    state,
+                    (Requester::Session(session), Some(&owner)),
+                    ids,
+                    out,
+                );
             }
             FromClient::Append { .. }
             | FromClient::Dropped { .. }
@@ -469,8 +493,13 @@ impl Dispatcher {
             // The shell handles this request.
             FromClient::QueryCache { .. } => return,
             FromClient::WantBlob { blob, use_relay } => {
-                if !self.blob_handler().try_relay(now, Requester::Session(session), blob, use_relay, out)
-                {
+                if !self.blob_handler().try_relay(
+                    now,
+                    Requester::Session(session),
+                    blob,
+                    use_relay,
+                    out,
+                ) {
                     self.blob_handler().on_session_wants_blob(session, blob, out);
                 }
                 return;
@@ -483,7 +512,9 @@ impl Dispatcher {
             FromClient::Keep { blobs, is_complete } => {
                 return self.blob_handler().add_session_claims(session, blobs, is_complete);
             }
-            FromClient::Release { blobs } => return self.blob_handler().release_session_claims(session, &blobs),
+            FromClient::Release { blobs } => {
+                return self.blob_handler().release_session_claims(session, &blobs);
+            }
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
                 return self.blobs.set_needs(state, session, batch, first, needs);
             }
@@ -505,7 +536,9 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let session_state = state.sessions.get(&session);
-        if session_state.is_none() && (!client.batches.is_empty() || client.lowest_open_request > RequestId(0)) {
+        if session_state.is_none()
+            && (!client.batches.is_empty() || client.lowest_open_request > RequestId(0))
+        {
             return self.clients.send_session_expired(session, out);
         }
         if session_state.is_some_and(|session_state| session_state.owner != owner) {

@@ -101,7 +101,8 @@ impl Dispatcher {
                 self.attempt_handler(now, state).on_tasks_cancelled(batch, range)
             }
             Effect::ReportCommitted { worker, attempt, batch, range } => {
-                self.attempt_handler(now, state).on_outcomes_committed(ReportOrigin { batch, attempt, worker }, range);
+                self.attempt_handler(now, state)
+                    .on_outcomes_committed(ReportOrigin { batch, attempt, worker }, range);
             }
             Effect::Superseded { task } => self.attempt_handler(now, state).supersede(task, out),
             Effect::NotForwarded { task } => self.task_handler(state).on_forward_failed(task),
@@ -173,12 +174,19 @@ impl Dispatcher {
     }
 
     /// Handles tasks that now have an outcome: stops tracking them, and notifies their waiters.
-    fn on_tasks_ended(&mut self, state: &State, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
+    fn on_tasks_ended(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        range: TaskRange,
+        out: &mut Vec<Action>,
+    ) {
         if let Some(active) = self.backlog.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {
                 active.unassigned(range).for_each(|idle| {
                     let awaits_cache = active.awaiting_cache.contains(idle.start);
-                    let queued_for = if awaits_cache { QueueReason::Cache } else { QueueReason::Slot };
+                    let queued_for =
+                        if awaits_cache { QueueReason::Cache } else { QueueReason::Slot };
                     self.records.note_not_run(id, batch, idle, EndReason::NotRun, queued_for);
                 });
             }

@@ -5,11 +5,11 @@
 //! inventories, and is told again by clients.
 
 pub(super) mod chains;
-pub(super) mod invariants;
 pub(super) mod cycles;
 pub(super) mod deadlocks;
 pub(super) mod deferred_calls;
 pub(super) mod failures;
+pub(super) mod invariants;
 mod unknown_tasks;
 
 use alloc::collections::BTreeMap;
@@ -18,7 +18,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use allhands_common::bulk::Bulk;
-use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind, SEGMENT_IDS_START};
+use allhands_common::execution::{Awaited, DependencyKind, OutcomeReply, SEGMENT_IDS_START};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::AWAITED_MAX;
@@ -34,7 +34,7 @@ use super::handlers::TaskHandler;
 use super::timers::Timers;
 use super::view::record::Records;
 use super::workers::Workers;
-use crate::state::{Batch, TaskStatus, FaultKind, unknown_execution};
+use crate::state::{Batch, FaultKind, TaskStatus, unknown_execution};
 use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
 use unknown_tasks::UnknownTaskWaits;
@@ -164,18 +164,27 @@ impl Graph {
             (TaskStatus::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
                 DependencyState::Met
             }
-            (TaskStatus::Fault(FaultKind::ReturnedErrWithoutText | FaultKind::ReturnedErr(_)), DependencyKind::Returned) => {
+            (
+                TaskStatus::Fault(FaultKind::ReturnedErrWithoutText | FaultKind::ReturnedErr(_)),
+                DependencyKind::Returned,
+            ) => DependencyState::Met,
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), DependencyKind::End) => {
                 DependencyState::Met
             }
-            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), DependencyKind::End) => DependencyState::Met,
             (TaskStatus::Unknown, _) if state.batches.contains_key(&end.batch) => {
                 DependencyState::Failed(expired_cause(named))
             }
             (TaskStatus::Unknown | TaskStatus::Unfinished | TaskStatus::Forwarded(_), _) => {
-                self.watch(end, Watcher::Dependant { task, need, named }, status == TaskStatus::Unknown);
+                self.watch(
+                    end,
+                    Watcher::Dependant { task, need, named },
+                    status == TaskStatus::Unknown,
+                );
                 DependencyState::Pending
             }
-            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), _) => DependencyState::Failed(dependency_failure(end, status)),
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), _) => {
+                DependencyState::Failed(dependency_failure(end, status))
+            }
         }
     }
 
@@ -200,7 +209,12 @@ impl Graph {
     }
 
     /// Removes a client's waits for `of`.
-    pub(super) fn remove_client_waits(&mut self, state: &State, session: SessionId, of: &[Awaited]) {
+    pub(super) fn remove_client_waits(
+        &mut self,
+        state: &State,
+        session: SessionId,
+        of: &[Awaited],
+    ) {
         for awaited in of {
             let end = self.resolve(state, *awaited);
             if let Some(watchers) = self.watchers.get_mut(&end)
@@ -273,7 +287,9 @@ impl Graph {
         self.follow_if_requested(state, awaited);
         // A worker runs tasks of many owners. Access was checked when the task began to wait.
         match self.pending_target(state, None, awaited) {
-            Some((end, is_unknown)) => self.watch(end, Watcher::Worker(worker, awaited), is_unknown),
+            Some((end, is_unknown)) => {
+                self.watch(end, Watcher::Worker(worker, awaited), is_unknown)
+            }
             None => workers.send_outcome(state, worker, awaited),
         }
     }
@@ -330,7 +346,13 @@ impl Graph {
         for (TaskId { batch, index }, cause) in core::mem::take(&mut self.failed_dependants) {
             let range = TaskRange::new(index, index + 1);
             if let Some(batch_state) = state.batches.get(&batch) {
-                records.note_not_run(batch, batch_state, range, EndReason::DependencyFailed, QueueReason::Slot);
+                records.note_not_run(
+                    batch,
+                    batch_state,
+                    range,
+                    EndReason::DependencyFailed,
+                    QueueReason::Slot,
+                );
             }
             let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
             out.push(Action::Propose(Command::Fail { batch, range, failed }));
@@ -423,7 +445,10 @@ impl TaskHandler<'_> {
 
     /// Fails a dependant at the end of this step, because a dependency cannot be met.
     fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
-        let active = self.backlog.get_mut(&task.batch).filter(|active| active.has_unmet_dependencies(task.index));
+        let active = self
+            .backlog
+            .get_mut(&task.batch)
+            .filter(|active| active.has_unmet_dependencies(task.index));
         if let Some(active) = active {
             active.mark_failing(task.index);
             self.graph.failed_dependants.push((task, cause));
@@ -498,7 +523,8 @@ impl TaskHandler<'_> {
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
         let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
-        let (new, is_in_cycle) = (blocked.is_none(), blocked.is_some_and(|blocked| blocked.is_in_cycle));
+        let (new, is_in_cycle) =
+            (blocked.is_none(), blocked.is_some_and(|blocked| blocked.is_in_cycle));
         if new {
             self.graph.blocked.insert(task, BlockedTask { on, is_in_cycle });
         }
@@ -553,14 +579,21 @@ fn access_denied_cause(task: TaskId) -> Cause {
 /// Why a dependant of `end` does not run.
 fn dependency_failure(end: TaskId, status: TaskStatus<'_>) -> Cause {
     let (root, message) = match status {
-        TaskStatus::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
-        TaskStatus::Fault(FaultKind::ReturnedErrWithoutText) => (end, "returned an error".to_string()),
+        TaskStatus::Fault(FaultKind::Failed { root, message }) => {
+            (root.unwrap_or(end), message.clone())
+        }
+        TaskStatus::Fault(FaultKind::ReturnedErrWithoutText) => {
+            (end, "returned an error".to_string())
+        }
         TaskStatus::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
         TaskStatus::Fault(FaultKind::Cycle) => {
             (end, "tasks returned each other's handles in a cycle, so none has a result".into())
         }
         TaskStatus::Stopped(rest) => (end, rest.cause.to_string()),
-        TaskStatus::Unknown | TaskStatus::Unfinished | TaskStatus::Value | TaskStatus::Forwarded(_) => {
+        TaskStatus::Unknown
+        | TaskStatus::Unfinished
+        | TaskStatus::Value
+        | TaskStatus::Forwarded(_) => {
             (end, "the cluster has no record of its result or error".into())
         }
     };

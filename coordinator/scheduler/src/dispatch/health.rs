@@ -149,20 +149,28 @@ impl FunctionHealth {
 
     /// Why a worker with a streak gets few calls, or none.
     pub(super) fn describe_streak(&self, label: &str, worker: WorkerId) -> Option<String> {
-        let Streak { failed_tasks, is_excluded, last_error: (error, _), .. } = self.streaks.get(&worker)?;
+        let Streak { failed_tasks, is_excluded, last_error: (error, _), .. } =
+            self.streaks.get(&worker)?;
         let elsewhere = if *is_excluded { ", while they succeed on other workers" } else { "" };
         Some(format!(
             "its last {failed_tasks} call(s) of {label} have failed{elsewhere}; the last: {error}"
         ))
     }
 
-    fn note_values(&mut self, ReportOrigin { attempt, worker, .. }: ReportOrigin, values: u32, errors: u32) {
+    fn note_values(
+        &mut self,
+        ReportOrigin { attempt, worker, .. }: ReportOrigin,
+        values: u32,
+        errors: u32,
+    ) {
         self.excluded_count -= u32::from(self.is_excluded(worker));
         let ended = self.streaks.remove(&worker).filter(|streak| !streak.is_excluded);
         self.failure_count += u64::from(errors) + ended.map_or(0, |streak| streak.failed_tasks);
         self.success_count += u64::from(values);
         self.proven_workers.insert(worker);
-        if !self.recent_successes.contains(&attempt) && attempt > self.recent_successes[SUCCESSES_BETWEEN_STRIKES_MAX - 1] {
+        if !self.recent_successes.contains(&attempt)
+            && attempt > self.recent_successes[SUCCESSES_BETWEEN_STRIKES_MAX - 1]
+        {
             self.recent_successes[SUCCESSES_BETWEEN_STRIKES_MAX - 1] = attempt;
             self.recent_successes.sort_unstable_by(|one, other| other.cmp(one));
         }
@@ -177,7 +185,8 @@ impl FunctionHealth {
         let rate = (self.failure_count + 1) as f64 / outcomes;
         let mistakes = (0..streak.strikes.min(1 << 10)).fold(outcomes, |all, _| all * rate);
         // A single failed wave may be an outage that would have hit any worker.
-        let excludes = !streak.is_excluded && streak.waves > 1 && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
+        let excludes =
+            !streak.is_excluded && streak.waves > 1 && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
         streak.is_excluded |= excludes;
         self.excluded_count += u32::from(excludes);
         excludes
@@ -241,7 +250,8 @@ impl AttemptHandler<'_> {
                 self.backlog.get(&origin.batch).into_iter().flat_map(|it| it.tries.in_range(range));
             let failures = tried.flat_map(|(_, tried)| tried.streaks());
             struck.extend(
-                failures.filter(|(worker, streak)| function.streak_number(*worker) == Some(*streak)),
+                failures
+                    .filter(|(worker, streak)| function.streak_number(*worker) == Some(*streak)),
             );
         }
         function.note_values(origin, values, errors);
@@ -275,7 +285,9 @@ impl AttemptHandler<'_> {
             self.timers.set(streak.next_probe_at, Timer::Wake);
         }
         let witness = streak.witness_probes.iter().position(|witness| *witness == attempt);
-        if witness.and_then(|at| streak.witness_probes.remove(at)).is_some() && function.add_strike(worker) {
+        if witness.and_then(|at| streak.witness_probes.remove(at)).is_some()
+            && function.add_strike(worker)
+        {
             self.announce_exclusion(batch, attempt, worker);
         }
     }
@@ -299,7 +311,9 @@ impl AttemptHandler<'_> {
     fn announce_exclusion(&mut self, batch: &Batch, attempt: AttemptId, worker: WorkerId) {
         self.note_probe(batch, worker, Probe::Next);
         let (label, name) = (batch.spec.label(), self.state.worker_name(worker));
-        let Some(JobHealth { functions, announced }) = self.health.jobs.get_mut(&batch.job) else { return };
+        let Some(JobHealth { functions, announced }) = self.health.jobs.get_mut(&batch.job) else {
+            return;
+        };
         let Some(function) = functions.get(label) else { return };
         let task = function.streaks.get(&worker).and_then(|streak| streak.last_error.1);
         if let Some((why, task)) = function.describe_streak(label, worker).zip(task)

@@ -18,7 +18,13 @@ impl Dispatcher {
         self.attempts.check_invariants(&self.workers)?;
         self.backlog.check_ranges(&self.attempts)?;
         self.blobs.check_invariants(state, &self.workers, &self.clients)?;
-        self.graph.check_invariants(&self.backlog, &self.attempts, &self.clients, &self.workers, state)?;
+        self.graph.check_invariants(
+            &self.backlog,
+            &self.attempts,
+            &self.clients,
+            &self.workers,
+            state,
+        )?;
         self.check_records()?;
         if !self.single_flight.is_consistent() {
             return violated("a key is computed by one task", format!("{:?}", self.single_flight));
@@ -32,7 +38,9 @@ impl Dispatcher {
             return violated("what is recorded is counted", format!("{:?}", self.records));
         }
         match self.records.open_attempts().find(|id| !self.attempts.all().contains_key(id)) {
-            Some(id) => violated("only attempts that there are go on in the record", format!("{id}")),
+            Some(id) => {
+                violated("only attempts that there are go on in the record", format!("{id}"))
+            }
             None => Ok(()),
         }
     }

@@ -22,8 +22,9 @@ pub(super) fn named_run_of<'a>(state: &'a State, batch: &'a Batch) -> Option<(&'
 impl Dispatcher {
     /// Cancels the unassigned calls of all runs that are replaced.
     pub(super) fn replace_runs(&self, state: &State, out: &mut Vec<Action>) {
-        let runs =
-            || state.batches.iter().filter_map(|(id, it)| Some((*id, it, named_run_of(state, it)?)));
+        let runs = || {
+            state.batches.iter().filter_map(|(id, it)| Some((*id, it, named_run_of(state, it)?)))
+        };
         let mut newest = BTreeMap::new();
         for (_, batch, (job, name)) in runs() {
             let newest_job = newest.entry((&job.owner, name)).or_insert(batch.job);

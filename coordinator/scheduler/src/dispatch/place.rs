@@ -21,13 +21,13 @@
 //! tasks afterwards, and [`unplaceable`] ends those that no worker can run.
 
 pub(super) mod affinity;
+mod assign;
 pub(super) mod balance;
 mod crowds;
 pub(super) mod limits;
 mod load;
 mod locality;
 pub(super) mod memory;
-mod assign;
 pub(super) mod retries;
 pub(super) mod shares;
 pub(super) mod size;
@@ -82,7 +82,8 @@ impl Dispatcher {
         least_loaded: WorkerId,
     ) -> Result<(Assignment, TaskRange), Wait> {
         let (first, within) = self.choose_by_locality(now, state, candidate, least_loaded)?;
-        let (worker, within, is_new) = self.placer(now, state).apply_filters(candidate, first, within)?;
+        let (worker, within, is_new) =
+            self.placer(now, state).apply_filters(candidate, first, within)?;
         let worker = self.affinities.pin(now, state, &mut self.workers, candidate, worker)?;
         let (Candidate { class, batch, .. }, placer) = (candidate, self.placer(now, state));
         let assignment = placer.assignment(class, batch, worker).ok_or(Wait(None))?;
@@ -131,7 +132,9 @@ impl Placer<'_> {
         self.workers.class(candidate.class).into_iter().flat_map(move |class| {
             // A blocked task keeps its GPU and its memory, and may wait for this very task.
             let frees_all = class.need.is_plain() || !self.graph.has_blocked();
-            let all = class.workers_below_load(u32::MAX).filter_map(|id| Some((id, self.workers.get(&id)?)));
+            let all = class
+                .workers_below_load(u32::MAX)
+                .filter_map(|id| Some((id, self.workers.get(&id)?)));
             all.filter(move |(_, worker)| {
                 worker.total.memory_bytes >= memory_bytes
                     && (frees_all || self.has_room(candidate, worker))

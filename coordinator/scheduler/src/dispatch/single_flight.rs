@@ -113,7 +113,12 @@ impl SingleFlight {
     }
 
     /// Sends the queued look-ups to the shell.
-    pub(super) fn flush_lookups(&mut self, timers: &mut Timers, now: Instant, out: &mut Vec<Action>) {
+    pub(super) fn flush_lookups(
+        &mut self,
+        timers: &mut Timers,
+        now: Instant,
+        out: &mut Vec<Action>,
+    ) {
         let mut room = LOOKUPS_PER_STEP_MAX;
         while let Some((batch, range)) = self.queued_lookups.pop_front() {
             if room == 0 {
@@ -161,8 +166,10 @@ impl SingleFlight {
     pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
         let in_progress = &self.in_progress;
         let is_stale = |computation: &Computation| {
-            let progress = state.batches.get(&computation.computing_task.batch).and_then(Batch::progress);
-            progress.is_some_and(|progress| computation.computing_task.index < progress.uncached_below)
+            let progress =
+                state.batches.get(&computation.computing_task.batch).and_then(Batch::progress);
+            progress
+                .is_some_and(|progress| computation.computing_task.index < progress.uncached_below)
         };
         let stale: Vec<CacheKey> = match which {
             CacheSelection::Call { key, .. } => Vec::from([*key]),
@@ -173,8 +180,9 @@ impl SingleFlight {
         };
         for key in &stale {
             let computation = self.take(key).filter(|computation| !computation.waiting.is_empty());
-            self.closed
-                .extend(computation.map(|computation| (computation.computing_task, computation.waiting)));
+            self.closed.extend(
+                computation.map(|computation| (computation.computing_task, computation.waiting)),
+            );
         }
     }
 
@@ -246,7 +254,12 @@ impl TaskHandler<'_> {
     }
 
     /// Handles the response to a lookup. Tasks in `hits` end with the cached result. The others are computed, unless their key has a computation in progress.
-    pub(super) fn on_lookup_response(&mut self, now: Instant, response: LookupResponse<'_>, out: &mut Vec<Action>) {
+    pub(super) fn on_lookup_response(
+        &mut self,
+        now: Instant,
+        response: LookupResponse<'_>,
+        out: &mut Vec<Action>,
+    ) {
         let LookupResponse { batch: id, range, .. } = response;
         let first = TaskId { batch: id, index: range.start };
         let (look_up, end) = self.single_flight.open_lookups.remove(&first).unwrap_or_default();
@@ -288,28 +301,35 @@ impl TaskHandler<'_> {
             let key = key.filter(|_| is_shared);
             let recently_ended = key.and_then(|key| self.single_flight.recently_ended.get(&key));
             if awaits_cache && recently_ended.is_some_and(|last| look_up <= *last) {
-                self.single_flight
-                    .queued_lookups
-                    .push_back((id, TaskRange::new(index, index + 1)));
+                self.single_flight.queued_lookups.push_back((id, TaskRange::new(index, index + 1)));
                 continue;
             }
             if awaits_cache && let Some((step, key)) = step.zip(key) {
                 steps.push(((computing_task, step), key));
                 continue;
             }
-            let must_compute = match key.map(|key| (key, self.single_flight.in_progress.entry(key))) {
+            let must_compute = match key.map(|key| (key, self.single_flight.in_progress.entry(key)))
+            {
                 None => true,
                 Some((key, Entry::Vacant(vacant))) => {
                     vacant.insert(Computation { computing_task, waiting: Vec::new() });
                     self.single_flight.keys.insert(computing_task, key);
                     true
                 }
-                Some((_, Entry::Occupied(computation))) if computation.get().computing_task == computing_task => true,
+                Some((_, Entry::Occupied(computation)))
+                    if computation.get().computing_task == computing_task =>
+                {
+                    true
+                }
                 // A task that an earlier leader assigned just keeps running.
                 Some((_, Entry::Occupied(_))) if !awaits_cache => false,
                 // Waiting for its own caller would deadlock.
                 Some((_, Entry::Occupied(computation)))
-                    if was_called_by(self.state, computing_task, computation.get().computing_task) =>
+                    if was_called_by(
+                        self.state,
+                        computing_task,
+                        computation.get().computing_task,
+                    ) =>
                 {
                     true
                 }

@@ -137,7 +137,8 @@ impl Dispatcher {
             match timer {
                 // The leader was stalled before the workers could register. They get the time once more.
                 Timer::Resume
-                    if now > at + RESUME_STALL_THRESHOLD && at <= self.timers.started_at() + self.config.resume_wait =>
+                    if now > at + RESUME_STALL_THRESHOLD
+                        && at <= self.timers.started_at() + self.config.resume_wait =>
                 {
                     self.timers.set(now + self.config.resume_wait, Timer::Resume);
                 }
@@ -146,9 +147,13 @@ impl Dispatcher {
                 Timer::Session(session) => {
                     self.clients.check_lease(&mut self.timers, at, now, state, session, out)
                 }
-                Timer::Batch(batch) => self.attempt_handler(now, state).enforce_time_limits(batch, out),
+                Timer::Batch(batch) => {
+                    self.attempt_handler(now, state).enforce_time_limits(batch, out)
+                }
                 Timer::Job(job) => self.timers.check_job_expiry(now, state, job, out),
-                Timer::Class(class) => self.task_handler(state).fail_if_unplaceable(now, class, out),
+                Timer::Class(class) => {
+                    self.task_handler(state).fail_if_unplaceable(now, class, out)
+                }
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.check_for_deadlock(now, state, out),
                 Timer::UnknownTask => self.task_handler(state).expire_unknown_task_waits(now),

@@ -21,7 +21,7 @@ use super::timers::{Timer, Timers};
 use super::workers::Workers;
 use crate::action::{Action, Requester};
 use crate::command::Command;
-use crate::state::{LargeValue, ValueLocation, State};
+use crate::state::{LargeValue, State, ValueLocation};
 
 /// Maximum bytes in transit from replicas into the log. It equals what the log's entries in flight can hold.
 const STORING_BYTES_MAX: usize = 16 << 20;
@@ -123,14 +123,17 @@ impl LargeValues {
         state: &State,
         Resident { id, replicas, .. }: Resident,
     ) -> bool {
-        let may_have = |it: &Replica| !state.is_gone(*it) && !self.missing_at.contains(&(id.task, *it));
+        let may_have =
+            |it: &Replica| !state.is_gone(*it) && !self.missing_at.contains(&(id.task, *it));
         replicas.iter().any(|it| state.is_gone(*it)) && replicas.iter().any(may_have)
     }
 
     /// Whether a worker keeps a value that is not stored.
     pub(super) fn holds_unstored_value(&self, workers: &Workers, worker: WorkerId) -> bool {
         self.by_replicas.iter().any(|(replicas, pair)| {
-            let mut own = replicas.iter().filter(|it| it.worker == worker && workers.is_replica_present(**it));
+            let mut own = replicas
+                .iter()
+                .filter(|it| it.worker == worker && workers.is_replica_present(**it));
             own.any(|it| pair.tasks.iter().any(|task| !self.missing_at.contains(&(*task, *it))))
         })
     }
@@ -154,7 +157,12 @@ impl LargeValues {
     }
 
     /// Handles a keeper's response.
-    pub(super) fn on_value_received(&mut self, worker: WorkerId, value: Value, out: &mut Vec<Action>) {
+    pub(super) fn on_value_received(
+        &mut self,
+        worker: WorkerId,
+        value: Value,
+        out: &mut Vec<Action>,
+    ) {
         let task = value.id.task;
         let Some(&(replica, _)) = self.storing.get(&task).filter(|(it, _)| it.worker == worker)
         else {
@@ -210,8 +218,8 @@ impl LargeValues {
         let may_come = |Resident { id, replicas, .. }: Resident| {
             let away_since = self.by_replicas.get(&replicas).and_then(|pair| pair.away_since);
             let lacks = |replica: &Replica| self.missing_at.contains(&(id.task, *replica));
-            let may_return =
-                !replicas.iter().any(lacks) && away_since.is_none_or(|since| now < since + REPLICA_RETURN_TIMEOUT);
+            let may_return = !replicas.iter().any(lacks)
+                && away_since.is_none_or(|since| now < since + REPLICA_RETURN_TIMEOUT);
             replicas.iter().any(|replica| match workers.is_replica_present(*replica) {
                 true => !lacks(replica),
                 false => may_return && !workers.has_restarted(*replica),
@@ -232,7 +240,8 @@ impl LargeValues {
         self.storing.retain(|_, (replica, _)| workers.is_replica_present(*replica));
         let mut storing_bytes: usize =
             self.storing.values().map(|(_, bytes)| *bytes as usize).sum();
-        let stays = |it: &Replica| workers.is_replica_present(*it) && !workers.is_draining(it.worker);
+        let stays =
+            |it: &Replica| workers.is_replica_present(*it) && !workers.is_draining(it.worker);
         let at_risk = self.by_replicas.iter().filter(|(replicas, pair)| {
             pair.away_since.is_none()
                 && !replicas.iter().all(stays)
@@ -244,8 +253,9 @@ impl LargeValues {
             if storing_bytes >= STORING_BYTES_MAX {
                 break;
             }
-            let has_it =
-                |it: &Replica| workers.is_replica_present(*it) && !self.missing_at.contains(&(task, *it));
+            let has_it = |it: &Replica| {
+                workers.is_replica_present(*it) && !self.missing_at.contains(&(task, *it))
+            };
             if !self.storing.contains_key(&task)
                 && let Some(Resident { id, bytes, replicas }) = state.resident(task)
                 && let Some(replica) = replicas.into_iter().find(has_it)

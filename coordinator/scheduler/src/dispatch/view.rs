@@ -2,8 +2,8 @@
 
 pub(super) mod explain;
 pub(super) mod history;
-pub(super) mod messages;
 pub(super) mod history_buffer;
+pub(super) mod messages;
 pub(super) mod record;
 pub(super) mod record_pages;
 pub(super) mod usage;

@@ -1,16 +1,16 @@
 //! The capacity and load of workers. `roster` handles their registration and silence, `losses` their loss.
 
 mod batches;
-mod invariants;
 pub(super) mod classes;
+mod cold_starts;
 mod disks;
+mod invariants;
 mod leaving;
 pub(super) mod losses;
 mod messages;
 mod orders;
 mod pools;
 mod roster;
-mod cold_starts;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -178,7 +178,12 @@ impl Worker {
     }
 
     /// Whether `need` fits if each slot may hold `depth` ranges. Other resources are not multiplied, because a blocked task keeps them.
-    pub(super) fn has_room_at_depth(&self, need: &Resources, job: Option<JobId>, depth: u32) -> bool {
+    pub(super) fn has_room_at_depth(
+        &self,
+        need: &Resources,
+        job: Option<JobId>,
+        depth: u32,
+    ) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
         let slots = u64::from(depth) * u64::from(self.total.cpus);
         fits(self.slots_held(job).into(), need.cpus.into(), slots)
@@ -203,7 +208,10 @@ impl Worker {
 impl Workers {
     /// The workers of a new leader: none yet, and it waits for those of the roster.
     pub(super) fn awaiting_roster(state: &State) -> Self {
-        Self { awaiting_registration: Some(state.workers.keys().copied().collect()), ..Self::default() }
+        Self {
+            awaiting_registration: Some(state.workers.keys().copied().collect()),
+            ..Self::default()
+        }
     }
 
     pub(super) fn get(&self, id: &WorkerId) -> Option<&Worker> {
@@ -279,7 +287,13 @@ impl Workers {
     }
 
     /// Adds a new attempt that occupies `need`, and counts as `long_ranges` long-running ranges.
-    pub(super) fn assign(&mut self, id: WorkerId, attempt: AttemptId, need: &Resources, long_ranges: u32) {
+    pub(super) fn assign(
+        &mut self,
+        id: WorkerId,
+        attempt: AttemptId,
+        need: &Resources,
+        long_ranges: u32,
+    ) {
         self.update(id, |worker| {
             worker.held.add(need);
             worker.long_ranges += long_ranges;
@@ -305,7 +319,8 @@ impl Workers {
     /// The boot ids of a worker's daemon before `boot`, and whether `boot` differs from the last one.
     fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
-        let (mut earlier_boots, has_restarted) = (worker.earlier_boots.clone(), worker.boot != boot);
+        let (mut earlier_boots, has_restarted) =
+            (worker.earlier_boots.clone(), worker.boot != boot);
         if has_restarted {
             if earlier_boots.len() == EARLIER_BOOTS_MAX {
                 earlier_boots.remove(0);
@@ -428,7 +443,9 @@ impl Workers {
     fn expire_refusals(&mut self, now: Instant, id: WorkerId) {
         let over = |refusal: &Refusal| refusal.until <= now;
         if self.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
-            self.update_capabilities(id, |worker| worker.refused.retain(|_, refusal| !over(refusal)));
+            self.update_capabilities(id, |worker| {
+                worker.refused.retain(|_, refusal| !over(refusal))
+            });
         }
     }
 }

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 
 use super::links::SurvivingChildren;
 use super::{ArgumentSegment, Batch, Detached, Job, Session, StartedRange, State};
-use crate::{RerunReason, Effect};
+use crate::{Effect, RerunReason};
 
 /// How many recent specifications a job interns. Calls that are made in a loop have equal ones.
 const INTERNED_SPECS_MAX: usize = 8;
@@ -90,7 +90,8 @@ impl State {
         self.next_job.0 += 1;
         session_state.replies.insert(request, job);
         let owner = session_state.owner.clone();
-        let (specs, equal_calls, detached) = (Vec::new(), BTreeMap::new(), detached.map(Detached::new));
+        let (specs, equal_calls, detached) =
+            (Vec::new(), BTreeMap::new(), detached.map(Detached::new));
         let cancelled = None;
         let opened =
             Job { session, request, owner, name, program, specs, equal_calls, detached, cancelled };
@@ -222,7 +223,12 @@ impl State {
             return;
         }
         let range = TaskRange::new(first, end);
-        batch_state.append_tasks(segment, range, Stub::real_bytes(&bytes), at.0 - batch_state.opened_at.0);
+        batch_state.append_tasks(
+            segment,
+            range,
+            Stub::real_bytes(&bytes),
+            at.0 - batch_state.opened_at.0,
+        );
         self.next_segment.0 += 1;
         self.link_dependencies(batch, range, dependencies);
         self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
@@ -266,7 +272,11 @@ impl State {
         let is_new = attempt > exception.last_charged;
         match charge {
             RerunReason::ReturnedUnstarted => {}
-            RerunReason::Failure | RerunReason::KilledExecutor | RerunReason::WorkerLost | RerunReason::SuspectedOfCrash | RerunReason::NextRound
+            RerunReason::Failure
+            | RerunReason::KilledExecutor
+            | RerunReason::WorkerLost
+            | RerunReason::SuspectedOfCrash
+            | RerunReason::NextRound
                 if !is_new => {}
             RerunReason::Failure => exception.failures = exception.failures.saturating_add(1),
             RerunReason::KilledExecutor => exception.deaths = exception.deaths.saturating_add(1),
@@ -284,13 +294,23 @@ impl State {
             let one = TaskRange::new(index, index + 1);
             self.release_children(batch, one, SurvivingChildren::FromAttempt(attempt));
         }
-        if is_new && matches!(charge, RerunReason::Failure | RerunReason::KilledExecutor | RerunReason::WorkerLost) {
+        if is_new
+            && matches!(
+                charge,
+                RerunReason::Failure | RerunReason::KilledExecutor | RerunReason::WorkerLost
+            )
+        {
             self.update_counts(batch, |counts| counts.retries += 1);
         }
         out.push(Effect::Charged { batch, index });
     }
 
-    pub(super) fn record_start(&mut self, batch: BatchId, started: StartedRange, out: &mut Vec<Effect>) {
+    pub(super) fn record_start(
+        &mut self,
+        batch: BatchId,
+        started: StartedRange,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if batch_state.stopped().is_some() || batch_state.unfinished(started.range).is_empty() {
             return;

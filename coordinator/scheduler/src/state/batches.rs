@@ -217,7 +217,10 @@ mod tests {
         };
         (0..20_000).for_each(|number| batches.insert(id(number), numbered(number)));
         (0..19_990).for_each(|number| assert!(batches.remove(&id(number)).is_some()));
-        assert!(batches.list.capacity() <= RETAINED_CAPACITY && batches.table.capacity() <= 2 * RETAINED_CAPACITY);
+        assert!(
+            batches.list.capacity() <= RETAINED_CAPACITY
+                && batches.table.capacity() <= 2 * RETAINED_CAPACITY
+        );
         (19_990..20_000).for_each(|number| assert_eq!(batches[&id(number)].sequence, number));
     }
 }

@@ -7,7 +7,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 
-use super::{TaskStatus, State};
+use super::{State, TaskStatus};
 use crate::Effect;
 
 impl State {
@@ -25,7 +25,8 @@ impl State {
         let links = batch_state.links().filter(|_| matches!(failed.cause, Cause::Cancelled { .. }));
         let shared: BTreeSet<u32> = links.map_or_else(BTreeSet::new, |links| {
             let led = links.forwards.range(range.start..range.end).map(|(index, _)| *index);
-            led.chain(links.wanted_by.range(range.start..range.end).map(|(index, _)| *index)).collect()
+            led.chain(links.wanted_by.range(range.start..range.end).map(|(index, _)| *index))
+                .collect()
         });
         let mut alone = RangeSet::of(range);
         shared.iter().for_each(|index| alone.remove(TaskRange::new(*index, *index + 1)));
@@ -63,7 +64,9 @@ impl State {
         let theirs: Vec<TaskId> = match wanted.contains(&task) {
             true => [task].into(),
             // It is one of the calls of `task`, not `task` itself, that was merged into `end`.
-            false => wanted.iter().copied().filter(|one| self.is_descendant_of(*one, task)).collect(),
+            false => {
+                wanted.iter().copied().filter(|one| self.is_descendant_of(*one, task)).collect()
+            }
         };
         let left = self.batches.get_mut(&end.batch)?.links_mut().wanted_by.get_mut(&end.index)?;
         theirs.iter().for_each(|one| _ = left.remove(one));

@@ -13,7 +13,12 @@ use crate::Effect;
 
 impl State {
     /// Opens the batch that a task on `worker` has called. Does nothing if the calling task has ended or is unknown.
-    pub(super) fn open_child_batch(&mut self, worker: WorkerId, child: ChildCall, out: &mut Vec<Effect>) {
+    pub(super) fn open_child_batch(
+        &mut self,
+        worker: WorkerId,
+        child: ChildCall,
+        out: &mut Vec<Effect>,
+    ) {
         let ChildCall {
             parent,
             attempt,
@@ -67,7 +72,8 @@ impl State {
         let range = TaskRange::new(0, tasks);
         let name = self.new_segment_id();
         opened.append_tasks(name, range, segment.bytes.len(), 0);
-        opened.links_mut().parent = Some(Parent { task: parent, attempt, depth, is_released: false });
+        opened.links_mut().parent =
+            Some(Parent { task: parent, attempt, depth, is_released: false });
         opened.progress_mut().has_no_reader = true;
         if !context.bytes.is_empty() {
             let name = self.new_segment_id();

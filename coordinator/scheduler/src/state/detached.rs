@@ -45,7 +45,11 @@ impl Job {
     /// Counts one more open batch, or one fewer.
     pub(super) fn adjust_open_batches(&mut self, increment: bool) {
         if let Some(detached) = &mut self.detached {
-            detached.open_batches = if increment { detached.open_batches + 1 } else { detached.open_batches.saturating_sub(1) };
+            detached.open_batches = if increment {
+                detached.open_batches + 1
+            } else {
+                detached.open_batches.saturating_sub(1)
+            };
         }
     }
 

@@ -166,7 +166,9 @@ impl State {
         }
         while self.ended_calls.unshrunk.len() > self.ended_calls.unshrunk_max as usize {
             let Some(batch) = self.ended_calls.unshrunk.pop_front() else { return };
-            let Some(record) = self.batches.get(&batch).and_then(ShrunkCall::from_batch) else { continue };
+            let Some(record) = self.batches.get(&batch).and_then(ShrunkCall::from_batch) else {
+                continue;
+            };
             self.batches.remove(&batch);
             self.ended_calls.shrunk.insert(batch, record);
             let ShrunkCall { job, sequence, call, .. } = record;

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::links::SurvivingChildren;
-use super::{Batch, TaskStatus, State};
+use super::{Batch, State, TaskStatus};
 use crate::Effect;
 
 /// The hash that equal calls of a job share.
@@ -110,7 +110,8 @@ impl State {
         let batch = self.batches.get(&task.batch)?;
         let key = batch.links()?.keys.get(&task.index)?;
         let newest = *self.job_of(batch)?.equal_calls.get(key)?;
-        Some(newest).filter(|newest| *newest != task && self.task_status(task) == TaskStatus::Unfinished)
+        Some(newest)
+            .filter(|newest| *newest != task && self.task_status(task) == TaskStatus::Unfinished)
     }
 
     /// Merges a deferred call that has not started into the newest equal call, unless that one has failed or was cancelled.

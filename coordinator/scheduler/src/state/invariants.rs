@@ -9,7 +9,7 @@ use allhands_common::violation::Violation;
 use allhands_common::wire::history::Summary;
 
 use super::links::Links;
-use super::{Batch, TaskStatus, State};
+use super::{Batch, State, TaskStatus};
 
 fn violation(rule: &'static str, what: String) -> Result<(), Violation> {
     Err(Violation { rule, what })
@@ -59,7 +59,8 @@ impl State {
     fn check_summaries(&self) -> Result<(), Violation> {
         for Summary { job, counts, .. } in self.jobs.keys().filter_map(|job| self.summary(*job)) {
             let open = self.batches_of(job).filter(|(_, batch)| batch.stopped().is_none());
-            let open: u64 = open.map(|(_, batch)| u64::from(batch.tasks - batch.ended_count())).sum();
+            let open: u64 =
+                open.map(|(_, batch)| u64::from(batch.tasks - batch.ended_count())).sum();
             if counts.tasks != open + counts.done + counts.failed + counts.cancelled {
                 return violation(
                     "each task is counted once",
@@ -77,7 +78,10 @@ impl State {
             **index < batch.tasks && !batch.has_ended(**index) && batch.stopped().is_none()
         };
         if let Some(index) = named.clone().find(|index| !waits(index)) {
-            return violation("only unfinished tasks name and call others", format!("{id}:{index}"));
+            return violation(
+                "only unfinished tasks name and call others",
+                format!("{id}:{index}"),
+            );
         }
         for (index, children) in &links.children {
             let task = TaskId { batch: id, index: *index };
@@ -100,10 +104,15 @@ impl State {
             }
         }
         if !links.arrays.is_empty() && (batch.is_over() || links.parent.is_none()) {
-            return violation("only calls that are not over need arrays", format!("{id}: {links:?}"));
+            return violation(
+                "only calls that are not over need arrays",
+                format!("{id}: {links:?}"),
+            );
         }
         let outcomes = !links.outcome_positions.is_empty() || !links.faults.is_empty();
-        if !batch.kept && (outcomes || !links.forwards.is_empty() || !links.pinned_batches.is_empty()) {
+        if !batch.kept
+            && (outcomes || !links.forwards.is_empty() || !links.pinned_batches.is_empty())
+        {
             return violation("outcomes that go are not noted", format!("{id}: {links:?}"));
         }
         let ended = batch.progress().into_iter().flat_map(|progress| progress.ended.iter());
@@ -116,7 +125,10 @@ impl State {
         }
         let open = |index: &&u32| !waits(index);
         if let Some(index) = links.wanted_by.keys().find(open) {
-            return violation("only unfinished tasks are wanted by others", format!("{id}:{index}"));
+            return violation(
+                "only unfinished tasks are wanted by others",
+                format!("{id}:{index}"),
+            );
         }
         for index in links.forwards.keys() {
             let task = TaskId { batch: id, index: *index };

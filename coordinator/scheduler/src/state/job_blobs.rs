@@ -9,8 +9,8 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BatchId, BlobId, JobId, SessionId};
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
-use allhands_common::result_refs::blobs_of;
 use allhands_common::range::RangeSet;
+use allhands_common::result_refs::blobs_of;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::PersistRequest;
@@ -163,7 +163,12 @@ impl State {
     }
 
     /// Releases the blobs of a forgotten batch's outcomes.
-    pub(super) fn release_outcome_blobs(&mut self, job: JobId, batch: &BatchId, out: &mut Vec<Effect>) {
+    pub(super) fn release_outcome_blobs(
+        &mut self,
+        job: JobId,
+        batch: &BatchId,
+        out: &mut Vec<Effect>,
+    ) {
         let detached_state =
             self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
         let blobs = detached_state.map(|detached| detached.blobs.forget(batch)).unwrap_or_default();
@@ -175,7 +180,8 @@ impl State {
         let Some(job_state) = self.jobs.get(&job) else { return };
         let can_grow = self.is_attached(job_state) && !job_state.was_attached();
         let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
-        let Some(detached) = detached.filter(|detached| detached.open_batches == 0 && !can_grow) else {
+        let Some(detached) = detached.filter(|detached| detached.open_batches == 0 && !can_grow)
+        else {
             return;
         };
         emit_blobs_changed(job, detached.blobs.release_inputs(), out);

@@ -9,9 +9,9 @@ use core::ops::Range;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Replica, Resident, ValueId};
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{RESIDENT, STORED, Segment};
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::resident::Value;
@@ -85,7 +85,11 @@ pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
         // An array that is only handed on adds no bytes, but its worker holds it for this outcome too.
         let arrays = names.contents.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
-        Some((row, arrays.chain(stored).reduce(u64::saturating_add)?, ValueLocation::Blobs(names.worker?)))
+        Some((
+            row,
+            arrays.chain(stored).reduce(u64::saturating_add)?,
+            ValueLocation::Blobs(names.worker?),
+        ))
     })
 }
 
@@ -169,7 +173,11 @@ impl State {
         inputs.filter_map(|task| Some((task, self.large_value(task)?)))
     }
 
-    fn large_values_of(&self, batch: BatchId, tasks: TaskRange) -> impl Iterator<Item = &LargeValue> {
+    fn large_values_of(
+        &self,
+        batch: BatchId,
+        tasks: TaskRange,
+    ) -> impl Iterator<Item = &LargeValue> {
         self.values
             .iter()
             .flat_map(move |values| values.by_task.range(task_id_range(batch, tasks)))
@@ -178,8 +186,9 @@ impl State {
 
     /// The total size of the values that the `RESIDENT` outcomes of these tasks refer to.
     pub fn resident_bytes(&self, batch: BatchId, tasks: TaskRange) -> usize {
-        let residents =
-            self.large_values_of(batch, tasks).filter(|it| !matches!(it.place, ValueLocation::Blobs(_)));
+        let residents = self
+            .large_values_of(batch, tasks)
+            .filter(|it| !matches!(it.place, ValueLocation::Blobs(_)));
         residents.map(|value| value.bytes as usize).sum()
     }
 
@@ -227,7 +236,8 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let Some(values) = &mut self.values else { return };
-        let returned = named.iter().filter(|it| !it.need.takes_value() && accepted.contains(it.index));
+        let returned =
+            named.iter().filter(|it| !it.need.takes_value() && accepted.contains(it.index));
         let is_of_program =
             |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
         values.returned.extend(returned.map(|it| it.on).filter(is_of_program));
@@ -254,10 +264,15 @@ impl State {
         let (Some(values), Some(batch)) = (&mut self.values, self.batches.get(&id)) else { return };
         // A later program, or a later equal call, may still ask for them.
         let is_detached = self.jobs.get(&batch.job).is_none_or(|job| job.detached.is_some());
-        if is_detached || batch.spec.policy.equal_calls.is_some() || batch.opened_at < values.tracked_since {
+        if is_detached
+            || batch.spec.policy.equal_calls.is_some()
+            || batch.opened_at < values.tracked_since
+        {
             return;
         }
-        for task in tasks.iter().flat_map(|tasks| values.tasks_with_values(id, *tasks)).collect::<Vec<_>>() {
+        for task in
+            tasks.iter().flat_map(|tasks| values.tasks_with_values(id, *tasks)).collect::<Vec<_>>()
+        {
             let Some(value) = values.by_task.get_mut(&task) else { continue };
             value.is_dropped = true;
             core::mem::take(&mut value.inputs)
@@ -274,9 +289,13 @@ impl State {
             && matches!(large.place, ValueLocation::Resident(resident) if resident.id == value.id)
             && let Some(bytes) = value.bytes()
         {
-            let place = core::mem::replace(&mut large.place, ValueLocation::Stored(value.id, segment));
+            let place =
+                core::mem::replace(&mut large.place, ValueLocation::Stored(value.id, segment));
             self.next_segment.0 += 1;
-            out.extend([Effect::StoreSegment { segment, bytes }, Effect::ValueRemoved { task, place }]);
+            out.extend([
+                Effect::StoreSegment { segment, bytes },
+                Effect::ValueRemoved { task, place },
+            ]);
         }
     }
 }

@@ -22,7 +22,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, MERGED, Segment};
 use serde::{Deserialize, Serialize};
 
-use super::{Batch, CallKey, OutcomeSegment, LazyBox, State};
+use super::{Batch, CallKey, LazyBox, OutcomeSegment, State};
 use crate::Effect;
 
 /// Longest text of a root cause that dependants are told, in bytes.
@@ -141,10 +141,14 @@ impl Links {
             keys,
             wanted_by,
         } = self;
-        let named =
-            children.is_empty() && dependencies.is_empty() && pinned_batches.is_empty() && arrays.is_empty();
-        let outcomes =
-            outcome_positions.is_empty() && faults.is_empty() && forwards.is_empty() && merged.is_empty();
+        let named = children.is_empty()
+            && dependencies.is_empty()
+            && pinned_batches.is_empty()
+            && arrays.is_empty();
+        let outcomes = outcome_positions.is_empty()
+            && faults.is_empty()
+            && forwards.is_empty()
+            && merged.is_empty();
         parent.is_some() && named && outcomes && keys.is_empty() && wanted_by.is_empty()
     }
 
@@ -170,7 +174,12 @@ impl Batch {
     /// The segment that holds the outcome of a kept task.
     pub fn outcome_of(&self, index: u32) -> Option<&OutcomeSegment> {
         let progress = self.progress()?;
-        let place = self.links()?.outcome_positions.range(..=index).next_back().map_or(0, |(_, place)| *place);
+        let place = self
+            .links()?
+            .outcome_positions
+            .range(..=index)
+            .next_back()
+            .map_or(0, |(_, place)| *place);
         let outcome = progress.outcomes.get(place as usize)?;
         outcome.tasks.contains(index).then_some(outcome)
     }
@@ -192,10 +201,10 @@ impl Batch {
                 let one = TaskRange::new(task, task + 1);
                 let text = outcomes.value(task - first).map_or(&[][..], |(_, text)| text);
                 match tag {
-                    ERROR => {
-                        links.note_fault(one, failure_fault(text, outcomes.description(task - first)))
-                    }
-                    FAILED => links.note_fault(one, returned_error_fault(outcomes.description(task - first))),
+                    ERROR => links
+                        .note_fault(one, failure_fault(text, outcomes.description(task - first))),
+                    FAILED => links
+                        .note_fault(one, returned_error_fault(outcomes.description(task - first))),
                     FORWARDED | MERGED => {
                         if tag == MERGED {
                             links.merged.insert(task);
@@ -262,7 +271,9 @@ impl State {
             };
         }
         if !batch.has_ended(task.index) {
-            return batch.stopped().map_or(TaskStatus::Unfinished, |stop| TaskStatus::Stopped(&stop.failure));
+            return batch
+                .stopped()
+                .map_or(TaskStatus::Unfinished, |stop| TaskStatus::Stopped(&stop.failure));
         }
         let Some(links) = batch.links().filter(|_| batch.kept) else { return TaskStatus::Unknown };
         if let Some(fault) = links.fault(task.index) {
@@ -284,7 +295,12 @@ impl State {
     }
 
     /// Records the dependencies of the new tasks in `range`, and pins the batches that they refer to.
-    pub(super) fn link_dependencies(&mut self, batch: BatchId, range: TaskRange, dependencies: &[Dependency]) {
+    pub(super) fn link_dependencies(
+        &mut self,
+        batch: BatchId,
+        range: TaskRange,
+        dependencies: &[Dependency],
+    ) {
         for dependency in dependencies.iter().filter(|dependency| range.contains(dependency.index))
         {
             self.pin(dependency.on.batch);
@@ -358,7 +374,12 @@ impl State {
     }
 
     /// Releases the children of tasks that have ended or finished a round. Those not selected by `by` are cancelled.
-    pub(super) fn release_children(&mut self, batch: BatchId, of: TaskRange, by: SurvivingChildren) {
+    pub(super) fn release_children(
+        &mut self,
+        batch: BatchId,
+        of: TaskRange,
+        by: SurvivingChildren,
+    ) {
         let Some(batch_state) =
             self.batches.get_mut(&batch).filter(|batch_state| batch_state.links().is_some())
         else {
@@ -378,7 +399,9 @@ impl State {
             let stays = match by {
                 _ if detached => true,
                 SurvivingChildren::All => true,
-                SurvivingChildren::FromAttempt(attempt) if !crate::planted("claimed_child_cancelled") => {
+                SurvivingChildren::FromAttempt(attempt)
+                    if !crate::planted("claimed_child_cancelled") =>
+                {
                     parent.is_some_and(|parent| parent.attempt >= attempt)
                 }
                 SurvivingChildren::FromAttempt(_) => false,
@@ -467,7 +490,10 @@ pub(super) enum SurvivingChildren {
     None,
 }
 
-pub(super) fn take_range<T: 'static>(map: &mut LazyBox<BTreeMap<u32, T>>, range: TaskRange) -> Vec<T> {
+pub(super) fn take_range<T: 'static>(
+    map: &mut LazyBox<BTreeMap<u32, T>>,
+    range: TaskRange,
+) -> Vec<T> {
     map.update(|map| {
         let keys: Vec<u32> = map.range(range.start..range.end).map(|(index, _)| *index).collect();
         keys.into_iter().filter_map(|index| map.remove(&index)).collect()

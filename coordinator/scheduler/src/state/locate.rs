@@ -8,7 +8,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{SegmentId, TaskId};
 use allhands_common::range::TaskRange;
 
-use super::{TaskStatus, FaultKind, OutcomeSegment, State};
+use super::{FaultKind, OutcomeSegment, State, TaskStatus};
 
 /// Where an outcome is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,13 +70,18 @@ impl State {
                     alloc::format!("execution {task} returned a handle that leads back to itself");
                 failed(Cause::Cycle { message })
             }
-            (TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_), Some(outcome)) => {
-                OutcomeLocation::Row { segment: outcome.segment, row: task.index - outcome.first }
-            }
+            (
+                TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_),
+                Some(outcome),
+            ) => OutcomeLocation::Row { segment: outcome.segment, row: task.index - outcome.first },
             (TaskStatus::Unfinished, _) => cycle_failure(task),
-            (TaskStatus::Unknown | TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_), _) => {
-                failed(Cause::Expired { message: unknown_execution(task) })
-            }
+            (
+                TaskStatus::Unknown
+                | TaskStatus::Value
+                | TaskStatus::Fault(_)
+                | TaskStatus::Forwarded(_),
+                _,
+            ) => failed(Cause::Expired { message: unknown_execution(task) }),
         }
     }
 }

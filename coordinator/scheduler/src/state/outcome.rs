@@ -13,7 +13,7 @@ use allhands_common::segment::{ERROR, FAILED, Segment, SegmentBuilder, is_value}
 use bytes::Bytes;
 
 use super::links::{SurvivingChildren, take_range};
-use super::{Batch, OutcomeSegment, LazyBox, State, StopReason};
+use super::{Batch, LazyBox, OutcomeSegment, State, StopReason};
 use crate::Effect;
 
 impl State {
@@ -93,7 +93,14 @@ impl State {
         let parts: Vec<TaskRange> = batch_state.unfinished(range).iter().collect();
         for part in parts {
             let outcomes = SegmentBuilder::repeated(0, ERROR, &[&text], part.len());
-            self.accept_outcomes(batch, part, outcomes, &[], surviving_children(&failed.cause), out);
+            self.accept_outcomes(
+                batch,
+                part,
+                outcomes,
+                &[],
+                surviving_children(&failed.cause),
+                out,
+            );
         }
     }
 
@@ -200,7 +207,10 @@ impl State {
         if failed && !over {
             let failure = Failed {
                 cause: Cause::Cancelled {
-                    reason: alloc::format!("{} tasks of the call failed", progress.counted_failures),
+                    reason: alloc::format!(
+                        "{} tasks of the call failed",
+                        progress.counted_failures
+                    ),
                 },
                 worker: None,
                 attempt: None,

@@ -52,7 +52,9 @@ impl State {
         let pins = if crate::planted("pinned_batch_goes") { 0 } else { self.pin_count(batch) };
         match pins {
             0 => self.forget(batch, out),
-            _ => self.unreachable_cycle(batch).into_iter().for_each(|batch| self.forget(batch, out)),
+            _ => {
+                self.unreachable_cycle(batch).into_iter().for_each(|batch| self.forget(batch, out))
+            }
         }
     }
 

@@ -64,7 +64,11 @@ impl State {
         jobs.into_iter().for_each(|job| self.open_summary(job));
         let batches = self.batches.iter().map(|(id, batch)| {
             let failed = batch.progress().map_or(0, |progress| progress.failed);
-            (*id, [batch.tasks, batch.ended_count() - failed, failed, cancelled_count(batch)].map(u64::from))
+            (
+                *id,
+                [batch.tasks, batch.ended_count() - failed, failed, cancelled_count(batch)]
+                    .map(u64::from),
+            )
         });
         for (batch, [tasks, done, failed, cancelled]) in batches.collect::<Vec<_>>() {
             self.update_counts(batch, |counts| {
@@ -78,8 +82,8 @@ impl State {
 
     pub(super) fn open_summary(&mut self, job: JobId) {
         let Some((started_ms, job_state)) = self.now_ms().zip(self.jobs.get(&job)) else { return };
-        let [name, program, owner] =
-            [&job_state.name, &job_state.program.name, &job_state.owner].map(|text| truncate_name(text));
+        let [name, program, owner] = [&job_state.name, &job_state.program.name, &job_state.owner]
+            .map(|text| truncate_name(text));
         let summary = Summary { job, name, program, owner, started_ms, ..Summary::default() };
         self.summaries.jobs.insert(job, (summary, started_ms));
     }
@@ -125,7 +129,9 @@ impl State {
                     *count += u64::from(part.len());
                 }
                 if !is_value(tag) && !is_cancelled {
-                    summary.first_error.get_or_insert_with(|| describe_error(task, function, outcomes, row));
+                    summary
+                        .first_error
+                        .get_or_insert_with(|| describe_error(task, function, outcomes, row));
                 }
             }
         }
@@ -149,7 +155,8 @@ impl State {
         if let Some((summary, function)) = self.summary_mut(batch) {
             let (task, call) =
                 (TaskId { batch, index: first.start }, &summary.functions[function].0);
-            let error = || Error { task, call: call.clone(), cause: truncate_text(&cause.to_string()) };
+            let error =
+                || Error { task, call: call.clone(), cause: truncate_text(&cause.to_string()) };
             summary.first_error.get_or_insert_with(error);
         }
     }

@@ -10,7 +10,8 @@ use alloc::vec::Vec;
 use allhands_common::id::{SessionId, TokenId};
 use allhands_common::role::Role;
 use allhands_common::trust::{
-    TrustChange, IDENTITIES_MAX, IssuedIdentity, REVOKED_MAX, RevokedName, Serial, TOKENS_MAX, Token, TrustError,
+    IDENTITIES_MAX, IssuedIdentity, REVOKED_MAX, RevokedName, Serial, TOKENS_MAX, Token,
+    TrustChange, TrustError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +52,8 @@ impl Trust {
                 if token.role != issued.role {
                     return Err(TrustError::WrongRole { theirs: token.role, ours: issued.role });
                 }
-                let existing = self.identities.get(name).filter(|existing| existing.expires_at > *at);
+                let existing =
+                    self.identities.get(name).filter(|existing| existing.expires_at > *at);
                 if existing.is_some_and(|existing| existing.serial == issued.serial) {
                     // A repeated request: the response was lost.
                     return Ok(());
@@ -66,7 +68,8 @@ impl Trust {
                 // access to jobs and results.
                 let may_follow =
                     |existing: &&IssuedIdentity| [existing.role, issued.role] == [Role::Worker; 2];
-                if let Some(IssuedIdentity { role, .. }) = existing.filter(|existing| !may_follow(existing))
+                if let Some(IssuedIdentity { role, .. }) =
+                    existing.filter(|existing| !may_follow(existing))
                 {
                     return Err(TrustError::NameTaken { name: name.clone(), role: *role });
                 }
@@ -111,7 +114,9 @@ impl Trust {
 
     /// The revocation entry that a change affects, which connected peers must learn.
     pub fn affected_revocation(&self, change: &TrustChange) -> Option<RevokedName> {
-        let (TrustChange::Revoke { name } | TrustChange::Issue { name, .. }) = change else { return None };
+        let (TrustChange::Revoke { name } | TrustChange::Issue { name, .. }) = change else {
+            return None;
+        };
         Some((name.to_string(), self.revoked.get(name)?.clone()))
     }
 }

@@ -67,7 +67,7 @@ impl LargeResults {
         };
         let pending: u64 = self.pending().values().map(bytes).sum();
         if pending > 0 && pending + bytes(&result) > PENDING_BYTES_MAX {
-            tracing::warn!(target: LOG_TARGET, 
+            tracing::warn!(target: LOG_TARGET,
                 function = function.1.function,
                 bytes = bytes(&result),
                 "the result cache's disk is too slow; a large result was not cached"
@@ -125,7 +125,7 @@ fn write_result(
         Ok(imported) => imported,
         Err(error) => {
             let error = chain(&error);
-            tracing::warn!(target: LOG_TARGET, 
+            tracing::warn!(target: LOG_TARGET,
                 error,
                 "cannot copy a large result into the cache; it will be computed again"
             );
@@ -137,7 +137,7 @@ fn write_result(
     let kept = table.write_with_blobs(&changes, &BTreeMap::from([function]), imported);
     match &kept {
         Ok(true) => {}
-        Ok(false) => tracing::debug!(target: LOG_TARGET, 
+        Ok(false) => tracing::debug!(target: LOG_TARGET,
             "a large result was not cached: it was evicted while it was being stored"
         ),
         Err(error) => {

@@ -105,7 +105,9 @@ impl Lookup {
 
     /// Writes the recorded hits to the table, for statistics and eviction.
     pub fn flush_hits(&self) {
-        let used = std::mem::take(&mut *self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner));
+        let used = std::mem::take(
+            &mut *self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner),
+        );
         if let Some(Ok(table)) = self.table.get()
             && !used.is_empty()
             && let Err(error) = table.write(&used, &BTreeMap::new())

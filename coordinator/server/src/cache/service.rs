@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
-    CacheResponse, CacheKey, CacheLimits, CacheSelection, CachedFunction, CachedResult, Caching,
+    CacheKey, CacheLimits, CacheResponse, CacheSelection, CachedFunction, CachedResult, Caching,
     key_of,
 };
 use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::id::{BatchId, BlobId, SegmentId};
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::ARITY_MAX;
 use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::Blob;
@@ -35,7 +35,7 @@ use super::outcomes::HitsBuilder;
 use super::refresh::PendingRefresh;
 use super::stale::StaleCalls;
 use super::table::{Changes, Reader, Removal, Table, function_id};
-use super::{ServiceEvent, Config, Owner, Request, Rows, statistics, evict, is_young_enough};
+use super::{Config, Owner, Request, Rows, ServiceEvent, evict, is_young_enough, statistics};
 use crate::extent::Extent;
 
 /// Published results are written after this long without a request.
@@ -95,7 +95,11 @@ struct Publication<'a> {
 }
 
 /// Responds to a [`Request::LookUp`] as if there were no results.
-pub(super) fn respond_without_hits(batch: BatchId, range: TaskRange, events: &UnboundedSender<ServiceEvent>) {
+pub(super) fn respond_without_hits(
+    batch: BatchId,
+    range: TaskRange,
+    events: &UnboundedSender<ServiceEvent>,
+) {
     let (keys, found) = (vec![None; range.len() as usize], HitsBuilder::default());
     _ = events.send(ServiceEvent::LookedUp(found.finish(batch, range, keys)));
 }
@@ -132,7 +136,9 @@ impl Service {
     pub(super) fn run(mut self) {
         loop {
             let wait = match (self.oldest_result_at, self.oldest_statistics_at) {
-                (Some(since), _) => FLUSH_DELAY_MAX.saturating_sub(since.elapsed()).min(IDLE_FLUSH_DELAY),
+                (Some(since), _) => {
+                    FLUSH_DELAY_MAX.saturating_sub(since.elapsed()).min(IDLE_FLUSH_DELAY)
+                }
                 (None, Some(since)) => STATISTICS_FLUSH_DELAY.saturating_sub(since.elapsed()),
                 // Nothing to write: wait for a request.
                 (None, None) => Duration::MAX,
@@ -157,7 +163,8 @@ impl Service {
     }
 
     fn is_buffer_full(&self) -> bool {
-        let is_much = self.buffered.results.len() >= FLUSH_RESULTS || self.buffered_bytes >= FLUSH_BYTES;
+        let is_much =
+            self.buffered.results.len() >= FLUSH_RESULTS || self.buffered_bytes >= FLUSH_BYTES;
         self.oldest_result_at.is_some() && is_much
     }
 
@@ -323,7 +330,8 @@ impl Service {
                 let pending = self.large_results.pending();
                 let find = |key| {
                     let mut buffer = Vec::new();
-                    let found = self.find(reader.as_ref(), &pending, &whose.table_key(key), &mut buffer);
+                    let found =
+                        self.find(reader.as_ref(), &pending, &whose.table_key(key), &mut buffer);
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
@@ -420,7 +428,8 @@ impl Service {
                 .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
-                needs.is_empty() || allow_blobs && self.provide_blobs(reader.as_ref(), needs, index, &mut found)
+                needs.is_empty()
+                    || allow_blobs && self.provide_blobs(reader.as_ref(), needs, index, &mut found)
             });
             let Some((head, outcome)) = result.filter(|_| is_there) else {
                 misses += u64::from(!caching.refresh);
@@ -468,7 +477,8 @@ impl Service {
         owner: &str,
         caching: &Caching,
     ) {
-        let Publication { arguments, outcomes, extent, held, argument_segment, at_ms, task_us } = publication;
+        let Publication { arguments, outcomes, extent, held, argument_segment, at_ms, task_us } =
+            publication;
         let function = self.register_function(owner, caching);
         // Publishing counts as a use too, because a follower sees no lookups.
         let count = self.buffered.counts.entry(function).or_default();

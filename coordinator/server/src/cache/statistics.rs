@@ -3,10 +3,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use allhands_common::caching::{CacheResponse, CachedFunction, CachedNamespace, FUNCTIONS_SHOWN_MAX};
+use allhands_common::caching::{
+    CacheResponse, CachedFunction, CachedNamespace, FUNCTIONS_SHOWN_MAX,
+};
 
 /// Lists the largest functions and namespaces. A namespace's totals include all of its functions.
-pub(super) fn summarize(functions: impl Iterator<Item = CachedFunction>, now_ms: u64) -> CacheResponse {
+pub(super) fn summarize(
+    functions: impl Iterator<Item = CachedFunction>,
+    now_ms: u64,
+) -> CacheResponse {
     let (mut listed, mut spaces) = (Vec::new(), BTreeMap::new());
     for function in functions {
         let CachedFunction { owner, namespace, .. } = &function;

@@ -19,9 +19,9 @@ use allhands_store::table::heed::types::Bytes;
 use allhands_store::table::heed::{self, Database, Env, MdbError, RoTxn, RwTxn, WithTls};
 use allhands_store::table::{self, OpenError};
 
+use super::blob_files::BlobFiles;
 use super::entry::{self, Head, Outcome};
 use super::evict::UsageByHour;
-use super::blob_files::BlobFiles;
 
 mod blobs;
 mod copy;
@@ -128,7 +128,8 @@ impl StatisticsDelta {
 /// The space that an encoded result takes. A blob counts in full for every result that needs it.
 fn stored_bytes(bytes: &[u8]) -> u64 {
     let blobs: u64 = blobs_of(bytes).iter().map(|blob| blob.bytes).sum();
-    let bytes = bytes.len() as u64 + entry::log_location(bytes).map_or(0, |place| u64::from(place.length));
+    let bytes =
+        bytes.len() as u64 + entry::log_location(bytes).map_or(0, |place| u64::from(place.length));
     let written = match bytes >= OVERFLOW_BYTES_MIN {
         true => (bytes + PAGE_HEADER_BYTES).next_multiple_of(PAGE_BYTES),
         false => bytes,
@@ -376,7 +377,11 @@ impl Table {
     }
 
     /// Updates the reference counts of blobs. Removes and returns those that reach zero, and deletes their files.
-    fn update_ref_counts(&self, txn: &mut RwTxn<'_>, needs: RefCountDeltas) -> Result<Vec<BlobId>, heed::Error> {
+    fn update_ref_counts(
+        &self,
+        txn: &mut RwTxn<'_>,
+        needs: RefCountDeltas,
+    ) -> Result<Vec<BlobId>, heed::Error> {
         let mut gone = Vec::new();
         for (blob, change) in needs {
             let stored = self.blobs.get(txn, &blob.id.0)?.and_then(<[u8]>::split_first_chunk);
@@ -445,7 +450,8 @@ impl Table {
             let stored = self.functions.get(&txn, &all.to_le_bytes())?.and_then(read_function);
             let unnamed = || CachedFunction { owner, namespace, ..CachedFunction::default() };
             let mut gone = stored.unwrap_or_else(unnamed);
-            StatisticsDelta { hits, misses, saved_us, used_ms, ..StatisticsDelta::default() }.apply(&mut gone);
+            StatisticsDelta { hits, misses, saved_us, used_ms, ..StatisticsDelta::default() }
+                .apply(&mut gone);
             self.put_function(&mut txn, all, &gone)?;
         }
         txn.commit()
@@ -518,7 +524,9 @@ impl Table {
         let from = from.as_ref().map(|key| &key.0[..]);
         for row in self.results.range(&txn, &(from, Bound::Unbounded))? {
             let (key, bytes) = row?;
-            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(bytes)) else { continue };
+            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(bytes)) else {
+                continue;
+            };
             if !visit(CacheKey(key), head, stored_bytes(bytes)) {
                 return Ok(Some(CacheKey(key)));
             }

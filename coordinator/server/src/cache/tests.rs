@@ -5,13 +5,13 @@ use std::process::Command;
 use std::sync::mpsc;
 
 use allhands_common::caching::{
-    CacheResponse, CacheKey, CacheLimits, CacheSelection, CachedFunction, Caching,
+    CacheKey, CacheLimits, CacheResponse, CacheSelection, CachedFunction, Caching,
     FUNCTIONS_SHOWN_MAX,
 };
 use allhands_common::codec;
 use allhands_common::id::{BatchId, WorkerId};
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{DONE, FAILED, STORED, Segment, SegmentBuilder};
 
 use super::*;
@@ -184,7 +184,8 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let caching = caching("f");
     cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
     let response = next(&mut cache);
-    let found: Vec<_> = response.outcomes.iter().map(|(range, _)| (range.start, range.end)).collect();
+    let found: Vec<_> =
+        response.outcomes.iter().map(|(range, _)| (range.start, range.end)).collect();
     assert_eq!(found, [(11, 12), (13, 14)]);
     assert_eq!(
         response.keys.iter().map(Option::is_some).collect::<Vec<_>>(),
@@ -223,7 +224,8 @@ fn large(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
     let blob = BlobRef { id: BlobId([number; 32]), bytes };
     let mut names = Vec::new();
     let worker = Some(WorkerId(9));
-    codec::encode(&ResultRefs { worker, contents: Vec::new(), has_called: false }, &mut names).unwrap();
+    codec::encode(&ResultRefs { worker, contents: Vec::new(), has_called: false }, &mut names)
+        .unwrap();
     (blob, [blob.to_bytes().to_vec(), names])
 }
 
@@ -457,7 +459,8 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
         let told = told.clone();
         Responder::new(move |response| told.send(response).unwrap())
     };
-    let (selection, limits, since, now_ms) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0), 0);
+    let (selection, limits, since, now_ms) =
+        (CacheSelection::All, CacheLimits::NONE, SegmentId(0), 0);
     cache.send(Request::Reduce {
         owner: None,
         selection,
@@ -528,7 +531,11 @@ fn lacks(cache: &mut Cache) -> Option<Bound<CacheKey>> {
     functions(cache);
     let responses = std::iter::from_fn(|| cache.events.try_recv().ok());
     responses
-        .filter_map(|response| if let ServiceEvent::CatchUpFrom(from) = response { Some(from) } else { None })
+        .filter_map(
+            |response| {
+                if let ServiceEvent::CatchUpFrom(from) = response { Some(from) } else { None }
+            },
+        )
         .last()
 }
 

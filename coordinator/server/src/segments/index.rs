@@ -165,8 +165,14 @@ impl Index {
             let (salt, length) = (found.salt, found.length);
             let file = Arc::new(BufferedFile::new(found.file));
             // The previous process may have died before it synced the file.
-            let entry =
-                SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, has_moved_segments: false };
+            let entry = SegmentFile {
+                file,
+                salt,
+                length,
+                live_bytes: 0,
+                unsynced: true,
+                has_moved_segments: false,
+            };
             index.files.insert(number, entry);
             index.active = Some(number);
             for (head, offset) in found.segments {
@@ -256,7 +262,14 @@ impl Index {
         let length = FILE_HEADER_BYTES as u64;
         self.files.insert(
             number,
-            SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, has_moved_segments: false },
+            SegmentFile {
+                file,
+                salt,
+                length,
+                live_bytes: 0,
+                unsynced: true,
+                has_moved_segments: false,
+            },
         );
         self.next_file += 1;
         self.active = Some(number);

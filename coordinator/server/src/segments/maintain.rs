@@ -156,7 +156,9 @@ impl Segments {
     /// Whether a file is mostly dead.
     pub fn needs_compaction(&self) -> bool {
         self.lock().is_some_and(|state| {
-            !state.is_poisoned && (state.index.mostly_dead_file().is_some() || state.logged.has_compaction_candidates())
+            !state.is_poisoned
+                && (state.index.mostly_dead_file().is_some()
+                    || state.logged.has_compaction_candidates())
         })
     }
 

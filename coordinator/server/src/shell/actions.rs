@@ -159,10 +159,10 @@ impl Shell {
         let loss =
             self.dispatcher.as_ref().and_then(|dispatcher| dispatcher.loss_of(self.now(), id));
         match loss {
-            Some(WorkerLoss { silent: true, .. }) => tracing::warn!(target: LOG_TARGET, 
+            Some(WorkerLoss { silent: true, .. }) => tracing::warn!(target: LOG_TARGET,
                 "worker {name} is lost: it is connected but not responding; reassigning its tasks"
             ),
-            Some(_) => tracing::warn!(target: LOG_TARGET, 
+            Some(_) => tracing::warn!(target: LOG_TARGET,
                 "worker {name} is lost: it disconnected and has not reconnected; reassigning its tasks"
             ),
             None => tracing::info!(target: LOG_TARGET, "worker {name} has left"),
@@ -249,7 +249,9 @@ impl Shell {
                     *given = self.read_awaited(given.awaited, owner);
                 }
             }
-            Order::AwaitedOutcome { owner, given } => *given = self.read_awaited(given.awaited, owner.as_deref()),
+            Order::AwaitedOutcome { owner, given } => {
+                *given = self.read_awaited(given.awaited, owner.as_deref())
+            }
             Order::Batch(shared) => {
                 let batch = self.state.batches.get(&shared.batch);
                 let context = batch.and_then(|batch| batch.progress()).and_then(|p| p.context);
@@ -257,7 +259,7 @@ impl Shell {
                     match self.segments.read(segment) {
                         Ok(bytes) => shared.context = bytes.into(),
                         Err(error) => {
-                            tracing::error!(target: LOG_TARGET, 
+                            tracing::error!(target: LOG_TARGET,
                                 error = chain(&error),
                                 "cannot read the context data shared by a batch of tasks"
                             )
@@ -289,7 +291,8 @@ impl Shell {
             }
             OutcomeLocation::Failed(failed) => Err(failed),
         };
-        let (first, outcome) = read.unwrap_or_else(|failed| (awaited.task.index, error_segment(&failed)));
+        let (first, outcome) =
+            read.unwrap_or_else(|failed| (awaited.task.index, error_segment(&failed)));
         OutcomeReply { awaited, first, outcome: outcome.into() }
     }
 

@@ -4,17 +4,23 @@ use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::admin::{
-    AdminResponse, BatchPrefix, Demand, InspectRequest, InspectResponse, AdminRequest,
+    AdminRequest, AdminResponse, BatchPrefix, Demand, InspectRequest, InspectResponse,
 };
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::{Batch, TaskEnd, Explanation};
+use allhands_scheduler::{Batch, Explanation, TaskEnd};
 
 use crate::shell::{Log, Shell};
 
 impl Shell {
-    pub(crate) fn respond_to_operator(&mut self, name: String, request: AdminRequest) -> AdminResponse {
+    pub(crate) fn respond_to_operator(
+        &mut self,
+        name: String,
+        request: AdminRequest,
+    ) -> AdminResponse {
         // The caller may read the history next.
-        if let AdminRequest::LiveJob(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) = request {
+        if let AdminRequest::LiveJob(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) =
+            request
+        {
             self.flush_history();
         }
         let Some(dispatcher) = &self.dispatcher else {
@@ -40,7 +46,12 @@ impl Shell {
                 let group = state.batches.get(&task.batch);
                 let group = group.and_then(|batch| batch.spec.policy.group.as_deref());
                 let now_ms = dispatcher.cluster_time(self.now()).0;
-                format_explanation(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
+                format_explanation(
+                    *task,
+                    group,
+                    now_ms,
+                    &dispatcher.explain(self.now(), state, *task),
+                )
             }
             AdminRequest::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
                 Some(notes) => AdminResponse::Notes(notes),
@@ -54,7 +65,12 @@ impl Shell {
             }
             AdminRequest::RunningJobs => self.running_jobs(None),
             AdminRequest::LiveJob(job) => {
-                let live = dispatcher.live_details(self.now(), state, *job, self.recording.clock_offset_ms);
+                let live = dispatcher.live_details(
+                    self.now(),
+                    state,
+                    *job,
+                    self.recording.clock_offset_ms,
+                );
                 let used = dispatcher.used_by(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
@@ -63,7 +79,9 @@ impl Shell {
             }
             AdminRequest::Batches(prefix) => self.batches_with_prefix(*prefix, None),
             AdminRequest::Usage => AdminResponse::Usage(dispatcher.usage(self.now(), state)),
-            AdminRequest::Tasks { job, .. } if !state.jobs.contains_key(job) => self.unknown_job(*job),
+            AdminRequest::Tasks { job, .. } if !state.jobs.contains_key(job) => {
+                self.unknown_job(*job)
+            }
             AdminRequest::Tasks { job, capture_stacks } => {
                 if *capture_stacks {
                     self.links.request_stacks(*job);
@@ -72,7 +90,9 @@ impl Shell {
             }
             AdminRequest::Inspect(selection) => AdminResponse::Inspect(self.inspect(selection)),
             AdminRequest::Demand(offer) => AdminResponse::Demand(self.demand(offer, None)),
-            AdminRequest::DemandForArch { offer, arch } => AdminResponse::Demand(self.demand(offer, Some(arch))),
+            AdminRequest::DemandForArch { offer, arch } => {
+                AdminResponse::Demand(self.demand(offer, Some(arch)))
+            }
             AdminRequest::DismissWorkers => {
                 self.links.announce_shutdown();
                 AdminResponse::Done(
@@ -102,10 +122,15 @@ impl Shell {
             AdminRequest::CancelJob(id) => {
                 let Some(job) = state.jobs.get(id) else { return self.unknown_job(*id) };
                 if let Some(cancelled) = &job.cancelled {
-                    return AdminResponse::Done(format!("job {id} is already over ({})", cancelled.cause));
+                    return AdminResponse::Done(format!(
+                        "job {id} is already over ({})",
+                        cancelled.cause
+                    ));
                 }
                 // An attached client may submit more.
-                if !state.is_attached(job) && state.batches_of(*id).all(|(_, batch)| batch.is_over()) {
+                if !state.is_attached(job)
+                    && state.batches_of(*id).all(|(_, batch)| batch.is_over())
+                {
                     return AdminResponse::Done(format!("job {id} has no tasks left to cancel"));
                 }
                 let text = format!("job {id} is being cancelled");
@@ -159,7 +184,9 @@ impl Shell {
                 }
                 let tasks = format!("tasks {id}:{}..{}", range.start, range.end);
                 if batch.is_over() || batch.unfinished(*range).is_empty() {
-                    return AdminResponse::Done(format!("{tasks} have ended: nothing is left to cancel"));
+                    return AdminResponse::Done(format!(
+                        "{tasks} have ended: nothing is left to cancel"
+                    ));
                 }
                 self.handle_operator(name, request);
                 AdminResponse::Done(format!("{tasks} are being cancelled"))
@@ -184,7 +211,11 @@ impl Shell {
     }
 
     /// Serves only requests that concern the jobs of `owner`. Other owners' jobs are treated as if they did not exist.
-    pub(crate) fn respond_to_owner(&mut self, owner: String, request: AdminRequest) -> AdminResponse {
+    pub(crate) fn respond_to_owner(
+        &mut self,
+        owner: String,
+        request: AdminRequest,
+    ) -> AdminResponse {
         let Some(dispatcher) = &self.dispatcher else { return self.not_leader() };
         let state = &self.state;
         let (job, subject) = match &request {
@@ -205,7 +236,9 @@ impl Shell {
             AdminRequest::Explain(TaskId { batch, .. })
             | AdminRequest::CancelTask(TaskId { batch, .. })
             | AdminRequest::CancelTasks(batch, _)
-            | AdminRequest::CancelBatch(batch) => (state.job_by_batch(batch), format!("batch {batch}")),
+            | AdminRequest::CancelBatch(batch) => {
+                (state.job_by_batch(batch), format!("batch {batch}"))
+            }
             // A coordinator that leads answers these before they reach the loop.
             AdminRequest::NodeStatus
             | AdminRequest::FinishedJobs
@@ -369,7 +402,12 @@ fn nothing_to_cancel(task: TaskId) -> AdminResponse {
 }
 
 /// An explanation in sentences.
-fn format_explanation(task: TaskId, group: Option<&str>, now_ms: u64, explanation: &Explanation) -> AdminResponse {
+fn format_explanation(
+    task: TaskId,
+    group: Option<&str>,
+    now_ms: u64,
+    explanation: &Explanation,
+) -> AdminResponse {
     let mut lines = match explanation {
         Explanation::UnknownBatch => return unknown_batch(task.batch),
         Explanation::NotSubmitted { tasks } => {
@@ -377,7 +415,9 @@ fn format_explanation(task: TaskId, group: Option<&str>, now_ms: u64, explanatio
                 format!("task {task} was not submitted: its batch has {tasks} task(s) so far");
             return AdminResponse::Unknown(text);
         }
-        Explanation::Ended { ending, attempts, name } => describe_end(ending, *attempts, name.as_deref()),
+        Explanation::Ended { ending, attempts, name } => {
+            describe_end(ending, *attempts, name.as_deref())
+        }
         Explanation::Stopped { reason } => vec![format!("the task's batch was stopped ({reason})")],
         Explanation::Assigned { name, attempt, running, since_ms, .. } => {
             let how = if *running { "the task runs" } else { "the task is queued" };
@@ -419,7 +459,9 @@ fn format_explanation(task: TaskId, group: Option<&str>, now_ms: u64, explanatio
         Explanation::AwaitsCommit => {
             vec!["the task waits for the coordinators to record its new state".into()]
         }
-        Explanation::AwaitsCache => vec!["the task's result is being looked up in the cache".into()],
+        Explanation::AwaitsCache => {
+            vec!["the task's result is being looked up in the cache".into()]
+        }
         Explanation::SharesComputation { with } => {
             vec![format!(
                 "the task shares the result of the identical call {with}: see `allhands explain \

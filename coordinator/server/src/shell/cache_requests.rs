@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::caching::{CacheResponse, CacheLimits, CacheRequest, CacheSelection, Caching};
+use allhands_common::caching::{CacheLimits, CacheRequest, CacheResponse, CacheSelection, Caching};
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, SegmentId, TaskId, WorkerId};
-use allhands_common::result_refs::blobs_of;
 use allhands_common::options::CacheStep;
 use allhands_common::policy::Policy;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::result_refs::blobs_of;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, STORED, Segment, SegmentBuilder};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_scheduler::{Command, Event, OutcomeSegment};
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::proposals::Urgency;
-use crate::cache::{ServiceEvent, LookupResult, Owner, Request, Responder, Rows, wall_clock_ms};
+use crate::cache::{LookupResult, Owner, Request, Responder, Rows, ServiceEvent, wall_clock_ms};
 use crate::extent::Extent;
 use crate::shell::Shell;
 
@@ -151,13 +151,15 @@ impl Shell {
 
     /// Proposes the hits of a lookup as outcomes.
     fn handle_lookup_result(&mut self, response: LookupResult) {
-        let LookupResult { batch, range, rest, keys, mut hits, outcomes, needed_blobs, held_blobs } = response;
+        let LookupResult { batch, range, rest, keys, mut hits, outcomes, needed_blobs, held_blobs } =
+            response;
         let Some(dispatcher) = &self.dispatcher else { return };
         if !rest.is_empty() {
             self.cache.queue_lookup(batch, rest, true);
         }
         // A result whose blobs no worker has is computed again, and replaces the cached one.
-        for (index, _) in needed_blobs.iter().filter(|(_, blobs)| !dispatcher.has_all_blobs(blobs)) {
+        for (index, _) in needed_blobs.iter().filter(|(_, blobs)| !dispatcher.has_all_blobs(blobs))
+        {
             hits.remove(TaskRange::new(*index, *index + 1));
         }
         if self.state.batches.contains_key(&batch) {
@@ -264,7 +266,11 @@ impl Shell {
             let strings = &strings[..arity];
             let shared = SegmentBuilder::repeated(segment.codec(), tag, strings, range.len());
             self.cache.hold_for_batch(first.batch, needs.clone());
-            self.propose_for_cache(Command::CacheHit { batch: first.batch, range, segment: shared.into() });
+            self.propose_for_cache(Command::CacheHit {
+                batch: first.batch,
+                range,
+                segment: shared.into(),
+            });
         }
     }
 
@@ -280,7 +286,9 @@ impl Shell {
         };
         let Some(segment) = read() else {
             // Workers then report the unreadable arguments.
-            return self.events.push(Event::NotShared { tasks: vec![task], is_task_specific: false });
+            return self
+                .events
+                .push(Event::NotShared { tasks: vec![task], is_task_specific: false });
         };
         self.propose_for_cache(match is_cached {
             false => Command::CacheHit { batch, range, segment },
@@ -305,7 +313,10 @@ impl Shell {
     /// result refers to data that only its program has, and so would the next task's.
     fn shareable_outcome(&self, task: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let batch = self.state.batches.get(&task.batch);
-        if batch.and_then(|batch| batch.links()).is_some_and(|links| !links.pinned_batches.is_empty()) {
+        if batch
+            .and_then(|batch| batch.links())
+            .is_some_and(|links| !links.pinned_batches.is_empty())
+        {
             // The result may contain handles on executions.
             return Err(false);
         }
@@ -363,7 +374,12 @@ impl Shell {
                 let request_id = self.id.0 << 48 | self.cache.reductions_proposed;
                 self.cache.reductions_proposed += 1;
                 self.cache.pending_reductions.insert(request_id, responder);
-                self.propose_for_cache(Command::ReduceCache { owner, selection, limits, request_id });
+                self.propose_for_cache(Command::ReduceCache {
+                    owner,
+                    selection,
+                    limits,
+                    request_id,
+                });
             }
         }
     }

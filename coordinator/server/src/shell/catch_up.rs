@@ -84,14 +84,20 @@ impl Shell {
     /// Passes a received page to the cache, or requests it again if it is outdated.
     pub(crate) fn on_cache_page(&mut self, copied: CopiedPage) {
         match &self.catch_up {
-            Some(catch_up) if copied.applied < catch_up.required_index => self.request_cache_page(copied.from),
+            Some(catch_up) if copied.applied < catch_up.required_index => {
+                self.request_cache_page(copied.from)
+            }
             _ => self.cache.send(Request::ImportPage(copied)),
         }
     }
 }
 
 /// Asks the coordinators in turn until one that has applied `since` responds. Prefers one with a complete table.
-async fn fetch_page(others: OtherCoordinators, from: Bound<CacheKey>, since: LogIndex) -> CopiedPage {
+async fn fetch_page(
+    others: OtherCoordinators,
+    from: Bound<CacheKey>,
+    since: LogIndex,
+) -> CopiedPage {
     loop {
         let mut second_best = None;
         for other in &others.ids {

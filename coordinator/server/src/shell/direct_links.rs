@@ -64,7 +64,8 @@ impl Shell {
 
     /// Names a worker for a client's first link. The choice varies with the time, since the last one may be unreachable.
     pub(super) fn suggest_worker(&self, session: SessionId) {
-        let all = || self.links.registered.keys().filter_map(|worker| self.dialable_address(*worker));
+        let all =
+            || self.links.registered.keys().filter_map(|worker| self.dialable_address(*worker));
         let chosen =
             (self.now().0 as usize).checked_rem(all().count()).and_then(|at| all().nth(at));
         self.links.send_to_session(session, ToClient::Dial(chosen.cloned()));
@@ -72,7 +73,8 @@ impl Shell {
 
     /// Tells a client and the worker that it cannot reach to meet at the relay.
     pub(super) fn arrange_relay(&mut self, session: SessionId, worker: String) {
-        let is_it = |id: &&WorkerId| self.dialable_address(**id).is_some_and(|it| it.node.name == worker);
+        let is_it =
+            |id: &&WorkerId| self.dialable_address(**id).is_some_and(|it| it.node.name == worker);
         let Some(&id) = self.links.registered.keys().find(is_it) else { return };
         let Some(relay) = self.relay_holder() else { return };
         self.links.send_to_worker(id, ToWorker::BlobWanted { by: relay.clone() });
@@ -87,7 +89,12 @@ impl Shell {
     }
 
     /// Forwards requested arguments to the worker, if they come from the client of their batch.
-    pub(super) fn forward_arguments(&self, from: SessionId, worker: WorkerId, arguments: Arguments) {
+    pub(super) fn forward_arguments(
+        &self,
+        from: SessionId,
+        worker: WorkerId,
+        arguments: Arguments,
+    ) {
         if self.session_of(arguments.wanted.batch) == Some(from) {
             self.links.send_to_worker(worker, ToWorker::Arguments(arguments));
         }

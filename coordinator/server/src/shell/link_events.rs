@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
@@ -11,8 +11,8 @@ use allhands_scheduler::{Command, Event};
 
 use super::proposals::Urgency;
 use super::{LinkEvent, Shell};
-use crate::requester::Requester;
 use crate::cache::{Request, Responder};
+use crate::requester::Requester;
 use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 
 impl Shell {
@@ -60,8 +60,11 @@ impl Shell {
             LinkEvent::Admin { requester: Requester::Owner(owner), request, response } => {
                 _ = response.send(self.respond_to_owner(owner, request));
             }
-            LinkEvent::Admin { request: AdminRequest::Cache(request), response, .. } if self.is_leader() => {
-                let responder = Responder::new(move |reply| _ = response.send(AdminResponse::Cache(reply)));
+            LinkEvent::Admin { request: AdminRequest::Cache(request), response, .. }
+                if self.is_leader() =>
+            {
+                let responder =
+                    Responder::new(move |reply| _ = response.send(AdminResponse::Cache(reply)));
                 self.handle_cache_request(None, request, responder);
             }
             LinkEvent::Admin {
@@ -110,7 +113,11 @@ impl Shell {
             FromClient::ProgramPiece { program, piece, bytes } => {
                 // On a slow link the client's heartbeats queue behind its chunks, so each chunk counts as one.
                 if let (Some(session), Some(_)) = (session, term) {
-                    self.events.push(Event::Client { session, owner, message: FromClient::Heartbeat });
+                    self.events.push(Event::Client {
+                        session,
+                        owner,
+                        message: FromClient::Heartbeat,
+                    });
                 }
                 return self.receive_program_piece(id, *program, *piece, bytes.bytes.clone());
             }
@@ -139,9 +146,9 @@ impl Shell {
             FromClient::Tree(to, received) => {
                 session.into_iter().for_each(|from| self.forward_to_workers(from, *to, received))
             }
-            FromClient::Reader(FromReader::WantAddress(of)) => {
-                session.into_iter().for_each(|it| self.send_worker_address(Reader::Session(it), *of))
-            }
+            FromClient::Reader(FromReader::WantAddress(of)) => session
+                .into_iter()
+                .for_each(|it| self.send_worker_address(Reader::Session(it), *of)),
             FromClient::WantWorker => {
                 session.into_iter().for_each(|session| self.suggest_worker(session))
             }
@@ -198,7 +205,9 @@ impl Shell {
 
     fn handle_worker(&mut self, id: LinkId, message: FromWorker) {
         let Some(link) = self.links.workers.get_mut(&id) else { return };
-        let Some(mut message) = message.reassemble_inventory(&mut link.partial_inventory) else { return };
+        let Some(mut message) = message.reassemble_inventory(&mut link.partial_inventory) else {
+            return;
+        };
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
             registration.store_info.node = link.node.clone();

@@ -88,7 +88,9 @@ struct Upload {
 impl Upload {
     /// Whether only writes are left, so that the client is no longer needed.
     fn is_received(&self) -> bool {
-        self.assembly.is_some() && self.unrequested.is_empty() && self.requested.values().all(|came| *came)
+        self.assembly.is_some()
+            && self.unrequested.is_empty()
+            && self.requested.values().all(|came| *came)
     }
 }
 
@@ -98,7 +100,12 @@ pub(crate) enum WorkDone {
     /// A manifest was compared with the stored programs.
     ManifestCompared { id: ProgramId, result: Result<Assembly, AssemblyError> },
     /// A chunk was verified and written.
-    Written { id: ProgramId, assembly: Arc<Assembly>, piece: Piece, result: Result<(), AssemblyError> },
+    Written {
+        id: ProgramId,
+        assembly: Arc<Assembly>,
+        piece: Piece,
+        result: Result<(), AssemblyError>,
+    },
     /// A program was stored.
     Stored { id: ProgramId, from: LinkId, result: io::Result<Arc<Manifest>> },
     /// Other coordinators were asked for a program. The result is its manifest, if one had it.
@@ -109,7 +116,10 @@ pub(crate) enum WorkDone {
 
 impl Programs {
     /// The programs in `dir`.
-    pub(crate) fn open(dir: Option<PathBuf>, others: Option<OtherCoordinators>) -> io::Result<Self> {
+    pub(crate) fn open(
+        dir: Option<PathBuf>,
+        others: Option<OtherCoordinators>,
+    ) -> io::Result<Self> {
         Ok(Self {
             store: dir.map(|dir| Store::open(dir, STORE_BYTES_MAX)).transpose()?,
             uploads: BTreeMap::new(),
@@ -156,7 +166,12 @@ impl Shell {
     }
 
     /// Notes that the client of an upload compresses chunks, and chooses the first of its `earlier` builds that is here too.
-    pub(crate) fn enable_upload_compression(&mut self, link: LinkId, id: ProgramId, earlier: &[ProgramId]) {
+    pub(crate) fn enable_upload_compression(
+        &mut self,
+        link: LinkId,
+        id: ProgramId,
+        earlier: &[ProgramId],
+    ) {
         let upload = self.programs.uploads.get_mut(&id).filter(|upload| upload.from == link);
         if let Some((upload, store)) = upload.zip(self.programs.store.as_ref()) {
             upload.is_compressed = true;
@@ -187,7 +202,8 @@ impl Shell {
             );
             return self.refuse_program(link, id, &cause);
         }
-        let (is_compressed, base, assembly, unrequested, requested, sent_bytes) = Default::default();
+        let (is_compressed, base, assembly, unrequested, requested, sent_bytes) =
+            Default::default();
         let upload = Upload {
             program,
             from: link,
@@ -242,7 +258,13 @@ impl Shell {
     }
 
     /// Handles a piece of a program from a client.
-    pub(crate) fn receive_program_piece(&mut self, link: LinkId, id: ProgramId, piece: Piece, bytes: Bytes) {
+    pub(crate) fn receive_program_piece(
+        &mut self,
+        link: LinkId,
+        id: ProgramId,
+        piece: Piece,
+        bytes: Bytes,
+    ) {
         let Some(store) = &self.programs.store else { return };
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         // Another client may have the same program, but its pieces were not requested.
@@ -265,7 +287,9 @@ impl Shell {
                 let to = Arc::clone(assembly);
                 self.programs.work.spawn_blocking(move || {
                     let result = match piece {
-                        Piece::Compressed { base, .. } => to.add_compressed_chunk(chunk, &bytes, base),
+                        Piece::Compressed { base, .. } => {
+                            to.add_compressed_chunk(chunk, &bytes, base)
+                        }
                         Piece::Manifest | Piece::Chunk(_) => to.add_chunk(chunk, bytes),
                     };
                     WorkDone::Written { id, assembly: to, piece, result }

@@ -124,7 +124,8 @@ impl Proposals {
     fn deferred_until(&self, command: &Command) -> Option<Instant> {
         let Command::Finish { task_us, range, .. } = command else { return None };
         let run_us = task_us.saturating_mul(range.len());
-        let spacing = Duration::from_micros((run_us / RUN_TIME_DIVISOR).into()).min(UNAWAITED_DELAY_MAX);
+        let spacing =
+            Duration::from_micros((run_us / RUN_TIME_DIVISOR).into()).min(UNAWAITED_DELAY_MAX);
         self.replicated_at.filter(|_| spacing >= SPACING_MIN).map(|at| at + spacing)
     }
 

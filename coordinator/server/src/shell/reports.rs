@@ -41,7 +41,12 @@ impl Reports {
 
 impl Shell {
     /// Notes what an attached program says about its job.
-    pub(super) fn handle_program_report(&mut self, session: SessionId, owner: &str, message: &FromClient) {
+    pub(super) fn handle_program_report(
+        &mut self,
+        session: SessionId,
+        owner: &str,
+        message: &FromClient,
+    ) {
         let is_own = self
             .state
             .sessions

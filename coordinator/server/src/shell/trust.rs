@@ -16,7 +16,8 @@ use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest};
 use allhands_common::role::Role;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::{
-    TrustChange, IDENTITIES_SHOWN_MAX, IssuedIdentity, JOINABLE_ROLES, Token, TrustError, UnixSeconds, is_valid_name,
+    IDENTITIES_SHOWN_MAX, IssuedIdentity, JOINABLE_ROLES, Token, TrustChange, TrustError,
+    UnixSeconds, is_valid_name,
 };
 use allhands_common::wire::admin::{AdminResponse, Identities, IdentityView};
 use allhands_common::wire::worker::ToWorker;
@@ -56,7 +57,9 @@ impl TrustWaiter {
     fn respond(self, refused: Option<TrustError>) {
         match (self, refused) {
             (Self::Operator(to, done), None) => _ = to.send(AdminResponse::Done(done)),
-            (Self::Operator(to, _), Some(why)) => _ = to.send(AdminResponse::Refused(why.to_string())),
+            (Self::Operator(to, _), Some(why)) => {
+                _ = to.send(AdminResponse::Refused(why.to_string()))
+            }
             (Self::Joiner(to, reply), None) => _ = to.send(reply),
             (Self::Joiner(to, _), Some(why)) => {
                 _ = to.send(JoinReply::Refused(JoinRefusal::Trust(why)));
@@ -94,7 +97,11 @@ impl Shell {
     }
 
     /// Validates a change. Returns the operator's message for success, or the reason for a refusal.
-    fn validate_trust_change(&self, operator: &str, change: &TrustChange) -> Result<String, String> {
+    fn validate_trust_change(
+        &self,
+        operator: &str,
+        change: &TrustChange,
+    ) -> Result<String, String> {
         self.state.trust.check(change).map_err(|error| error.to_string())?;
         match change {
             TrustChange::AddToken { token, .. } => {
@@ -275,7 +282,11 @@ impl Shell {
     }
 
     /// Applies a decided change, and answers its waiters.
-    pub(crate) fn handle_trust_change(&mut self, change: &TrustChange, refused: Option<&TrustError>) {
+    pub(crate) fn handle_trust_change(
+        &mut self,
+        change: &TrustChange,
+        refused: Option<&TrustError>,
+    ) {
         let revoked = self.state.trust.affected_revocation(change).filter(|_| refused.is_none());
         if let (Some(revoked), Some(credentials)) = (revoked, &self.credentials) {
             credentials.identity.add_revocations([revoked.clone()]);
@@ -312,7 +323,9 @@ impl Shell {
             let one = all.entry(name).or_insert_with(|| view(name));
             (one.role, one.is_connected) = (Some(role), true);
         }
-        for (name, issued) in trust.identities.iter().filter(|(_, issued)| issued.expires_at > now()) {
+        for (name, issued) in
+            trust.identities.iter().filter(|(_, issued)| issued.expires_at > now())
+        {
             let one = all.entry(name).or_insert_with(|| view(name));
             (one.role, one.issued) = (Some(issued.role), Some(issued.clone()));
         }
@@ -328,7 +341,8 @@ impl Shell {
 fn to_local_clock(mut change: TrustChange) -> TrustChange {
     if let TrustChange::AddToken { token, at, .. } = &mut change {
         let now = now();
-        token.expires_at = UnixSeconds(now.0.saturating_add(token.expires_at.0.saturating_sub(at.0)));
+        token.expires_at =
+            UnixSeconds(now.0.saturating_add(token.expires_at.0.saturating_sub(at.0)));
         *at = now;
     }
     change

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::{Stream, TryStreamExt as _, stream};
 use openraft::{OptionalSend, RaftLogReader};
 
-use super::files::{OpenLog, Files};
+use super::files::{Files, OpenLog};
 use super::record::Body;
 use crate::raft::types::{ENTRY_BYTES_MAX, Entry, TypeConfig, Vote};
 

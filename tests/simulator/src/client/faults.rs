@@ -5,8 +5,8 @@ use allhands_common::limit::CLIENT_LEASE_MS;
 use allhands_protocol::{self as half, Event};
 
 use crate::Violation;
-use crate::fault_rates::{MS, SECOND};
 use crate::connection::{ConnectionId, End};
+use crate::fault_rates::{MS, SECOND};
 use crate::oracle::broken;
 use crate::world::World;
 

@@ -14,10 +14,10 @@ use bytes::Bytes;
 
 use super::{Batch, Client};
 use crate::Violation;
+use crate::committed_outcomes;
 use crate::fault_rates::{Climate, SECOND};
 use crate::graph::{Nameable, Node, Seen};
 use crate::rng::Rng;
-use crate::committed_outcomes;
 use crate::workload::Plan;
 use crate::world::World;
 
@@ -176,7 +176,12 @@ impl World {
         for OutcomeReply { awaited, outcome, .. } in given {
             let Some(sure) = self.clients[number].awaiting.remove(&awaited) else { continue };
             let by = format!("client {number}");
-            self.oracle.check_given(awaited, &self.oracle.copied.complete(&outcome.bytes), sure, &by)?;
+            self.oracle.check_given(
+                awaited,
+                &self.oracle.copied.complete(&outcome.bytes),
+                sure,
+                &by,
+            )?;
             self.stats.count("outcomes awaited by clients");
         }
         Ok(())

@@ -1,10 +1,10 @@
 //! What a simulated task returns, as bytes.
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Dependency, OutcomeReply, DependencyKind};
+use allhands_common::execution::{Awaited, Dependency, DependencyKind, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{TaskId, WorkerId};
-use allhands_common::segment::{RUN_AGAIN, DONE, ERROR, FAILED, FORWARDED, SegmentBuilder};
+use allhands_common::segment::{DONE, ERROR, FAILED, FORWARDED, RUN_AGAIN, SegmentBuilder};
 use bytes::Bytes;
 
 use super::{Made, Running};
@@ -24,7 +24,11 @@ impl Running {
         let plain = matches!((self.status, self.made), (Status::Value, Made::Value(_, None)));
         let task = TaskId { batch: self.batch, index: self.index };
         let awaited = Awaited { task, follow: true };
-        plain.then(|| OutcomeReply { awaited, first: self.index, outcome: self.outcome(worker).0.into() })
+        plain.then(|| OutcomeReply {
+            awaited,
+            first: self.index,
+            outcome: self.outcome(worker).0.into(),
+        })
     }
 
     pub(super) fn dependency(&self) -> Option<Dependency> {

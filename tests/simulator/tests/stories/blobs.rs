@@ -2,11 +2,11 @@
 
 mod calls;
 mod changed_files;
-mod jobs;
 mod claims;
+mod jobs;
 mod lost;
-mod relaying;
 mod random;
+mod relaying;
 mod sessions;
 
 use std::collections::BTreeMap;
@@ -356,7 +356,8 @@ fn client_remains_a_blob_source_when_the_session_of_another_client_ends() {
     let say = |leader: &mut Leader, message| {
         leader.step(Event::Client { session: other, owner: "bob".into(), message })
     };
-    let attach = FromClient::Attach { session: other, low_water_mark: RequestId(0), batches: Vec::new() };
+    let attach =
+        FromClient::Attach { session: other, low_water_mark: RequestId(0), batches: Vec::new() };
     say(&mut leader, attach);
     say(&mut leader, FromClient::Offer { blobs: vec![offer_of(BLOB)] });
     let view = leader.dispatcher.blobs();

@@ -267,7 +267,8 @@ fn result_is_cached_only_if_it_comes_from_the_worker_assigned_to_the_task() {
         leader.finish(if is_holder { holder } else { 3 - holder }, attempt(number), 0, tasks);
         let proposed = std::mem::take(&mut leader.proposed);
         let effects = leader.apply(proposed);
-        let is_published = effects.iter().any(|effect| matches!(effect, Effect::PublishToCache { .. }));
+        let is_published =
+            effects.iter().any(|effect| matches!(effect, Effect::PublishToCache { .. }));
         let counts = effects.iter().any(|effect| matches!(effect, Effect::Ended { .. }));
         told.push((is_published, counts));
     }
@@ -304,7 +305,8 @@ fn result_of_a_call_started_before_the_cache_was_cleared_is_not_cached() {
             leader.open_job(0);
             leader.submit(0, 2, cached());
             let (owner, selection) = (Some(owner.to_owned()), which.clone());
-            let clears = is_theirs && limits == CacheLimits::NONE && owner.as_deref() == Some("ann");
+            let clears =
+                is_theirs && limits == CacheLimits::NONE && owner.as_deref() == Some("ann");
             leader.apply(vec![Command::ReduceCache { owner, selection, limits, request_id: 0 }]);
             assert_eq!(published(&mut leader, range(0, 2)).is_empty(), clears);
         }
@@ -328,7 +330,8 @@ fn call_made_after_clearing_the_cache_does_not_share_an_older_computation() {
         leader.submit(0, 1, cached());
         leader.respond(0, vec![key(7)], None);
         let (owner, limits) = (Some(owner.to_owned()), CacheLimits::NONE);
-        let cleared = leader.apply(vec![Command::ReduceCache { owner, selection, limits, request_id: 0 }]);
+        let cleared =
+            leader.apply(vec![Command::ReduceCache { owner, selection, limits, request_id: 0 }]);
         leader.step(Event::Applied(cleared));
         leader.submit(1, 1, cached());
         assert_eq!(runs(&leader.respond(1, vec![key(7)], None)).is_empty(), waits);
@@ -388,7 +391,10 @@ fn cached_call_does_not_wait_for_an_identical_call_queued_far_back_in_a_batch() 
     };
     assert_eq!(explained(2, &[5], task(1, 4)), Explanation::SharesComputation { with: task(2, 0) });
     // Of two that are as near the first goes on.
-    assert_eq!(explained(3, &[9, 2], task(3, 1)), Explanation::SharesComputation { with: task(1, 1) });
+    assert_eq!(
+        explained(3, &[9, 2], task(3, 1)),
+        Explanation::SharesComputation { with: task(1, 1) }
+    );
 }
 
 #[test]

@@ -209,7 +209,11 @@ fn child_of_a_memoized_task_is_cancelled_only_when_all_callers_cancel_the_parent
         leader.call(worker, vec![call(task(0, 0), run.attempt, 0)]);
         leader.tell(worker, run.attempt, task(0, 0), forwarded(0, called));
         cancel(&mut leader, task(order[0], 0));
-        assert_eq!(leader.state.task_status(called), TaskStatus::Unfinished, "another wants it: {order:?}");
+        assert_eq!(
+            leader.state.task_status(called),
+            TaskStatus::Unfinished,
+            "another wants it: {order:?}"
+        );
         cancel(&mut leader, task(order[1], 0));
         assert!(was_cancelled(&leader, called), "{order:?}");
     }

@@ -207,7 +207,12 @@ fn batch_id_of_another_client_is_rejected() {
     let (low_water_mark, batches) = (RequestId(0), Vec::new());
     leader.step(say(FromClient::Attach { session: other, low_water_mark, batches }));
     let (request, name) = (RequestId(0), "job".into());
-    leader.step(say(FromClient::OpenJob { request, program: program(), name, detached_retention_ms: None }));
+    leader.step(say(FromClient::OpenJob {
+        request,
+        program: program(),
+        name,
+        detached_retention_ms: None,
+    }));
     let actions = leader.step(say(FromClient::OpenBatch {
         batch: batch(0),
         sequence: 0,
@@ -309,7 +314,8 @@ fn reconnecting_client_learns_that_an_operator_cancelled_its_job() {
     let request = allhands_common::wire::admin::AdminRequest::CancelJob(job);
     leader.step(Event::Operator { name: "bob".into(), request });
     leader.wait(15_001);
-    let attach = FromClient::Attach { session: SESSION, low_water_mark: RequestId(1), batches: Vec::new() };
+    let attach =
+        FromClient::Attach { session: SESSION, low_water_mark: RequestId(1), batches: Vec::new() };
     let reason = "bob cancelled this program's job while the program was disconnected".into();
     let refused = ToClient::Refused { batch: None, request: None, reason };
     assert_eq!(told(&leader.client(attach)), [refused, ToClient::SessionExpired]);

@@ -16,7 +16,8 @@ const JOB: JobId = JobId(1);
 /// tasks, and one of one.
 fn detached() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
-    let (request, name, detached_retention_ms) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    let (request, name, detached_retention_ms) =
+        (RequestId(1), "nightly".into(), Some(RETENTION_MS));
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     assert_eq!(runs(&leader.submit_in(JOB, 0, 4, policy.clone())).len(), 4);
@@ -62,7 +63,8 @@ fn detached_job_keeps_running_and_a_later_client_reads_its_results() {
     assert_eq!(delivered(&more), [], "nobody is there");
     comes(&mut leader, 7, "ann");
     let replies = attaches(&mut leader, 7, "ann", JOB);
-    let [ToClient::JobAttached { job: JOB, name, batches, has_more: false, .. }] = replies.as_slice()
+    let [ToClient::JobAttached { job: JOB, name, batches, has_more: false, .. }] =
+        replies.as_slice()
     else {
         panic!("{replies:?}")
     };
@@ -121,7 +123,9 @@ fn client_reading_a_detached_job_is_told_of_its_cancellation() {
     let reason = "enough".to_owned();
     let ended = told(&says(&mut leader, 7, "ann", FromClient::CancelJob { job: JOB, reason }));
     let rest = ended.iter().find_map(|message| match message {
-        ToClient::Ended { batch: id, segments: 1, remaining_failure } if *id == batch(0) => remaining_failure.clone(),
+        ToClient::Ended { batch: id, segments: 1, remaining_failure } if *id == batch(0) => {
+            remaining_failure.clone()
+        }
         _ => None,
     });
     assert!(rest.is_some_and(|rest| rest.cause.to_string().contains("enough")), "{ended:?}");
@@ -158,7 +162,8 @@ fn retention_period_of_a_finished_job_starts_when_its_last_reader_leaves() {
 #[test]
 fn unread_results_do_not_block_a_detached_job() {
     let mut leader = Leader::with_workers(1, 1);
-    let (request, name, detached_retention_ms) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    let (request, name, detached_retention_ms) =
+        (RequestId(1), "nightly".into(), Some(RETENTION_MS));
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit_in(JOB, 0, 300, policy));

@@ -7,7 +7,7 @@ use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::worker::{ChildCall, Order, RangeEnd};
-use allhands_scheduler::{Action, Event, TaskStatus, OutcomeLocation, State};
+use allhands_scheduler::{Action, Event, OutcomeLocation, State, TaskStatus};
 
 use crate::support::*;
 
@@ -124,7 +124,10 @@ fn cancelling_a_task_does_not_cancel_a_memoized_child_that_another_task_needs() 
     leader.call(1, vec![memo_call(task(0, 0), 0)]);
     leader.call(1, vec![memo_call(task(0, 1), 1)]);
     cancel(&mut leader, task(0, 0));
-    assert!(matches!(leader.state.task_status(one), TaskStatus::Unfinished), "the other parent waits for it");
+    assert!(
+        matches!(leader.state.task_status(one), TaskStatus::Unfinished),
+        "the other parent waits for it"
+    );
     cancel(&mut leader, task(0, 1));
     assert!(!leader.state.batches.contains_key(&other.batch));
     assert!(!leader.state.batches.contains_key(&one.batch), "nobody does");

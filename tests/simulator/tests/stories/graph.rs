@@ -7,7 +7,7 @@ use allhands_common::policy::{Backoff, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
-use allhands_scheduler::{Action, TaskEnd, Event, Explanation, OutcomeLocation, State};
+use allhands_scheduler::{Action, Event, Explanation, OutcomeLocation, State, TaskEnd};
 use bytes::Bytes;
 
 use crate::support::*;
@@ -31,8 +31,15 @@ fn task_starts_only_once_the_result_of_its_dependency_is_committed() {
     let actions = leader.commit();
     let given = full_runs(&actions);
     let [(1, run)] = given.as_slice() else { panic!("{actions:?}") };
-    assert_eq!((run.batch, run.input_outcomes.len(), run.input_outcomes[0].awaited), (batch(1), 1, of(task(0, 0))));
-    let OutcomeLocation::Row { row: 0, .. } = leader.state.locate(run.input_outcomes[0].awaited, None) else { panic!() };
+    assert_eq!(
+        (run.batch, run.input_outcomes.len(), run.input_outcomes[0].awaited),
+        (batch(1), 1, of(task(0, 0)))
+    );
+    let OutcomeLocation::Row { row: 0, .. } =
+        leader.state.locate(run.input_outcomes[0].awaited, None)
+    else {
+        panic!()
+    };
 }
 
 #[test]
@@ -56,7 +63,12 @@ fn dependants_of_a_failed_task_are_skipped_with_an_error_naming_the_failed_task(
 fn task_starts_after_its_dependency_returns_err_unless_it_needs_the_ok_value() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
-    let all = [DependencyKind::Value, DependencyKind::Returned, DependencyKind::End, DependencyKind::Handle];
+    let all = [
+        DependencyKind::Value,
+        DependencyKind::Returned,
+        DependencyKind::End,
+        DependencyKind::Handle,
+    ];
     for (sequence, need) in (1..).zip(all) {
         let given = leader.kept(sequence, 1, &[names(0, task(0, 0), need)]);
         assert_eq!(runs(&given).len(), usize::from(need == DependencyKind::Handle), "{need:?}");
@@ -123,7 +135,10 @@ fn client_cannot_read_the_results_of_another_user() {
     let (session, low_water_mark) = (SessionId([4; 16]), RequestId(0));
     bob(&mut leader, FromClient::Attach { session, low_water_mark, batches: Vec::new() });
     let (request, name, detached_retention_ms) = (RequestId(0), "job".into(), None);
-    bob(&mut leader, FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
+    bob(
+        &mut leader,
+        FromClient::OpenJob { request, program: program(), name, detached_retention_ms },
+    );
     let open = FromClient::OpenBatch {
         batch: batch(77),
         sequence: 0,
@@ -318,7 +333,11 @@ fn task_status_shows_how_the_task_ended() {
     });
     let reason = panic().to_string();
     let to = task(0, 0);
-    let expected =
-        [TaskEnd::Value, TaskEnd::Failed { reason }, TaskEnd::ReturnedError, TaskEnd::Forwarded { to }];
+    let expected = [
+        TaskEnd::Value,
+        TaskEnd::Failed { reason },
+        TaskEnd::ReturnedError,
+        TaskEnd::Forwarded { to },
+    ];
     assert_eq!(explained, expected);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use allhands_agent::{AgentAction, AgentEvent, ExecutorEvent};
 use allhands_common::bulk::Bulk;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind};
+use allhands_common::execution::{Awaited, DependencyKind, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{ExecutorId, JobId, TaskId, Term};
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
@@ -15,7 +15,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::worker::{
-    ChildCall, RangeReport, FromWorker, Order, RangeEnd, Run, WorkerBatch, ToWorker,
+    ChildCall, FromWorker, Order, RangeEnd, RangeReport, Run, ToWorker, WorkerBatch,
 };
 use bytes::Bytes;
 
@@ -130,7 +130,10 @@ fn worker_reports_a_result_only_after_the_child_calls_of_the_task_are_committed(
     hear(&mut worker, outcome(1));
     let mut ended: Vec<_> = reported(&mut worker).into_iter().map(|ended| ended.range).collect();
     assert_eq!(ended, [range(1, 2)], "the first has calls that nobody may have heard of");
-    let opened = |number| Order::SubmitAcknowledged { batch: child(parent, number).batch, attempt: attempt(0) };
+    let opened = |number| Order::SubmitAcknowledged {
+        batch: child(parent, number).batch,
+        attempt: attempt(0),
+    };
     order(&mut worker, 1, 2, vec![opened(0)]);
     assert_eq!(reported(&mut worker), []);
     order(&mut worker, 1, 3, vec![opened(1)]);
@@ -169,8 +172,10 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
         reported(worker).into_iter().map(|ended| ended.range).collect()
     };
     assert_eq!(ended(&mut worker), [range(0, 1)], "the leader takes none whose origin it lacks");
-    let opened =
-        |index| Order::SubmitAcknowledged { batch: child(task(0, index), 0).batch, attempt: attempt(0) };
+    let opened = |index| Order::SubmitAcknowledged {
+        batch: child(task(0, index), 0).batch,
+        attempt: attempt(0),
+    };
     order(&mut worker, 1, 2, vec![opened(2)]);
     assert_eq!(ended(&mut worker), []);
     worker.agent.check().unwrap();
@@ -280,8 +285,11 @@ fn heartbeat_that_lists_many_tasks_is_split_and_reassembled() {
     let inventory = std::mem::take(&mut worker.sent);
     assert!(inventory.len() > 1 && inventory.iter().all(|part| head_bytes(part) < 2 << 20));
     let mut parts = Vec::new();
-    let whole: Vec<_> = inventory.into_iter().filter_map(|part| part.reassemble_inventory(&mut parts)).collect();
-    let [FromWorker::Heartbeat { inventory, .. }] = whole.as_slice() else { panic!("{}", whole.len()) };
+    let whole: Vec<_> =
+        inventory.into_iter().filter_map(|part| part.reassemble_inventory(&mut parts)).collect();
+    let [FromWorker::Heartbeat { inventory, .. }] = whole.as_slice() else {
+        panic!("{}", whole.len())
+    };
     assert_eq!((inventory.len(), parts.len()), (TASKS as usize, 0));
 }
 
@@ -460,13 +468,16 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
     block(&mut worker, parent);
-    let response = OutcomeReply { awaited: of(child(parent, 0)), first: 0, outcome: Bytes::new().into() };
+    let response =
+        OutcomeReply { awaited: of(child(parent, 0)), first: 0, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 1, 2, vec![give("ann", &response)]);
     assert_eq!(worker.other, [], "it is about an earlier try");
     let opened = Order::SubmitAcknowledged { batch: child(parent, 0).batch, attempt: attempt(0) };
     order(&mut worker, 1, 3, vec![opened, give("ann", &response)]);
-    assert!(worker.other.contains(&AgentAction::DeliverOutcome { executor: EXECUTOR, given: response }));
+    assert!(
+        worker.other.contains(&AgentAction::DeliverOutcome { executor: EXECUTOR, given: response })
+    );
 }
 
 /// A worker of two slots that has this as well; it runs the tasks of batch 0, one after the other, as attempt 0.
@@ -602,10 +613,12 @@ fn heartbeats_list_many_blocked_tasks_only_when_the_leader_may_not_know_them() {
         hear(&mut worker, ExecutorEvent::Finished { attempt });
     }
     (1..20).for_each(|seconds| tell(&mut worker, seconds, ToWorker::Reader(ToReader::Allow)));
-    let is_short = |it: &_| matches!(it, FromWorker::ShortHeartbeat { running, .. } if running.is_empty());
+    let is_short =
+        |it: &_| matches!(it, FromWorker::ShortHeartbeat { running, .. } if running.is_empty());
     assert!(worker.sent.iter().any(is_short), "{:?}", worker.sent);
 
     tell(&mut worker, 20, ToWorker::WantInventory);
-    let is_whole = |it: &_| matches!(it, FromWorker::Heartbeat { inventory, .. } if inventory.len() == 20);
+    let is_whole =
+        |it: &_| matches!(it, FromWorker::Heartbeat { inventory, .. } if inventory.len() == 20);
     assert!(worker.sent.iter().any(is_whole), "{:?}", worker.sent);
 }

@@ -9,7 +9,7 @@ use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Order, RangeEnd};
-use allhands_scheduler::{Action, Event, TaskStatus, OutcomeLocation};
+use allhands_scheduler::{Action, Event, OutcomeLocation, TaskStatus};
 use bytes::Bytes;
 
 use crate::support::*;
@@ -250,7 +250,8 @@ fn detached_child_task_is_cancelled_with_its_job_but_not_with_its_parent() {
     leader.call(1, vec![detached, call(parent, attempt(0), 1)]);
     leader.client(FromClient::CancelTasks { batch: parent.batch, range: range(0, 1) });
     let statuses = |leader: &Leader| {
-        [0, 1].map(|number| leader.state.task_status(child(parent, number)) == TaskStatus::Unfinished)
+        [0, 1]
+            .map(|number| leader.state.task_status(child(parent, number)) == TaskStatus::Unfinished)
     };
     assert_eq!(statuses(&leader), [true, false]);
     leader.client(FromClient::CancelJob { job: JobId(0), reason: "enough".into() });
@@ -263,8 +264,9 @@ fn task_can_cancel_its_group_and_its_job() {
     let policy = Policy { group: Some("late".into()), ..Policy::default() };
     leader.keep(1, 1, true, &[], policy);
     leader.kept(2, 1, &[]);
-    let is_open =
-        |leader: &Leader, sequence| leader.state.task_status(task(sequence, 0)) == TaskStatus::Unfinished;
+    let is_open = |leader: &Leader, sequence| {
+        leader.state.task_status(task(sequence, 0)) == TaskStatus::Unfinished
+    };
     let mut cancel = |group: Option<&str>| {
         let (job, group, reason) = (JobId(0), group.map(Into::into), "enough".into());
         leader.worker(1, FromWorker::CancelJob { job, group, reason });
@@ -320,7 +322,9 @@ fn task_cannot_read_the_results_of_another_user() {
     assert_eq!(responses(&leader.worker(1, poll.clone())), refused);
     assert_eq!(responses(&leader.done(1, attempt(0), anns)), [], "she does not wait for it");
     assert_eq!(responses(&leader.worker(1, poll)), refused);
-    let OutcomeLocation::Failed(failed) = leader.state.locate(of(anns), Some("eve")) else { panic!() };
+    let OutcomeLocation::Failed(failed) = leader.state.locate(of(anns), Some("eve")) else {
+        panic!()
+    };
     assert!(failed.cause.to_string().contains("another identity"), "{}", failed.cause);
 }
 

@@ -67,7 +67,10 @@ fn dependent_tasks_that_a_worker_hands_back_wait_for_their_dependency_again() {
     let given = leader.end(1, first, 1, range(1, 2), other);
     assert_eq!(given_out(&given), [(batch(1), range(2, 4), attempt(2))]);
     let [(_, run)] = &full_runs(&given)[..] else { panic!() };
-    assert_eq!(run.input_outcomes.iter().map(|given| given.awaited).collect::<Vec<_>>(), [of(task(1, 1))]);
+    assert_eq!(
+        run.input_outcomes.iter().map(|given| given.awaited).collect::<Vec<_>>(),
+        [of(task(1, 1))]
+    );
 }
 
 #[test]
@@ -134,7 +137,8 @@ fn task_is_dispatched_with_its_dependency_only_if_its_other_dependencies_are_don
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));
-    let named = [value(1, task(1, 0)), value(2, task(1, 1)), names(2, task(0, 1), DependencyKind::End)];
+    let named =
+        [value(1, task(1, 0)), value(2, task(1, 1)), names(2, task(0, 1), DependencyKind::End)];
     let given = leader.kept(1, 3, &named);
     assert_eq!(given_out(&given), [(batch(1), range(0, 2), attempt(2))]);
 }

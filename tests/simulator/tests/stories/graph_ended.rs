@@ -4,7 +4,7 @@ use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::{BatchId, JobId, SegmentId, TaskId};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::RangeEnd;
-use allhands_scheduler::{Command, TaskEnd, Explanation, TaskStatus, OutcomeLocation, State};
+use allhands_scheduler::{Command, Explanation, OutcomeLocation, State, TaskEnd, TaskStatus};
 
 use crate::support::*;
 
@@ -49,7 +49,10 @@ fn leader_compacts_the_records_of_finished_child_calls_but_keeps_their_results()
     let located = leader.state.locate(Awaited::segment(calls[0].batch, 0), None);
     let segment = segment_of(&leader, calls[0]);
     assert_eq!(located, OutcomeLocation::Rows { segment, rows: range(0, 1), first: 0 });
-    assert_eq!(leader.state.task_status(Awaited::segment(calls[0].batch, 1).task), TaskStatus::Unknown);
+    assert_eq!(
+        leader.state.task_status(Awaited::segment(calls[0].batch, 1).task),
+        TaskStatus::Unknown
+    );
     let job = leader.dispatcher.job(&leader.state, JobId(0)).unwrap();
     assert_eq!((job.summary.tasks, job.summary.ended, job.omitted), (4, 3, 2));
     assert_eq!(gives(&leader.tell(1, attempt(0), parent, blocked(&[calls[0]]))), [(1, calls[0])]);
@@ -70,8 +73,15 @@ fn finished_child_calls_are_removed_with_their_parent_unless_referenced() {
     leader.kept(1, 1, &[named]);
     let value = segment_of(&leader, calls[0]);
     leader.done(1, attempt(0), parent);
-    assert_eq!(leader.state.task_status(calls[0]), TaskStatus::Value, "an unfinished task names it");
-    assert_eq!([calls[1], calls[2]].map(|call| leader.state.task_status(call)), [TaskStatus::Unknown; 2]);
+    assert_eq!(
+        leader.state.task_status(calls[0]),
+        TaskStatus::Value,
+        "an unfinished task names it"
+    );
+    assert_eq!(
+        [calls[1], calls[2]].map(|call| leader.state.task_status(call)),
+        [TaskStatus::Unknown; 2]
+    );
     leader.client(FromClient::CancelTasks { batch: batch(1), range: range(0, 1) });
     assert_eq!(leader.state.task_status(calls[0]), TaskStatus::Unknown);
     assert!(!leader.segments.contains_key(&value), "its value went with it");
@@ -85,7 +95,10 @@ fn finished_child_calls_survive_a_snapshot_and_are_removed_when_the_session_clos
     assert_eq!(successor.state.task_status(calls[0]), TaskStatus::Value);
     leader = successor;
     leader.apply(vec![Command::CloseSession { session: SESSION }]);
-    assert_eq!([parent, calls[0]].map(|task| leader.state.task_status(task)), [TaskStatus::Unknown; 2]);
+    assert_eq!(
+        [parent, calls[0]].map(|task| leader.state.task_status(task)),
+        [TaskStatus::Unknown; 2]
+    );
     let left: Vec<BatchId> = leader.state.batches.keys().copied().collect();
     assert_eq!((left, leader.segments.len()), (vec![], 0));
 }

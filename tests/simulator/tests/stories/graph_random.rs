@@ -46,7 +46,11 @@ type Names = Vec<(u32, u32, DependencyKind)>;
 
 fn story() -> impl Strategy<Value = (u32, Names, Vec<Step>)> {
     (2u32..7).prop_flat_map(|tasks| {
-        let needs = prop::sample::select(vec![DependencyKind::Value, DependencyKind::Returned, DependencyKind::End]);
+        let needs = prop::sample::select(vec![
+            DependencyKind::Value,
+            DependencyKind::Returned,
+            DependencyKind::End,
+        ]);
         let names = prop::collection::vec((0..tasks, 0..tasks, needs), 0..6);
         (Just(tasks), names, prop::collection::vec(step(tasks), 0..14))
     })

@@ -53,7 +53,12 @@ fn bereaved() -> Leader {
     let (session, request) = (SessionId([8; 16]), RequestId(0));
     let mut other = |message| leader.step(Event::Client { session, owner: "ann".into(), message });
     other(FromClient::Attach { session, low_water_mark: request, batches: Vec::new() });
-    other(FromClient::OpenJob { request, program: program(), name: "j".into(), detached_retention_ms: None });
+    other(FromClient::OpenJob {
+        request,
+        program: program(),
+        name: "j".into(),
+        detached_retention_ms: None,
+    });
     other(FromClient::OpenBatch {
         batch: batch(9),
         sequence: 0,

@@ -414,7 +414,11 @@ fn worker_is_told_the_earliest_deadline_of_the_tasks_it_is_assigned() {
     assert_eq!(given[0].1.deadlines, [(0, 5001)]);
     leader.finish(1, attempt(0), 0, range(0, 2));
     let own = Policy { task_deadline_ms: Some(1000), ..policy };
-    assert_eq!(full_runs(&leader.submit(1, 2, own))[0].1.deadlines, [(0, 1001)], "the first of both");
+    assert_eq!(
+        full_runs(&leader.submit(1, 2, own))[0].1.deadlines,
+        [(0, 1001)],
+        "the first of both"
+    );
     leader.finish(1, attempt(1), 1, range(0, 2));
     let given = full_runs(&leader.submit(2, 2, Policy::default()));
     assert!(given[0].1.deadlines.is_empty());

@@ -6,7 +6,7 @@ use allhands_common::id::{ExecutorId, JobId, Term};
 use allhands_common::options::Isolation;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, WorkerBatch, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, ToWorker, WorkerBatch};
 use bytes::Bytes;
 
 use crate::support::*;

@@ -66,7 +66,12 @@ fn program_waits_for_a_pool_with_its_processor_and_starts_no_other() {
     let platform = Platform { arch: "aarch64".into(), os: "linux".into(), glibc: None };
     let foreign = Program { id: ProgramId([8; 32]), platform, ..program() };
     let (request, name) = (RequestId(1), "job".into());
-    leader.client(FromClient::OpenJob { request, program: foreign, name, detached_retention_ms: None });
+    leader.client(FromClient::OpenJob {
+        request,
+        program: foreign,
+        name,
+        detached_retention_ms: None,
+    });
     leader.submit_in(JobId(1), 0, 1, Policy::default());
     let workers = ["x86_64", "aarch64"].map(|arch| {
         leader.dispatcher.demand(leader.now, &leader.state, &Resources::cpus(1), Some(arch)).workers

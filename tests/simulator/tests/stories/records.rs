@@ -8,14 +8,17 @@ use allhands_common::policy::{Backoff, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
-use allhands_common::wire::record::{EndReason, Moment, PAUSES_MAX, Page, STRETCH_EDGES_MAX, Stretch};
+use allhands_common::wire::record::{
+    EndReason, Moment, PAUSES_MAX, Page, STRETCH_EDGES_MAX, Stretch,
+};
 use allhands_common::wire::worker::{InventoryEntry, RangeEnd};
 
 use crate::support::*;
 
 /// All pages of a job's record as one.
 fn record_of(leader: &Leader, job: u64) -> Page {
-    let ask = |from| leader.dispatcher.record_page(leader.now, &leader.state, JobId(job), from).unwrap();
+    let ask =
+        |from| leader.dispatcher.record_page(leader.now, &leader.state, JobId(job), from).unwrap();
     let mut all = ask(0);
     while let Some(from) = all.next {
         let page = ask(from);
@@ -260,7 +263,10 @@ fn timeline_has_tasks_that_are_cancelled_in_the_entry_that_ends_their_batch() {
     leader.commit();
     assert_eq!(
         ranges(&record(&leader).stretches),
-        [(batch(0), range(0, 1), Some(EndReason::Ran)), (batch(0), range(1, 2), Some(EndReason::NotRun))]
+        [
+            (batch(0), range(0, 1), Some(EndReason::Ran)),
+            (batch(0), range(1, 2), Some(EndReason::NotRun))
+        ]
     );
 }
 
@@ -287,7 +293,12 @@ fn timeline_outlives_its_job_and_is_bounded() {
     assert_eq!((page.dropped_stretches, page.stretches.len()), (904, 4096));
     assert_eq!((first, page.stretches.last().unwrap().range), (range(904, 905), range(4999, 5000)));
     assert!(
-        leader.dispatcher.record_page(leader.now, &leader.state, JobId(0), 0).unwrap().next.is_some()
+        leader
+            .dispatcher
+            .record_page(leader.now, &leader.state, JobId(0), 0)
+            .unwrap()
+            .next
+            .is_some()
     );
 
     leader.client(FromClient::Acknowledge(vec![(batch(0), DONE_WITH_BATCH)]));

@@ -6,7 +6,7 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::worker::RangeEnd;
-use allhands_scheduler::{RerunReason, Command, Effect, Entry, State};
+use allhands_scheduler::{Command, Effect, Entry, RerunReason, State};
 use proptest::prelude::*;
 
 use crate::support::*;
@@ -30,7 +30,8 @@ fn command() -> impl Strategy<Value = Command> {
             1 => child(task(1, first), 0),
             _ => task(u32::from(detail % 3), u32::from(detail) % 6),
         };
-        let need = [DependencyKind::Value, DependencyKind::End, DependencyKind::Handle][usize::from(detail % 3)];
+        let need = [DependencyKind::Value, DependencyKind::End, DependencyKind::Handle]
+            [usize::from(detail % 3)];
         let named = |from: u32| {
             let some = if detail > 100 { vec![names(from, on, need)] } else { Vec::new() };
             some.into_iter().filter(|_| keeps_outcomes).collect::<Vec<_>>()

@@ -9,7 +9,7 @@ use allhands_common::segment::{RESIDENT, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::resident::Value;
 use allhands_common::wire::worker::FromWorker;
-use allhands_scheduler::{Action, Command, ValueLocation, State};
+use allhands_scheduler::{Action, Command, State, ValueLocation};
 
 use crate::support::*;
 
@@ -29,7 +29,8 @@ fn make(leader: &mut Leader, replicas: [u8; 2]) -> Vec<Action> {
 }
 
 fn make_on(leader: &mut Leader, worker: u64, id: ValueId, replicas: [u8; 2]) -> Vec<Action> {
-    let replicas = replicas.map(|id| Replica { worker: WorkerId(id.into()), boot: BootId([1; 16]) });
+    let replicas =
+        replicas.map(|id| Replica { worker: WorkerId(id.into()), boot: BootId([1; 16]) });
     let resident = Resident { id, bytes: 1_000_000, replicas };
     let segment = SegmentBuilder::repeated(0, RESIDENT, &[&resident.to_bytes()], 1);
     leader.tell(worker, id.attempt, id.task, ran(segment, range(0, 1)))
@@ -80,7 +81,9 @@ fn new_leader_has_the_last_copy_of_a_value_stored() {
     let asked = Action::WantValues { worker: WorkerId(2), ids: vec![first_value()] };
     assert!(actions.contains(&asked), "{actions:?}");
     leader.worker(2, FromWorker::Value(Value::new(first_value(), Some("bytes".into()))));
-    let Some(ValueLocation::Stored(_, segment)) = leader.state.value_locations().next() else { panic!() };
+    let Some(ValueLocation::Stored(_, segment)) = leader.state.value_locations().next() else {
+        panic!()
+    };
     assert_eq!(leader.segments[segment], "bytes");
 }
 

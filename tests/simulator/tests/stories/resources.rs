@@ -111,7 +111,8 @@ fn new_leader_requeues_an_unstarted_task_if_its_gpu_is_also_given_to_a_running_t
     let mut leader = gpus(1);
     leader.submit(0, 2, gpu());
     let mut leader = leader.succeed();
-    let waits = InventoryEntry { running: false, ..held(attempt(0), batch(0), &[range(0, 1)], &[]) };
+    let waits =
+        InventoryEntry { running: false, ..held(attempt(0), batch(0), &[range(0, 1)], &[]) };
     let runs = held(attempt(1), batch(0), &[range(1, 2)], &[]);
     let with_gpu = Resources::cpus(4).with("gpu", 1);
     let actions = leader.register(1, with_gpu, vec![waits, runs]);

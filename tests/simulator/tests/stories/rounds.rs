@@ -5,7 +5,7 @@ use allhands_common::function::FunctionName;
 use allhands_common::id::JobId;
 use allhands_common::policy::{Backoff, Policy};
 use allhands_common::resources::Resources;
-use allhands_common::segment::{RUN_AGAIN, ERROR_NO_RETRY, FAILED_NO_RETRY, SegmentBuilder};
+use allhands_common::segment::{ERROR_NO_RETRY, FAILED_NO_RETRY, RUN_AGAIN, SegmentBuilder};
 use allhands_common::wire::record::EndReason;
 use allhands_common::wire::worker::{Order, RangeEnd};
 

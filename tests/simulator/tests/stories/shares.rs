@@ -18,7 +18,12 @@ fn bob_submits(leader: &mut Leader, job: JobId) -> Vec<Action> {
     let (session, low_water_mark, name) = (SessionId([99; 16]), RequestId(0), "short".into());
     let messages = [
         FromClient::Attach { session, low_water_mark, batches: Vec::new() },
-        FromClient::OpenJob { request: low_water_mark, program: program(), name, detached_retention_ms: None },
+        FromClient::OpenJob {
+            request: low_water_mark,
+            program: program(),
+            name,
+            detached_retention_ms: None,
+        },
         FromClient::OpenBatch {
             batch: OF_BOB,
             sequence: 0,

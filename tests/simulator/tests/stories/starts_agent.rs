@@ -9,7 +9,7 @@ use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::Measurement;
-use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, WorkerBatch, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, ToWorker, WorkerBatch};
 use bytes::Bytes;
 
 use crate::support::*;

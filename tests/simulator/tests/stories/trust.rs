@@ -3,7 +3,7 @@
 use allhands_common::id::{LogIndex, TokenId};
 use allhands_common::role::Role;
 use allhands_common::time::ClusterTime;
-use allhands_common::trust::{TrustChange, IssuedIdentity, Serial, Token, TrustError, UnixSeconds};
+use allhands_common::trust::{IssuedIdentity, Serial, Token, TrustChange, TrustError, UnixSeconds};
 use allhands_scheduler::{Command, Effect, Entry, State};
 
 use crate::support::SESSION;
@@ -39,7 +39,11 @@ impl Log {
     }
 
     fn issue(&mut self, name: &str, serial: &str, role: Role, at: u64) -> Result<(), TrustError> {
-        let issued = IssuedIdentity { role, serial: Serial(serial.into()), expires_at: UnixSeconds(at + 1_000) };
+        let issued = IssuedIdentity {
+            role,
+            serial: Serial(serial.into()),
+            expires_at: UnixSeconds(at + 1_000),
+        };
         self.change(TrustChange::Issue { id: ID, name: name.into(), issued, at: UnixSeconds(at) })
     }
 

@@ -52,7 +52,8 @@ impl Gathered {
 
     /// Its outcomes, with neighbours joined.
     pub(super) fn joined(self) -> Vec<UnacknowledgedOutcomes> {
-        let parts: Vec<UnacknowledgedOutcomes> = self.parts.into_iter().map(|(_, unacknowledged)| unacknowledged).collect();
+        let parts: Vec<UnacknowledgedOutcomes> =
+            self.parts.into_iter().map(|(_, unacknowledged)| unacknowledged).collect();
         let bytes_max = (DIRECT_BYTES_MIN * self.width as usize).min(SEGMENT_BYTES_TARGET);
         let mut bytes = 0;
         let neighbours = parts.chunk_by(|earlier, later| {
@@ -76,6 +77,10 @@ fn join(neighbours: &[UnacknowledgedOutcomes]) -> Option<UnacknowledgedOutcomes>
         range: TaskRange::new(first.range.start, last.range.end),
         segment: Segment::concat(neighbours.iter().map(|unacknowledged| &unacknowledged.segment))?,
         run_us: neighbours.iter().map(|unacknowledged| unacknowledged.run_us).sum(),
-        dependencies: neighbours.iter().flat_map(|unacknowledged| &unacknowledged.dependencies).copied().collect(),
+        dependencies: neighbours
+            .iter()
+            .flat_map(|unacknowledged| &unacknowledged.dependencies)
+            .copied()
+            .collect(),
     })
 }

@@ -12,7 +12,7 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::violation::Violation;
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::note::Note;
-use allhands_common::wire::worker::{RangeReport, FromWorker};
+use allhands_common::wire::worker::{FromWorker, RangeReport};
 
 use super::gathered::Gathered;
 use crate::AgentAction;

@@ -8,7 +8,7 @@ use core::time::Duration;
 
 use allhands_common::id::{AttemptId, BootId, JobId, TaskId, WorkerId};
 use allhands_common::limit::DIRECT_BYTES_MIN;
-use allhands_common::resident::fetch::{Reachability, FetchAction};
+use allhands_common::resident::fetch::{FetchAction, Reachability};
 use allhands_common::resident::{Replica, Resident, ValueId, rewrite};
 use allhands_common::segment::{DONE, RESIDENT, Segment};
 use allhands_common::sorted::SortedMap;
@@ -74,7 +74,8 @@ impl Copies {
 
     pub(crate) fn set_partner(&mut self, now: Instant, job: JobId, worker: Option<WorkerId>) {
         for (_, queue) in self.0.iter_mut().filter(|(of, _)| of.job == job) {
-            queue.partner = worker.map_or(Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL), Partner::Assigned);
+            queue.partner = worker
+                .map_or(Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL), Partner::Assigned);
         }
     }
 
@@ -109,9 +110,14 @@ impl Copies {
 
 impl Agent {
     /// Queues outcomes that have values to copy, or that must not overtake queued ones. Returns the outcomes if they need not wait.
-    pub(crate) fn queue_for_copying(&mut self, attempt: AttemptId, outcomes: UnacknowledgedOutcomes) -> Option<UnacknowledgedOutcomes> {
+    pub(crate) fn queue_for_copying(
+        &mut self,
+        attempt: AttemptId,
+        outcomes: UnacknowledgedOutcomes,
+    ) -> Option<UnacknowledgedOutcomes> {
         let shared = self.batches.get(&outcomes.batch).map(|batch| &batch.shared);
-        let Some(shared) = shared.filter(|it| it.keeps_outcomes && it.spec.policy.may_bypass_log()) else {
+        let Some(shared) = shared.filter(|it| it.keeps_outcomes && it.spec.policy.may_bypass_log())
+        else {
             return Some(outcomes);
         };
         let may_copy = self.residents.is_allowed && outcomes.segment.len() >= DIRECT_BYTES_MIN;
@@ -121,7 +127,13 @@ impl Agent {
             return Some(outcomes);
         }
         let of = JobClient { job: shared.job, owner: shared.owner.clone() };
-        let waiting = PendingCopy { attempt, outcomes, pending_responses: values.len(), values, sent_to: None };
+        let waiting = PendingCopy {
+            attempt,
+            outcomes,
+            pending_responses: values.len(),
+            values,
+            sent_to: None,
+        };
         copies.0.entry(of).or_default().waiting.push_back(waiting);
         None
     }
@@ -233,13 +245,17 @@ const fn id_of(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes, row: u32) 
 }
 
 /// The values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or files stay in the log, where others find those references.
-fn large_values(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
+fn large_values(
+    attempt: AttemptId,
+    outcomes: &UnacknowledgedOutcomes,
+) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
     let Ok(segment) = Segment::parse(outcomes.segment.clone()) else { return SortedMap::new() };
     let large = (0..segment.tasks()).filter_map(|row| {
         let mut value = [&[][..]];
         let is_large =
             segment.row(row, &mut value)? == (DONE, 1) && value[0].len() >= DIRECT_BYTES_MIN;
-        is_large.then(|| (id_of(attempt, outcomes, row), (outcomes.segment.slice_ref(value[0]), None)))
+        is_large
+            .then(|| (id_of(attempt, outcomes, row), (outcomes.segment.slice_ref(value[0]), None)))
     });
     large.collect()
 }

@@ -62,7 +62,12 @@ impl Agent {
         self.supply(Receiver::Requesters(given.awaited, owner), alloc::vec![given], out);
     }
 
-    fn supply(&mut self, receiver: Receiver, outcomes: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
+    fn supply(
+        &mut self,
+        receiver: Receiver,
+        outcomes: Vec<OutcomeReply>,
+        out: &mut Vec<AgentAction>,
+    ) {
         let all = outcomes.iter().flat_map(|given| Resident::all_in(&given.outcome.bytes));
         let residents: Vec<Resident> = all.collect();
         if residents.is_empty() {
@@ -125,7 +130,12 @@ impl Agent {
         self.deliver_inputs(receiver, outcomes, out);
     }
 
-    fn deliver_inputs(&mut self, receiver: Receiver, given: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
+    fn deliver_inputs(
+        &mut self,
+        receiver: Receiver,
+        given: Vec<OutcomeReply>,
+        out: &mut Vec<AgentAction>,
+    ) {
         match receiver {
             Receiver::Attempt(id) => {
                 if let Some(attempt) = self.attempts.get_mut(&id) {

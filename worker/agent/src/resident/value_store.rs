@@ -35,7 +35,10 @@ pub(crate) struct ValueStore {
 impl ValueStore {
     pub(super) fn new(memory_bytes: u64) -> Self {
         let capacity_bytes = (memory_bytes / MEMORY_DIVISOR).max(CAPACITY_BYTES_MIN);
-        Self { capacity_bytes: usize::try_from(capacity_bytes).unwrap_or(usize::MAX), ..Self::default() }
+        Self {
+            capacity_bytes: usize::try_from(capacity_bytes).unwrap_or(usize::MAX),
+            ..Self::default()
+        }
     }
 
     pub(super) const fn bytes(&self) -> usize {
@@ -101,7 +104,8 @@ impl ValueStore {
     }
 
     pub(super) fn leader_changed(&mut self) {
-        self.unreported_batches = self.kept.keys().chain(self.fetched.keys()).map(|id| id.task.batch).collect();
+        self.unreported_batches =
+            self.kept.keys().chain(self.fetched.keys()).map(|id| id.task.batch).collect();
     }
 
     pub(super) fn take_unreported_batches(&mut self) -> Vec<BatchId> {

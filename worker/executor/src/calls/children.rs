@@ -15,8 +15,8 @@ use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, CallSegment, DEPENDENCY_BYTES};
-use allhands_common::codec;
 use allhands_common::batch_end::BatchEnd;
+use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Failed;
 use allhands_common::id::BatchId;
@@ -127,12 +127,15 @@ impl Children {
             )));
         }
         let called = CallBatch { call_number, spec, context, cut, arrays };
-        let (batch, call) = tasks::submit(called).map_err(|why| BatchEnd::InTask(why.to_string()))?;
+        let (batch, call) =
+            tasks::submit(called).map_err(|why| BatchEnd::InTask(why.to_string()))?;
         let mut state = self.state();
         state.call_number = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
         (calls.submitted, calls.open_batches) = (range.end, calls.open_batches + 1);
-        state.open.insert(batch, Child { part, range, remaining: tasks, next_segment: 0, request: None });
+        state
+            .open
+            .insert(batch, Child { part, range, remaining: tasks, next_segment: 0, request: None });
         drop(state);
         self.inbox.commit(part, tasks);
         Ok(())
@@ -240,7 +243,8 @@ impl Carrier for Children {
         if let Some((spec, context)) = open {
             let (submitted, open_batches, sealed, ended) = (0, 0, false, false);
             let started_at = Instant::now();
-            let opened = PartCalls { spec, context, started_at, submitted, open_batches, sealed, ended };
+            let opened =
+                PartCalls { spec, context, started_at, submitted, open_batches, sealed, ended };
             self.state().parts.insert(part, opened);
         }
         if cancel.is_some() {

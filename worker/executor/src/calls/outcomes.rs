@@ -8,15 +8,17 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
 use allhands_calls::arrays::mapping;
-use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{OutcomeSource, FetchedValue, Promise, ResultReference, Settled, outcome_of};
+use allhands_calls::promise::wait_cell::Waiter;
+use allhands_calls::promise::{
+    FetchedValue, OutcomeSource, Promise, ResultReference, Settled, outcome_of,
+};
 
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::TaskId;
 use allhands_common::range::TaskRange;
 
-use super::{YIELD_TIME, Worker, prefetch};
+use super::{Worker, YIELD_TIME, prefetch};
 use crate::tasks::{self, TaskCallError};
 
 impl OutcomeSource for Worker {
@@ -44,7 +46,9 @@ impl OutcomeSource for Worker {
         // The worker puts resident values into the outcomes that it gives.
         let reference = match reference {
             ResultReference::Blob(blob) => blob,
-            ResultReference::Resident(resident) => return promise.put_large(Err(resident.lost_message())),
+            ResultReference::Resident(resident) => {
+                return promise.put_large(Err(resident.lost_message()));
+            }
         };
         let lent = mapping::map_blob(reference).map(FetchedValue::Lent);
         promise.put_large(lent.map_err(|cause| cause.to_string()));

@@ -58,8 +58,9 @@ pub(super) fn record(promise: &Arc<Promise>) {
 pub(super) fn before_wait(on: &[Awaited]) {
     let [on] = on else { return };
     let next = with_open(|open| {
-        let is_it =
-            |promise: &Weak<Promise>| promise.upgrade().is_some_and(|promise| promise.awaited() == *on);
+        let is_it = |promise: &Weak<Promise>| {
+            promise.upgrade().is_some_and(|promise| promise.awaited() == *on)
+        };
         let Some(at) = open.iter().take(PREFETCH_MAX).position(is_it) else { return Vec::new() };
         // Earlier calls are not being read in order.
         open.drain(..at);

@@ -11,19 +11,19 @@ use allhands_common::codec::{self, EncodeError};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
-use allhands_common::result_refs::{RESULT_REFS_MAX, ResultRefs};
 use allhands_common::outputs::Outputs;
+use allhands_common::result_refs::{RESULT_REFS_MAX, ResultRefs};
 use allhands_common::segment::{
-    RUN_AGAIN, ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, STORED,
+    ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, STORED,
     Segment, split_argument_tag,
 };
 use allhands_common::wire::executor::BatchData;
 
-use super::stand_ins::{ResolvedArguments, InputOutcomes};
+use super::stand_ins::{InputOutcomes, ResolvedArguments};
 use super::tasks;
-use crate::program::{self, FutureConstructor, CallFn, CallStatus, Callable, Codec};
+use crate::program::{self, CallFn, CallStatus, Callable, Codec, FutureConstructor};
 use crate::workspace::OutputArchive;
-use crate::{predicates, panics};
+use crate::{panics, predicates};
 
 /// The largest encoded result, in bytes, that can go through the log: an outcome segment of one task must fit an entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
@@ -61,7 +61,8 @@ impl Functions {
         let find_call = |name, label| find(name, label).map(Callable::call);
         let found = common.functions.iter().map(|function| find(function.name, &function.label));
         let found: Vec<_> = found.collect();
-        let begin: Vec<_> = found.iter().map(|found| found.as_ref().ok()?.future_constructor()).collect();
+        let begin: Vec<_> =
+            found.iter().map(|found| found.as_ref().ok()?.future_constructor()).collect();
         let any_begins = begin.iter().any(Option::is_some);
         Self {
             callables: (found.iter().zip(&common.functions))
@@ -87,14 +88,21 @@ impl Functions {
     }
 
     /// Formats the `row`-th call of `segment` for display. Returns `None` if its arguments exceed `bytes_max`.
-    pub(super) fn format_call(&self, segment: &Segment, row: u32, bytes_max: usize) -> Option<String> {
+    pub(super) fn format_call(
+        &self,
+        segment: &Segment,
+        row: u32,
+        bytes_max: usize,
+    ) -> Option<String> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
         let (function, stand_ins) = split_argument_tag(tag);
         let (callable, label) = self.callables.get(usize::from(function))?.as_ref()?;
         let codec = Codec::from_byte(segment.codec())?;
         let bytes: usize = strings.iter().map(|string| string.len()).sum();
-        let text = || panics::catch(|| callable.format_arguments(codec, &strings[..arity], stand_ins)).ok();
+        let text = || {
+            panics::catch(|| callable.format_arguments(codec, &strings[..arity], stand_ins)).ok()
+        };
         Some(format!("{label}{}", (bytes <= bytes_max).then(text)??))
     }
 
@@ -262,7 +270,9 @@ pub(super) fn build_outcome(
             out.clear();
             RUN_AGAIN
         }
-        Ok(CallStatus::Done) if out.len() > INLINE_RESULT_BYTES_MAX => store_result(identity, out, names),
+        Ok(CallStatus::Done) if out.len() > INLINE_RESULT_BYTES_MAX => {
+            store_result(identity, out, names)
+        }
         Ok(CallStatus::Done) => DONE,
         Ok(CallStatus::Stored) => stored_tag(identity, names),
         Ok(CallStatus::Failed) if out.len() <= RESULT_BYTES_MAX => FAILED,

@@ -20,8 +20,8 @@ use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 
 use super::call::{self, AsyncCall, Completion};
-use super::stand_ins::ResolvedArguments;
 use super::lanes::ActiveLoad;
+use super::stand_ins::ResolvedArguments;
 use super::tasks::{CurrentTask, Handle, TaskCallError};
 use super::threads::Executor;
 use super::waiters::WaitId;
@@ -86,7 +86,11 @@ fn build_outcome(
 }
 
 impl FutureTask {
-    fn new(current: &CurrentTask, call: AsyncCall<'_>, executor: &Arc<Executor>) -> Result<Self, Cause> {
+    fn new(
+        current: &CurrentTask,
+        call: AsyncCall<'_>,
+        executor: &Arc<Executor>,
+    ) -> Result<Self, Cause> {
         let AsyncCall { constructor, codec, strings, arity, stand_ins } = call;
         let filled = match stand_ins {
             0 => None,

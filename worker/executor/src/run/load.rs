@@ -13,18 +13,18 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
-    RUN_AGAIN, ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, Segment,
+    ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RUN_AGAIN, Segment,
     is_value,
 };
-use allhands_common::wire::executor::{self, StartedTaskRef, FromExecutor};
+use allhands_common::wire::executor::{self, FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_store::spool;
 use bytes::Bytes;
 
 use super::call::{self, Completion, Functions, Identity};
-use super::stand_ins::InputOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
+use super::stand_ins::InputOutcomes;
 use super::tasks::CurrentTask;
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome, Urgency};
@@ -161,7 +161,11 @@ impl Load {
             segments,
             inputs: InputOutcomes::new(load.input_outcomes),
             earlier_tries: load.previous_tries,
-            deadlines: load.deadlines.into_iter().map(|(from, ms)| (from, instant_after(ms))).collect(),
+            deadlines: load
+                .deadlines
+                .into_iter()
+                .map(|(from, ms)| (from, instant_after(ms)))
+                .collect(),
             errors: AtomicU32::new(0),
         })
     }
@@ -224,7 +228,9 @@ impl Load {
         let segment = self.segments.iter().find(|(tasks, _)| tasks.contains(place));
         let noted = last_error::take_failed_call();
         let call = segment.filter(|_| self.should_format_errors()).and_then(|(tasks, segment)| {
-            noted.or_else(|| self.batch.functions.format_call(segment, place - tasks.start, usize::MAX))
+            noted.or_else(|| {
+                self.batch.functions.format_call(segment, place - tasks.start, usize::MAX)
+            })
         });
         self.errors.fetch_add(1, Ordering::Relaxed);
         last_error::set_wanted(self.should_format_errors());
@@ -242,9 +248,17 @@ impl Load {
 
     /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is reached.
     #[cold]
-    fn describe(&self, task: StartedTaskRef, segment: &Segment, row: u32, executor: &Executor) -> bool {
+    fn describe(
+        &self,
+        task: StartedTaskRef,
+        segment: &Segment,
+        row: u32,
+        executor: &Executor,
+    ) -> bool {
         let may = executor.rate_limit.take(Instant::now());
-        if may && let Some(text) = self.batch.functions.format_call(segment, row, DESCRIBED_BYTES_MAX) {
+        if may
+            && let Some(text) = self.batch.functions.format_call(segment, row, DESCRIBED_BYTES_MAX)
+        {
             executor.outcomes.send_message(FromExecutor::TaskStarted { task, text });
         }
         may
@@ -340,7 +354,13 @@ impl Load {
                 let (taken, limit) = executor.cell.taken(self.sequence);
                 if is_due || taken >= limit || workspace.is_due() {
                     let outcome = (&mut ended, &mut *out, &mut names);
-                    self.end_task_in_workspace(workspace, current, outcome, taken >= limit, executor);
+                    self.end_task_in_workspace(
+                        workspace,
+                        current,
+                        outcome,
+                        taken >= limit,
+                        executor,
+                    );
                 }
             }
             if is_due {
@@ -356,17 +376,27 @@ impl Load {
             executor.notes.end(executor, current.id());
             let Completion { tag, executions } = ended;
             let description = self.description(index, tag);
-            let outcome = Outcome { tag, payload: out, array_refs: &names, description: &description };
+            let outcome =
+                Outcome { tag, payload: out, array_refs: &names, description: &description };
             let is_last = index + 1 == self.range.len();
             if self.chained
                 && !is_last
-                && !(executions.is_empty() && self.inputs.pass_to_next(self.task(index), codec, outcome))
+                && !(executions.is_empty()
+                    && self.inputs.pass_to_next(self.task(index), codec, outcome))
             {
                 // The rest of the chain would lack its input.
                 executor.cell.lower_limit(self.sequence, |next, _| next);
             }
             let urgency = self.batch.urgency(tag);
-            executor.outcomes.push(self.sequence, index, codec, outcome, executions, run_us, urgency);
+            executor.outcomes.push(
+                self.sequence,
+                index,
+                codec,
+                outcome,
+                executions,
+                run_us,
+                urgency,
+            );
             call::shrink(out);
             if executor.lanes.must_yield() {
                 return LoadExit::Yielded;
@@ -386,8 +416,15 @@ impl Load {
     ) {
         let (task, tag, is_native) = (current.id(), ended.tag, executor.is_native);
         let (has_value, recurs, forwards) = (is_value(tag), tag == RUN_AGAIN, tag == FORWARDED);
-        let end =
-            TaskEnd { task, has_value, recurs, forwards, executions: &ended.executions, is_last, is_native };
+        let end = TaskEnd {
+            task,
+            has_value,
+            recurs,
+            forwards,
+            executions: &ended.executions,
+            is_last,
+            is_native,
+        };
         if workspace.is_due() {
             super::tasks::stop_timeout();
         }
@@ -481,7 +518,13 @@ impl Load {
         executor.notes.end(executor, task);
         let description = self.description(task.position, tag);
         let outcome = Outcome { tag, payload: out, array_refs, description: &description };
-        executor.outcomes.send_late_outcome(task, self.task(task.position).index, codec, outcome, executions);
+        executor.outcomes.send_late_outcome(
+            task,
+            self.task(task.position).index,
+            codec,
+            outcome,
+            executions,
+        );
         call::shrink(out);
     }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
+use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{Line, NOTES_MAX, TaskMessage};
 
 use super::threads::Executor;
@@ -61,7 +61,13 @@ impl Notes {
     }
 
     /// Records a task's progress.
-    pub(super) fn progress(&self, executor: &Arc<Executor>, task: StartedTaskRef, done: u64, total: u64) {
+    pub(super) fn progress(
+        &self,
+        executor: &Arc<Executor>,
+        task: StartedTaskRef,
+        done: u64,
+        total: u64,
+    ) {
         let mut state = self.state();
         if state.progress.len() < PROGRESS_WAITING_MAX || state.progress.contains_key(&task) {
             state.progress.insert(task, (done, total));

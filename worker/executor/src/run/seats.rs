@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
-use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
+use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_os::blocked::BlockedOn;
 use allhands_os::cell::{Running, SLOTS, monotonic_us};
 use allhands_os::own_threads;
@@ -114,7 +114,11 @@ impl Seats {
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait<'a>(&self, mut list: MutexGuard<'a, SeatList>, until: Instant) -> MutexGuard<'a, SeatList> {
+    fn wait<'a>(
+        &self,
+        mut list: MutexGuard<'a, SeatList>,
+        until: Instant,
+    ) -> MutexGuard<'a, SeatList> {
         let left = until.saturating_duration_since(Instant::now());
         list.waiting += 1;
         list = self.removed.wait_timeout(list, left).unwrap_or_else(PoisonError::into_inner).0;
@@ -314,7 +318,9 @@ impl TaskGuard<'_> {
     pub(super) fn watch(&mut self, mut of: Vec<Awaited>) {
         of.retain(|of| self.state.watched.insert(*of));
         for of in of.chunks(WATCHED_MAX) {
-            self.executor.outcomes.send_message(FromExecutor::Watch { task: self.task, awaited: of.to_vec() });
+            self.executor
+                .outcomes
+                .send_message(FromExecutor::Watch { task: self.task, awaited: of.to_vec() });
         }
     }
 
@@ -469,7 +475,8 @@ impl TaskGuard<'_> {
 
     /// Sets whether new loads are returned to the worker. The setting stays after the task resumes, because a load may be about to start then.
     fn set_reserves_process(&mut self, reserves_process: bool) {
-        if std::mem::replace(&mut self.state.reserves_process, reserves_process) || reserves_process {
+        if std::mem::replace(&mut self.state.reserves_process, reserves_process) || reserves_process
+        {
             let refusals = if reserves_process { SLOTS as u32 } else { 0 };
             self.executor.seats.loads_to_refuse.store(refusals, Ordering::SeqCst);
         }

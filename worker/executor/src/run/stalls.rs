@@ -27,8 +27,14 @@ const PAUSE_TO_SCAN_RATIO: u32 = 20;
 const THREAD_NAME: &str = "allhands-stalls";
 
 /// The threads that run no code of tasks, and so hold none of their locks.
-const INTERNAL_THREADS: [&str; 6] =
-    [THREAD_NAME, "allhands-flush", "allhands-maps", "allhands-notes", "allhands-read", "allhands-watch"];
+const INTERNAL_THREADS: [&str; 6] = [
+    THREAD_NAME,
+    "allhands-flush",
+    "allhands-maps",
+    "allhands-notes",
+    "allhands-read",
+    "allhands-watch",
+];
 
 /// Counts the waits of this process, for the watchdog thread.
 #[derive(Default)]
@@ -113,7 +119,8 @@ fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>
             && executor.stalls.any_waits()
             && let Some(on) = BlockedOn::of_thread(held.state.thread)
             && (on.is_on_static()
-                || *are_all_asleep.get_or_insert_with(|| blocked::are_all_blocked(&INTERNAL_THREADS)))
+                || *are_all_asleep
+                    .get_or_insert_with(|| blocked::are_all_blocked(&INTERNAL_THREADS)))
         {
             if suspects.get(&held.task) == Some(&on) {
                 held.mark_stuck(on);
@@ -131,8 +138,11 @@ fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>
 
 /// Resumes the tasks that are no longer stuck.
 fn resume_unstuck(executor: &Arc<Executor>, stuck: &[(Arc<Seat>, u32)]) {
-    for mut held in stuck.iter().filter_map(|(seat, place)| seat.try_lock_if_running(executor, *place)) {
-        if held.state.stuck_on.is_some_and(|on| BlockedOn::of_thread(held.state.thread) != Some(on)) {
+    for mut held in
+        stuck.iter().filter_map(|(seat, place)| seat.try_lock_if_running(executor, *place))
+    {
+        if held.state.stuck_on.is_some_and(|on| BlockedOn::of_thread(held.state.thread) != Some(on))
+        {
             held.mark_unstuck();
         }
     }

@@ -67,7 +67,9 @@ impl InputOutcomes {
 
     /// The outcome of an execution that the load's tasks have waited for before starting. It has a value, so there is no forwarding to follow.
     pub(super) fn awaited_outcome(&self, task: TaskId) -> Option<Bytes> {
-        self.sent_with_load.get(&Awaited { task, follow: false }).map(|outcome| outcome.bytes().clone())
+        self.sent_with_load
+            .get(&Awaited { task, follow: false })
+            .map(|outcome| outcome.bytes().clone())
     }
 
     fn find(&self, task: TaskId) -> Option<Segment> {
@@ -118,7 +120,9 @@ impl ResolvedArguments {
             }
             *argument = match StandIn::from_bytes(string) {
                 Some(StandIn::Blob(blob)) => ResolvedArgument::Blob(mapping::map_blob(blob)?),
-                Some(StandIn::Outcomes(filling)) => build_argument(&filling, codec, outcomes, position)?,
+                Some(StandIn::Outcomes(filling)) => {
+                    build_argument(&filling, codec, outcomes, position)?
+                }
                 None => {
                     let message =
                         "the encoding of the task's arguments is invalid; this is a bug in \
@@ -149,7 +153,9 @@ impl ResolvedArguments {
     pub(super) fn blobs(&self) -> Vec<Arc<Mapping>> {
         let lent = |argument: &ResolvedArgument| match argument {
             ResolvedArgument::Blob(lent) => Some(Arc::clone(lent)),
-            ResolvedArgument::InPlace | ResolvedArgument::Outcome(_) | ResolvedArgument::Built(_) => None,
+            ResolvedArgument::InPlace
+            | ResolvedArgument::Outcome(_)
+            | ResolvedArgument::Built(_) => None,
         };
         self.strings.iter().filter_map(lent).collect()
     }

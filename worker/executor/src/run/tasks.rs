@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::range::TaskRange;
-use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
+use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{Level, Line, PRINTED_FIELD};
 use allhands_os::cell::{Running, monotonic_us};
 use allhands_os::own_threads;
@@ -25,12 +25,12 @@ use bytes::Bytes;
 use calls::CALLS_MAX;
 
 use super::lanes::ActiveLoad;
-use super::seats::{TaskGuard, Seat};
+use super::seats::{Seat, TaskGuard};
 use super::threads::Executor;
-use super::waiters::{OnTaskEnd, OnOutcome, WaitId, WaiterId, Wake};
+use super::waiters::{OnOutcome, OnTaskEnd, WaitId, WaiterId, Wake};
 
 pub(super) use calls::Calls;
-pub use calls::{CallBatch, take_calls_to_check, requeue_unfinished, submit};
+pub use calls::{CallBatch, requeue_unfinished, submit, take_calls_to_check};
 pub(crate) use waits::yielding;
 pub use waits::{block, block_while};
 
@@ -79,8 +79,12 @@ impl CurrentTask {
     /// Sets up this thread to resume a suspended task in `lane`.
     pub(super) fn restore(task: &Handle, lane: u32) -> Rc<Self> {
         let Handle { seat, index_in_load } = task.clone();
-        let current =
-            Rc::new(Self { seat, index_in_load: index_in_load.into(), lane: lane.into(), is_polled: false.into() });
+        let current = Rc::new(Self {
+            seat,
+            index_in_load: index_in_load.into(),
+            lane: lane.into(),
+            is_polled: false.into(),
+        });
         CURRENT.set(Some(Rc::clone(&current)));
         current
     }
@@ -200,7 +204,10 @@ impl Handle {
     }
 
     fn lock_if_running(&self) -> Result<TaskGuard<'_>, TaskCallError> {
-        self.seat.lock_if_running(EXECUTOR.get().ok_or(TaskCallError::AnotherThread)?, self.index_in_load)
+        self.seat.lock_if_running(
+            EXECUTOR.get().ok_or(TaskCallError::AnotherThread)?,
+            self.index_in_load,
+        )
     }
 
     /// When the task will be ended, by its timeout or its deadline, as of now.
@@ -491,7 +498,11 @@ impl Token {
     /// Cancels the task's job, or one group of it.
     pub fn cancel_job(&self, group: Option<String>, reason: String) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.outcomes.send_message(FromExecutor::CancelJob { by: self.begun, group, reason });
+            executor.outcomes.send_message(FromExecutor::CancelJob {
+                by: self.begun,
+                group,
+                reason,
+            });
         }
     }
 

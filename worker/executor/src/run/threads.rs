@@ -14,7 +14,7 @@ use std::thread::{self, JoinHandle, ThreadId};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
-use allhands_common::wire::executor::{StartedTaskRef, FromExecutor, ToExecutor};
+use allhands_common::wire::executor::{FromExecutor, StartedTaskRef, ToExecutor};
 use allhands_os::cell::Cell;
 use allhands_os::{futexes, own_threads};
 use rustix::process::Pid;
@@ -31,7 +31,7 @@ use super::waiters::Waiters;
 use crate::collect::Collector;
 use crate::link::{Link, Reader};
 use crate::subprocesses::Subprocesses;
-use crate::{exit_with, panics, program, environment, watch};
+use crate::{environment, exit_with, panics, program, watch};
 
 /// Each blocked task has a thread. From this many threads on, growing the kernel's futex table saves more time than it costs.
 const MANY_THREADS: u32 = 2048;
@@ -274,9 +274,10 @@ impl Executor {
             // An interpreter shuts down cleanly only on its main thread.
             Ok(()) if executor.lanes.has_main() => executor.lanes.stop(),
             Ok(()) => exit_with(0, ""),
-            Err(error) => {
-                exit_with(crate::EXIT_LINK_FAILED, &format!("cannot take tasks from the worker: {error}"))
-            }
+            Err(error) => exit_with(
+                crate::EXIT_LINK_FAILED,
+                &format!("cannot take tasks from the worker: {error}"),
+            ),
         };
         let started = own_threads::spawn(thread::Builder::new().name("allhands-read".into()), read);
         started.map(drop).inspect_err(|_| self.has_reader.store(false, Ordering::Relaxed))
@@ -389,7 +390,13 @@ impl Executor {
         }
     }
 
-    fn send_blocked(&self, active: &ActiveLoad, had_left: bool, task: StartedTaskRef, on: Vec<Awaited>) {
+    fn send_blocked(
+        &self,
+        active: &ActiveLoad,
+        had_left: bool,
+        task: StartedTaskRef,
+        on: Vec<Awaited>,
+    ) {
         if had_left {
             self.outcomes.send_message(FromExecutor::Blocked { task, on, run_us: None });
             return;

@@ -72,7 +72,8 @@ impl State {
 
     /// Reserves room for a call of this size. Returns `false` if there is none.
     fn try_reserve(&mut self, bytes: usize) -> bool {
-        let fits = self.uncommitted_bytes + bytes <= UNCOMMITTED_BYTES_MAX && self.calls.len() < UNCOMMITTED_CALLS_MAX;
+        let fits = self.uncommitted_bytes + bytes <= UNCOMMITTED_BYTES_MAX
+            && self.calls.len() < UNCOMMITTED_CALLS_MAX;
         let room = fits || self.calls.is_empty();
         if room {
             self.calls.push_back(bytes);
@@ -140,7 +141,10 @@ impl Waiters {
         drop(state);
         // If nobody waits, the requesting task may have ended, and its call's files must not be attributed to the next task.
         let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive(given));
-        callbacks.into_iter().flatten().for_each(|(_, told)| told(received.as_ref().unwrap_or(given)));
+        callbacks
+            .into_iter()
+            .flatten()
+            .for_each(|(_, told)| told(received.as_ref().unwrap_or(given)));
     }
 
     /// Registers a non-blocking check: `not_yet` is called if the outcome does not exist yet.

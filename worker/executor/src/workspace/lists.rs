@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use allhands_calls::lookups::Lookup;
-use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
+use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_common::wire::note::{
     LINE_BYTES_MAX, LOOKUPS_FIELD, Level, Line, NOTES_MAX, TaskMessage,
 };

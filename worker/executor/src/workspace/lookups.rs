@@ -93,7 +93,8 @@ impl Lookups {
         let variable = |name| std::env::var_os(name).map(PathBuf::from);
         // The root is `DIR/work/NAME/root`.
         let of_worker = site.root.iter().filter_map(|root| Some(root.ancestors().nth(3)?.into()));
-        let caches = variable("HOME").into_iter().flat_map(|home| CACHE_DIRECTORIES.map(|it| home.join(it)));
+        let caches =
+            variable("HOME").into_iter().flat_map(|home| CACHE_DIRECTORIES.map(|it| home.join(it)));
         let ignored = of_worker.chain(variable("TMPDIR")).chain(caches);
         let ignored = ignored.chain(installation.iter().flatten().cloned());
         let ignored = ignored.flat_map(|directory| with_real(&directory));
@@ -129,12 +130,18 @@ impl Lookups {
         };
         let owner = path.ancestors().find_map(|directory| self.owners.get(directory).copied());
         let owner = owner.filter(|_| root.is_some() || self.roots.is_empty());
-        let is_in_program_dir = path.starts_with(&site.directory) && site.directory.parent().is_some();
+        let is_in_program_dir =
+            path.starts_with(&site.directory) && site.directory.parent().is_some();
         ResolvedPath { worker_path, path, owner: owner.unwrap_or(Owner::Worker), is_in_program_dir }
     }
 
     /// Calls `note` with the resolved `path` and a test of its existence, unless the path cannot be a file of the user's.
-    fn with_user_path(&self, site: &Site, path: &[u8], note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool)) {
+    fn with_user_path(
+        &self,
+        site: &Site,
+        path: &[u8],
+        note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool),
+    ) {
         let mut buffer = [0; PATH_BYTES_MAX];
         let Some(whole) = site.root.as_ref().and_then(|_| observe::absolute(path, &mut buffer))
         else {
@@ -143,7 +150,9 @@ impl Lookups {
         let place = self.resolve(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
         let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
         let is_of_machine = || file_system::is_system_path(place.path);
-        if (place.is_in_program_dir || site.is_output(place.path) || !is_of_machine() && !is_hidden())
+        if (place.is_in_program_dir
+            || site.is_output(place.path)
+            || !is_of_machine() && !is_hidden())
             && !self.ignored.iter().any(|directory| place.path.starts_with(directory))
         {
             note(place, &|| rustix::fs::access(whole, Access::EXISTS).is_ok());
@@ -152,8 +161,9 @@ impl Lookups {
 
     /// Notes a call. It neither allocates nor locks.
     pub(super) fn observe(&self, site: &Site, call: Call<'_>) {
-        let add =
-            |tag, place: ResolvedPath<'_>| self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()]);
+        let add = |tag, place: ResolvedPath<'_>| {
+            self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()])
+        };
         let check = |path, tag| {
             self.with_user_path(site, path, |place, exists| match exists() {
                 false => add(tag, place),
@@ -164,7 +174,9 @@ impl Lookups {
         let is_data = |path| self.is_native || !is_code(Path::new(OsStr::from_bytes(path)));
         match call {
             // An interpreter reports the checks of the program's own code as reads.
-            Call::Checks(path) if !self.is_native && is_data(path) => check(path, EXISTENCE_CHECKED),
+            Call::Checks(path) if !self.is_native && is_data(path) => {
+                check(path, EXISTENCE_CHECKED)
+            }
             Call::Checks(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
             Call::Writes(path) if is_data(path) => self.with_user_path(site, path, |place, _| {
                 // Writes inside the workspace are found by `strays` and `outputs`.
@@ -181,14 +193,22 @@ impl Lookups {
             }
             // An interpreter reports commands itself, because its libraries also start some to learn about the machine.
             Call::StartsCommand if self.is_native => self.note_command(site),
-            Call::PassesArgument(argument) => words(argument, b"=").for_each(|word| check(word, EXISTENCE_CHECKED)),
+            Call::PassesArgument(argument) => {
+                words(argument, b"=").for_each(|word| check(word, EXISTENCE_CHECKED))
+            }
             Call::RunsCode(code) => {
-                let tag = if code.windows(2).any(|it| it == b">>") { FILE_MISSING } else { EXISTENCE_CHECKED };
+                let tag = if code.windows(2).any(|it| it == b">>") {
+                    FILE_MISSING
+                } else {
+                    EXISTENCE_CHECKED
+                };
                 words(code, b" \t\n'\"=<>|;&").for_each(|word| check(word, tag));
             }
             Call::LoadsLibrary(path) if path.contains(&b'/') => check(path, FILE_MISSING),
             Call::LoadsLibrary(name) => self.journal.add(LIBRARY_LOADED, &[name]),
-            Call::ReadsUnsetVariable(name) if !variables::is_machine_specific(name) && !name.contains(&0) => {
+            Call::ReadsUnsetVariable(name)
+                if !variables::is_machine_specific(name) && !name.contains(&0) =>
+            {
                 self.journal.add(VARIABLE_MISSING, &[name]);
             }
             _ => {}
@@ -198,7 +218,10 @@ impl Lookups {
     fn search(&self, site: &Site, directory: &[u8], pattern: &[u8]) {
         self.with_user_path(site, directory, |place, exists| {
             if place.owner == Owner::Workspace || place.is_foreign() || !exists() {
-                self.journal.add(PATTERN_SEARCHED, &[place.worker_path.as_os_str().as_bytes(), b"//", pattern]);
+                self.journal.add(
+                    PATTERN_SEARCHED,
+                    &[place.worker_path.as_os_str().as_bytes(), b"//", pattern],
+                );
             }
         });
     }
@@ -240,7 +263,8 @@ impl Lookups {
                 UNOBSERVABLE | VARIABLE_MISSING if !reported.insert(bytes.clone()) => {}
                 UNOBSERVABLE => all.push(unseen(path.display().to_string())),
                 VARIABLE_MISSING => all.push(lookup(Kind::Variable, path)),
-                LIBRARY_LOADED => all.extend(skipped_library_paths(path).iter().map(|it| lookup(Kind::Library, it))),
+                LIBRARY_LOADED => all
+                    .extend(skipped_library_paths(path).iter().map(|it| lookup(Kind::Library, it))),
                 PATTERN_SEARCHED => {
                     // The directory begins with a slash, and has no two in a row.
                     let is_end = |at: &usize| bytes[*at..].starts_with(b"//");
@@ -253,7 +277,8 @@ impl Lookups {
             }
         }
         let probed = |directory: &Path| {
-            let worker_path = self.roots.first().map_or_else(|| directory.into(), |it| under_root(it, directory));
+            let worker_path =
+                self.roots.first().map_or_else(|| directory.into(), |it| under_root(it, directory));
             let mut lookup = self.search_lookup(site, &worker_path, "*", &is_new)?;
             if lookup.kind == Kind::Searched {
                 lookup.kind = Kind::Probed;
@@ -274,14 +299,16 @@ impl Lookups {
         is_new: impl Fn(&Path) -> bool,
     ) -> Option<Lookup> {
         let place = self.resolve(site, directory);
-        if place.owner == Owner::Worker && (place.worker_path.exists() || is_relocated(site, place)) {
+        if place.owner == Owner::Worker && (place.worker_path.exists() || is_relocated(site, place))
+        {
             return path_lookup(site, PATTERN_SEARCHED, place);
         }
         let is_sent = |found: &PathBuf| {
             let found = self.resolve(site, found);
             found.owner != Owner::Worker && !is_new(found.path)
         };
-        let found = lookups::matches(place.worker_path, pattern).filter(is_sent).count().to_string();
+        let found =
+            lookups::matches(place.worker_path, pattern).filter(is_sent).count().to_string();
         Some(Lookup {
             kind: Kind::Searched,
             path: place.path.into(),
@@ -321,7 +348,9 @@ fn is_relocated(site: &Site, ResolvedPath { worker_path, path, .. }: ResolvedPat
     let mut roots = site.root.iter().cloned().chain(of_python.map(PathBuf::from));
     // The worker's own files are there too, as links.
     let is_other = |root: PathBuf| {
-        under_root(&root, path).canonicalize().is_ok_and(|it| worker_path.canonicalize().ok() != Some(it))
+        under_root(&root, path)
+            .canonicalize()
+            .is_ok_and(|it| worker_path.canonicalize().ok() != Some(it))
     };
     site.relocation_reason.is_some() && worker_path == path && roots.any(is_other)
 }
@@ -330,8 +359,8 @@ fn is_relocated(site: &Site, ResolvedPath { worker_path, path, .. }: ResolvedPat
 fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> {
     let stat = place.worker_path.metadata().ok();
     let is_directory = stat.as_ref().is_some_and(|stat| stat.is_dir());
-    let is_left =
-        place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file() || is_directory);
+    let is_left = place.owner == Owner::Worker
+        && stat.as_ref().is_some_and(|it| it.is_file() || is_directory);
     let kind = match tag {
         // Many programs check the parent directories of a path, which means nothing.
         EXISTENCE_CHECKED | FILE_MISSING | WORKER_FILE_USED if is_directory => return None,
@@ -345,7 +374,8 @@ fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> 
     };
     let own = stat.filter(|_| place.owner == Owner::Worker);
     let found = own.map(|_| stamp::of_path(place.worker_path)).unwrap_or_default();
-    let detail = site.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
+    let detail =
+        site.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
     Some(Lookup { kind, path: place.path.into(), found, detail })
 }
 

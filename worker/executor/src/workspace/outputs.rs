@@ -108,7 +108,8 @@ impl Outputs {
         let is_new =
             |(path, stat): &(&PathBuf, &Metadata)| self.baseline.get(*path) != Some(&version(stat));
         let new: Vec<_> = now.iter().filter(is_new).collect();
-        let gone: Vec<_> = self.baseline.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
+        let gone: Vec<_> =
+            self.baseline.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
         let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
         let first = files.peek().map(|(path, _)| site.display_path(path).display());
         let open = first.as_ref().map(|_| proc::open_for_writing()).unwrap_or_default();

@@ -115,12 +115,15 @@ impl StrayScanner {
     ) {
         let is_changed = |directory: &&PathBuf| {
             self.has_copies
-                || modified(&under_root(root, directory)) != Some(SystemTime::UNIX_EPOCH + UNCHANGED_MTIME)
+                || modified(&under_root(root, directory))
+                    != Some(SystemTime::UNIX_EPOCH + UNCHANGED_MTIME)
         };
-        let mut unseen: Vec<PathBuf> = self.directories.keys().filter(is_changed).cloned().collect();
+        let mut unseen: Vec<PathBuf> =
+            self.directories.keys().filter(is_changed).cloned().collect();
         while let Some(directory) = unseen.pop() {
             let now = entries(&under_root(root, &directory));
-            let before = self.directories.insert(directory.clone(), now.clone()).unwrap_or_default();
+            let before =
+                self.directories.insert(directory.clone(), now.clone()).unwrap_or_default();
             let is_cache = |name: &OsStr| CACHE_DIRECTORIES.iter().any(|cache| name == *cache);
             for (name, version) in now.iter().filter(|(name, it)| before.get(*name) != Some(it)) {
                 let path = directory.join(name);
@@ -157,7 +160,9 @@ impl StrayScanner {
         }
         let Some(why) = &site.relocation_reason else { return };
         let all = loaded::libraries();
-        let new = all.get(std::mem::replace(&mut self.libraries_checked, all.len())..).unwrap_or_default();
+        let new = all
+            .get(std::mem::replace(&mut self.libraries_checked, all.len())..)
+            .unwrap_or_default();
         let roots = [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(root_variable(tree)));
         for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
             let is_other = |path: &&PathBuf| {

@@ -130,7 +130,8 @@ mod tests {
                 writeln!(shell.stdin.as_ref().unwrap()).unwrap();
                 lines.next().unwrap().unwrap().parse::<i32>().unwrap()
             };
-            let mut descendants = Descendants { has_pid_counter: has_counter, ..Descendants::new() };
+            let mut descendants =
+                Descendants { has_pid_counter: has_counter, ..Descendants::new() };
             let mut search = || {
                 descendants.search(&[executor]);
                 descendants.of(executor).to_vec()

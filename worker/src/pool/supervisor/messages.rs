@@ -10,7 +10,7 @@ use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
 use allhands_common::wire::executor::{
-    StartedTaskRef, FromExecutor, OLDEST_VERSION, Outcomes, OutcomePart, SubmittedBatch,
+    FromExecutor, OLDEST_VERSION, OutcomePart, Outcomes, StartedTaskRef, SubmittedBatch,
 };
 use allhands_common::wire::history::{Observation, truncate_text};
 use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
@@ -118,8 +118,12 @@ impl Supervisor {
             }
             FromExecutor::Reserve { task, is_needed } => {
                 if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
-                    self.emit(ExecutorEvent::ReservesProcess { attempt, index: task.index, is_needed })
-                        .await;
+                    self.emit(ExecutorEvent::ReservesProcess {
+                        attempt,
+                        index: task.index,
+                        is_needed,
+                    })
+                    .await;
                 }
             }
             FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
@@ -264,14 +268,20 @@ impl Supervisor {
                      this is a bug in allhands"
                 ));
             }
-            returned = TaskRange::new(whole.end, load.range.start + load.task_limit.get().max(limit));
+            returned =
+                TaskRange::new(whole.end, load.range.start + load.task_limit.get().max(limit));
             loads.remove(at);
         }
         Ok((batch, attempt, returned))
     }
 
     /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
-    fn outcomes_event(&self, batch: BatchId, attempt: AttemptId, part: OutcomePart) -> ExecutorEvent {
+    fn outcomes_event(
+        &self,
+        batch: BatchId,
+        attempt: AttemptId,
+        part: OutcomePart,
+    ) -> ExecutorEvent {
         let OutcomePart { range, segment, run_us, dependencies } = part;
         let segment = segment.bytes;
         if let Ok(outcomes) = Segment::parse(segment.clone()) {

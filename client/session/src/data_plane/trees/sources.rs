@@ -88,7 +88,9 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
         let existing = outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
         selection.roots.extend(existing.map(|directory| (directory.into(), Kind::Empty)));
         let stamped = selection.clone();
-        selection.roots.extend(subdirectories(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
+        selection
+            .roots
+            .extend(subdirectories(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
         Ok(stamp::of_tree(add_scanned(scan(&selection)?), &stamped))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))

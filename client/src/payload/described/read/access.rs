@@ -14,7 +14,9 @@ use crate::payload::described::{GAP, MAP, TEXT, Tag, UNIT, UNIT_VARIANT, VARIANT
 
 #[cold]
 fn unread_elements_error(count: usize) -> Error {
-    Error::from_message(&format_args!("the value has {count} more elements or fields than the type reads"))
+    Error::from_message(&format_args!(
+        "the value has {count} more elements or fields than the type reads"
+    ))
 }
 
 pub(super) struct Elements<'a, 'de> {
@@ -159,7 +161,9 @@ impl<'a, 'de> Variant<'a, 'de> {
                 // `#[serde(other)]` would silently accept an unknown name.
                 let matches_name = |known: &&str| known.as_bytes() == name;
                 let at_same_index = variants.get(layout.number as usize);
-                if at_same_index.is_some_and(|known| !matches_name(known)) && !variants.iter().any(matches_name) {
+                if at_same_index.is_some_and(|known| !matches_name(known))
+                    && !variants.iter().any(matches_name)
+                {
                     reader.ambiguity = Ambiguity::Renamed;
                 }
                 (name, layout.kind != UNIT_VARIANT)

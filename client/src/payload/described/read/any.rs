@@ -71,11 +71,13 @@ pub(super) fn as_text(reader: &mut Reader<'_>, tag: Tag) -> Result<String> {
         Part::Named(mut layout) if layout.kind == UNIT_VARIANT => {
             Some(utf8(layout.names.name()?)?.to_owned())
         }
-        Part::Leaf(tag, bytes) if reader.as_json && reader.is_key => match Number::from_bytes(tag, bytes) {
-            Some(Number::Unsigned(number)) => Some(number.to_string()),
-            Some(Number::Negative(number)) => Some(number.to_string()),
-            _ => matches!(tag, FALSE | TRUE).then(|| (tag == TRUE).to_string()),
-        },
+        Part::Leaf(tag, bytes) if reader.as_json && reader.is_key => {
+            match Number::from_bytes(tag, bytes) {
+                Some(Number::Unsigned(number)) => Some(number.to_string()),
+                Some(Number::Negative(number)) => Some(number.to_string()),
+                _ => matches!(tag, FALSE | TRUE).then(|| (tag == TRUE).to_string()),
+            }
+        }
         _ => None,
     };
     text.ok_or_else(|| type_mismatch(&part, &"a string"))

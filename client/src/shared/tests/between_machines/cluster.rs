@@ -13,22 +13,22 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::dial::Dialler;
 use allhands_common::net::endpoint::Endpoint;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::local;
-use allhands_common::net::host_port::HostPort;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{AdminResponse, Blobs, AdminRequest};
+use allhands_common::wire::admin::{AdminRequest, AdminResponse, Blobs};
 use allhands_coordinator::{Coordinator, RunError};
 use allhands_server::Durability;
 use allhands_session::holdings::Holdings;
-use allhands_session::thread::{SessionTimeouts, JobSpec, ClusterLocation, random_id, start};
+use allhands_session::thread::{ClusterLocation, JobSpec, SessionTimeouts, random_id, start};
 use allhands_store::blobs::Store;
 use allhands_test_support::eventually_async;
 use allhands_worker::blobs;
-use allhands_worker::fetch::{self, TransferConfig, FetchError, Fetcher};
-use allhands_worker::pool::{Launch, DaemonLaunch};
+use allhands_worker::fetch::{self, FetchError, Fetcher, TransferConfig};
+use allhands_worker::pool::{DaemonLaunch, Launch};
 use allhands_worker::{Coordinators, platform};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -168,7 +168,9 @@ impl TestCluster {
     /// Waits until so many workers take tasks.
     pub(super) fn until_workers(&self, many: usize) {
         poll_until("the leader's answer", async || {
-            let AdminResponse::Status(status) = self.ask(AdminRequest::Status).await? else { return None };
+            let AdminResponse::Status(status) = self.ask(AdminRequest::Status).await? else {
+                return None;
+            };
             (status.workers.len() == many).then_some(())
         });
     }
@@ -264,9 +266,13 @@ impl TestCluster {
 
     pub(super) fn client(&self) -> Cluster {
         let identity = identity(&self.authority, Role::Client, "client");
-        let source =
-            ClusterLocation::Remote { identity, places: self.places.clone(), job: JobSpec::ORDINARY };
-        let running = start(source, SessionTimeouts { leader_timeout: DEADLINE, lease: None }).unwrap();
+        let source = ClusterLocation::Remote {
+            identity,
+            places: self.places.clone(),
+            job: JobSpec::ORDINARY,
+        };
+        let running =
+            start(source, SessionTimeouts { leader_timeout: DEADLINE, lease: None }).unwrap();
         running.session.wait_attached(DEADLINE).unwrap();
         Cluster::from_session(running)
     }

@@ -27,7 +27,12 @@ fn made(worker: &TestWorker, bytes: usize) -> (BlobRef, Vec<u8>) {
 /// A handle on it, as an outcome that names it gives one.
 fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
     let data_plane = client.data().data_plane().unwrap();
-    assert!(data_plane.session().keep(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false }));
+    assert!(data_plane.session().keep(KeepRequest {
+        blob,
+        replicas,
+        known_holder: None,
+        is_recomputable: false
+    }));
     let maker = Producer { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task: 3 };
     let mapping =
         Mapping::remote(Box::new(RemoteArray::new(blob, maker, None, Arc::clone(data_plane))));

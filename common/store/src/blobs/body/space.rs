@@ -165,13 +165,18 @@ impl Body {
             state.chunks.set(index, ChunkState::Freeing);
         }
         for run in &chunks {
-            (run.start / 8 * 8..run.end).step_by(8).for_each(|index| self.write_claim_bits(&state, index));
+            (run.start / 8 * 8..run.end)
+                .step_by(8)
+                .for_each(|index| self.write_claim_bits(&state, index));
         }
         Ok(Some(EvictedChunks { file, chunks }))
     }
 
     /// Frees the space of evicted chunks, which may be slow. Returns the bytes freed.
-    pub(in super::super) fn free_evicted(&self, EvictedChunks { file, chunks }: EvictedChunks) -> u64 {
+    pub(in super::super) fn free_evicted(
+        &self,
+        EvictedChunks { file, chunks }: EvictedChunks,
+    ) -> u64 {
         let mut free_bytes = 0;
         for run in chunks {
             let freed = file.free(self.byte_range(&run)).inspect_err(|error| {

@@ -350,8 +350,9 @@ fn crash_at_any_step_loses_no_durable_data() {
                 steps_of_starts += check_twice(again.path(), &contents, &promises)
                     .unwrap_or_else(|wrong| panic!("twice, {status:?}, step {steps}: {wrong}"));
             }
-            check(image.path(), &contents, &promises, status)
-                .unwrap_or_else(|wrong| panic!("{status:?} after step {steps}, {record:?}: {wrong}"));
+            check(image.path(), &contents, &promises, status).unwrap_or_else(|wrong| {
+                panic!("{status:?} after step {steps}, {record:?}: {wrong}")
+            });
         }
     }
     assert!(steps > 80, "a workload of {steps} steps is none");
@@ -379,7 +380,12 @@ fn check_twice(dir: &Path, contents: &Contents, promises: &Promises) -> Result<u
     Ok(records.len())
 }
 
-fn check(dir: &Path, contents: &Contents, promises: &Promises, status: Status) -> Result<(), String> {
+fn check(
+    dir: &Path,
+    contents: &Contents,
+    promises: &Promises,
+    status: Status,
+) -> Result<(), String> {
     let disk = Arc::new(SpyDisk::new(Arc::new(Nobody)));
     let store = Store::open_on(disk, dir, CLUSTER, AMPLE).map_err(|error| error.to_string())?;
     if let (Status::Kept, Some(snapshot)) = (status, &promises.quiet) {

@@ -30,11 +30,17 @@ fn verified_chunks_are_written_at_their_offsets() {
         let misplaced = blob.write_verified((index + 1) % 3, &verified(bytes));
         assert!(matches!(misplaced, Err(WriteError::Mismatch { .. })), "{misplaced:?}");
         assert_eq!(blob.write_verified(index, &verified(bytes)).unwrap(), WriteOutcome::Written);
-        assert_eq!(blob.write_verified(index, &verified(bytes)).unwrap(), WriteOutcome::AlreadyPresent);
+        assert_eq!(
+            blob.write_verified(index, &verified(bytes)).unwrap(),
+            WriteOutcome::AlreadyPresent
+        );
     }
     whole(&blob, &content);
     let beyond = blob.write_verified(3, &verified(b""));
-    assert!(matches!(beyond, Err(WriteError::OutOfRange { index: 3, chunks: 3, .. })), "{beyond:?}");
+    assert!(
+        matches!(beyond, Err(WriteError::OutOfRange { index: 3, chunks: 3, .. })),
+        "{beyond:?}"
+    );
 }
 
 /// A manifest may name a chunk that is longer than its place: it would reach into the next one.

@@ -22,7 +22,9 @@ fn threads_that_fill_the_same_blob_write_each_chunk_only_once() {
                 for step in 0..chunks {
                     // Neighbours begin at the same place, so that they meet.
                     let index = (start / 2 * 4 + step) % chunks;
-                    if blob.write_chunk(index, chunk(content, index)).unwrap() == WriteOutcome::Written {
+                    if blob.write_chunk(index, chunk(content, index)).unwrap()
+                        == WriteOutcome::Written
+                    {
                         written.fetch_add(1, Ordering::Relaxed);
                     }
                     let range = blob.manifest().range_of(index).unwrap();

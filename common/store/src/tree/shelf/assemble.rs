@@ -30,7 +30,11 @@ pub(super) fn link(
             let (from, to) = (pack.join(number.to_string()), directories.prepare(&file.path)?);
             let has_paths = || is_path_config(&to) || file.is_executable && is_script(&from, &to);
             if is_relocated && listing.selection.library_path.is_some() && has_paths() {
-                with_paths.push((from, file, File::create_new(&to).map_err(error_context("make", &to))?));
+                with_paths.push((
+                    from,
+                    file,
+                    File::create_new(&to).map_err(error_context("make", &to))?,
+                ));
             } else {
                 fs::hard_link(from, &to).map_err(error_context("make", &to))?;
             }
@@ -42,9 +46,12 @@ pub(super) fn link(
     }
     let links = listing.links.iter().map(|(link, target)| {
         let target = Path::new(target);
-        let moves =
-            target.is_absolute() && (is_relocated || listing.must_link_into_copy(link.as_ref(), target));
-        Ok((directories.prepare(link)?, if moves { under_root(root, target) } else { target.into() }))
+        let moves = target.is_absolute()
+            && (is_relocated || listing.must_link_into_copy(link.as_ref(), target));
+        Ok((
+            directories.prepare(link)?,
+            if moves { under_root(root, target) } else { target.into() },
+        ))
     });
     for (link, target) in links.collect::<io::Result<Vec<_>>>()? {
         symlink(target, &link).map_err(error_context("make", &link))?;
@@ -52,7 +59,9 @@ pub(super) fn link(
     for (from, file, mut to) in with_paths {
         let text = fs::read(&from)?;
         to.write_all(&match Path::new(&file.path).parent() {
-            Some(directory) if directory.ends_with("bin") => relocate_script(&text, directory, root),
+            Some(directory) if directory.ends_with("bin") => {
+                relocate_script(&text, directory, root)
+            }
             _ => relocate_paths(&text, root),
         })?;
         // The text differs between trees, so give the file a different mtime in each. Otherwise Python would reuse the wrong bytecode.
@@ -72,8 +81,12 @@ pub(super) fn share_bytecode(directory: &Path, all: &Path, user: Option<User>) -
     make_directory(all, 0o711)?;
     make_directory(shared, 0o700)?;
     user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
-    let mut directories = TreeDirectories { root: directory, created: BTreeSet::from([directory.to_owned()]) };
-    symlink(shared, directories.prepare(under_root("/bytecode".as_ref(), directory.join("root")).as_ref())?)
+    let mut directories =
+        TreeDirectories { root: directory, created: BTreeSet::from([directory.to_owned()]) };
+    symlink(
+        shared,
+        directories.prepare(under_root("/bytecode".as_ref(), directory.join("root")).as_ref())?,
+    )
 }
 
 struct TreeDirectories<'a> {
@@ -85,7 +98,9 @@ impl TreeDirectories<'_> {
     /// The place of `path` in the tree. Makes the directories above it.
     fn prepare(&mut self, path: &OsStr) -> io::Result<PathBuf> {
         if Path::new(path).components().any(|component| component == Component::ParentDir) {
-            return Err(error_context("make", path.as_ref())(io::ErrorKind::InvalidFilename.into()));
+            return Err(error_context("make", path.as_ref())(
+                io::ErrorKind::InvalidFilename.into(),
+            ));
         }
         let place = under_root(self.root, path);
         let above = place.parent().filter(|above| above.starts_with(self.root));
@@ -107,7 +122,8 @@ impl TreeDirectories<'_> {
 /// Whether this is a file by which Python finds its library, or an editable package.
 fn is_path_config(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let is_installed = || path.parent().is_some_and(|directory| bytes(directory).ends_with(b"-packages"));
+    let is_installed =
+        || path.parent().is_some_and(|directory| bytes(directory).ends_with(b"-packages"));
     name == "pyvenv.cfg"
         || (name.ends_with(".pth") || name.ends_with(".py") && name.contains("editable"))
             && is_installed()

@@ -281,7 +281,10 @@ impl BlobFetch {
                 "a chunk is already stored, but is still on the list of chunks to request",
             );
         }
-        if self.retries.keys().any(|chunk| self.unrequested.contains(*chunk) || self.stored.contains(*chunk))
+        if self
+            .retries
+            .keys()
+            .any(|chunk| self.unrequested.contains(*chunk) || self.stored.contains(*chunk))
         {
             return wrong(
                 "a chunk on the retry list is already stored, or is also on the list of chunks to \
@@ -289,7 +292,8 @@ impl BlobFetch {
             );
         }
         if self.waiters.values().any(|waiter| {
-            waiter.missing_count != self.stored.gaps(waiter.chunks).map(ChunkRange::len).sum::<u32>()
+            waiter.missing_count
+                != self.stored.gaps(waiter.chunks).map(ChunkRange::len).sum::<u32>()
                 || (waiter.reserved && waiter.missing_count == 0)
         }) {
             return wrong(

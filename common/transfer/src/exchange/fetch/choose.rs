@@ -6,7 +6,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkRange;
 
-use super::super::{Action, Config, Peer, FetchRequestId};
+use super::super::{Action, Config, FetchRequestId, Peer};
 use super::blob::{BlobFetch, RetryState, single_chunk};
 use super::{BlobPiece, Fetcher, InFlight, PeerLoad, WantFailure};
 
@@ -65,7 +65,8 @@ impl Fetcher {
         }
         let tried = &blob.manifest.tried;
         let usable = blob.holders.iter().filter(|(peer, _)| !tried.contains(peer));
-        let pick = usable.min_by_key(|(peer, holder)| (!holder.is_source, load(&self.loads, **peer)));
+        let pick =
+            usable.min_by_key(|(peer, holder)| (!holder.is_source, load(&self.loads, **peer)));
         match pick.map(|(peer, _)| *peer) {
             Some(peer) if load(&self.loads, peer) < config.peer_chunks_max => {
                 let retry = core::mem::take(&mut blob.manifest);
@@ -117,7 +118,13 @@ impl Fetcher {
     }
 
     /// Requests from sources the chunks that no other holder has. Pending retries count against the limit, so a node that was redirected for many chunks fetches some of those first.
-    fn request_from_sources(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
+    fn request_from_sources(
+        &mut self,
+        config: &Config,
+        now: Instant,
+        id: BlobId,
+        out: &mut Vec<Action>,
+    ) {
         let ranges = self.blobs.get(&id).map(BlobFetch::priority_ranges).unwrap_or_default();
         loop {
             let Some(blob) = self.blobs.get(&id) else { return };
@@ -129,7 +136,8 @@ impl Fetcher {
                 .map(|(peer, _)| (load(&self.loads, *peer), *peer))
                 .filter(|(load, _)| *load < config.peer_chunks_max)
                 .min();
-            let chunk = blob.unrequested_in(&ranges).find_map(|run| blob.at_secondaries.gaps(run).next());
+            let chunk =
+                blob.unrequested_in(&ranges).find_map(|run| blob.at_secondaries.gaps(run).next());
             let (Some((_, peer)), Some(ChunkRange { start: chunk, .. })) = (idle, chunk) else {
                 return;
             };
@@ -137,7 +145,13 @@ impl Fetcher {
         }
     }
 
-    fn request_from_secondaries(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
+    fn request_from_secondaries(
+        &mut self,
+        config: &Config,
+        now: Instant,
+        id: BlobId,
+        out: &mut Vec<Action>,
+    ) {
         let ranges = self.blobs.get(&id).map(BlobFetch::priority_ranges).unwrap_or_default();
         loop {
             let Some(blob) = self.blobs.get(&id) else { return };
@@ -200,7 +214,8 @@ impl Fetcher {
                 Action::RequestChunk { peer, request, blob: id, chunk, failed: retry.tried.clone() }
             }
         });
-        let load = || PeerLoad { requests: 0, storing: 0, last_bytes_at: now, last_response_at: now };
+        let load =
+            || PeerLoad { requests: 0, storing: 0, last_bytes_at: now, last_response_at: now };
         let load = self.loads.entry(peer).or_insert_with(load);
         if load.requests == load.storing {
             // No response from the peer was outstanding until now, so its timeouts start here.
@@ -236,13 +251,13 @@ impl Fetcher {
                     // While retries fill the limit, `request_from_sources` requests no further chunk.
                     let source = blob.holders.values().any(|holder| holder.is_source)
                         && blob.retries.len() < config.total_chunks_max as usize;
-                    let open = blob
-                        .unrequested
-                        .iter()
-                        .any(|run| source || blob.at_secondaries.intersection(run).next().is_some());
+                    let open = blob.unrequested.iter().any(|run| {
+                        source || blob.at_secondaries.intersection(run).next().is_some()
+                    });
                     open || blob.retries.iter().any(|(chunk, retry)| {
                         retry.not_before > now
-                            || decide_retry(blob, &self.loads, config, *chunk, retry) != RetryDecision::NoHolder
+                            || decide_retry(blob, &self.loads, config, *chunk, retry)
+                                != RetryDecision::NoHolder
                     })
                 }
             };
@@ -279,7 +294,9 @@ fn decide_retry(
     match best {
         Some((peer, _)) => RetryDecision::Ask(*peer),
         None if via.is_some() || fit().next().is_some() => RetryDecision::Wait,
-        None if having().next().is_some() && retry.rounds <= config.rounds_max => RetryDecision::AllFailed,
+        None if having().next().is_some() && retry.rounds <= config.rounds_max => {
+            RetryDecision::AllFailed
+        }
         None => RetryDecision::NoHolder,
     }
 }

@@ -4,7 +4,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, HAVE_RUNS_MAX};
 
-use super::super::{Action, Config, Peer, RefusalReason, FetchRequestId};
+use super::super::{Action, Config, FetchRequestId, Peer, RefusalReason};
 use super::blob::single_chunk;
 use super::wants::random_below;
 use super::{BlobPiece, Fetcher, InFlight};
@@ -107,7 +107,8 @@ impl Fetcher {
         request: FetchRequestId,
         to: Peer,
     ) {
-        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request) else {
+        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
+        else {
             return;
         };
         self.record_response(peer, now);
@@ -140,7 +141,8 @@ impl Fetcher {
         request: FetchRequestId,
         why: RefusalReason,
     ) {
-        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request) else {
+        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
+        else {
             return;
         };
         self.record_response(peer, now);
@@ -148,7 +150,8 @@ impl Fetcher {
         // A source is busy because it has many requests. A secondary may itself be waiting for the chunk, even from this node, if it has lost the chunk or another holder has failed.
         let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.is_source);
         let may_be_in_a_circle = retry.redirected_to == Some(peer) && !retry.tried.is_empty();
-        let waits = is_source || (retry.busy_count < config.busy_retries_max && !may_be_in_a_circle);
+        let waits =
+            is_source || (retry.busy_count < config.busy_retries_max && !may_be_in_a_circle);
         if why == RefusalReason::Busy && waits {
             retry.not_before = now + config.backoff;
             retry.busy_count += 1;
@@ -201,7 +204,8 @@ impl Fetcher {
         let is_outstanding = |request: &FetchRequestId| {
             self.requests.get(request).is_some_and(|asked| asked.received_at.is_none())
         };
-        let outstanding: Vec<FetchRequestId> = self.requests_of(peer, None).into_iter().filter(is_outstanding).collect();
+        let outstanding: Vec<FetchRequestId> =
+            self.requests_of(peer, None).into_iter().filter(is_outstanding).collect();
         outstanding.into_iter().for_each(|request| self.fail(request));
     }
 
@@ -259,7 +263,8 @@ impl Fetcher {
 
     /// Marks a request as failed at its peer, and queues it for a retry.
     fn fail(&mut self, request: FetchRequestId) {
-        let Some(InFlight { blob, peer, piece, mut retry, .. }) = self.remove_request(request) else {
+        let Some(InFlight { blob, peer, piece, mut retry, .. }) = self.remove_request(request)
+        else {
             return;
         };
         retry.record_failure(peer);

@@ -9,7 +9,8 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
 use super::LocalChunks;
 use crate::exchange::{
-    Action, Config, Event, Exchange, Peer, RefusalReason, FetchRequestId, Ticket, WantFailure, WantId, WantSpec,
+    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, Ticket, WantFailure,
+    WantId, WantSpec,
 };
 
 const BLOB: BlobId = BlobId([1; 32]);
@@ -43,9 +44,8 @@ impl Wants {
         self.0.handle(Instant(now_ms * 1000), event, &mut out);
         self.0.check().unwrap();
         let asked = out.into_iter().filter_map(|action| match action {
-            Action::RequestChunk { peer, request, .. } | Action::RequestManifest { peer, request, .. } => {
-                Some((peer, Some(request)))
-            }
+            Action::RequestChunk { peer, request, .. }
+            | Action::RequestManifest { peer, request, .. } => Some((peer, Some(request))),
             Action::Disconnect { peer } => Some((peer, None)),
             _ => None,
         });
@@ -92,19 +92,31 @@ fn peer_without_open_requests_does_not_time_out() {
 #[test]
 fn node_whose_write_hangs_sends_those_away_who_wait_for_its_chunks() {
     let mut wants = Wants::chunks(2);
-    let [(SECONDARY, Some(first)), _] = wants.secondary_has(0, 2)[..] else { panic!("it is asked") };
+    let [(SECONDARY, Some(first)), _] = wants.secondary_has(0, 2)[..] else {
+        panic!("it is asked")
+    };
     let ticket = Ticket { peer: Peer(3), request: 0 };
     wants.hears(0, Event::RequesterConnected { peer: ticket.peer, reachable: true });
     let refusal = |wants: &mut Wants, from_ms: u64| {
-        wants.hears(from_ms, Event::ChunkRequested { ticket, blob: BLOB, chunk: 1, failed: Vec::new() });
+        wants.hears(
+            from_ms,
+            Event::ChunkRequested { ticket, blob: BLOB, chunk: 1, failed: Vec::new() },
+        );
         wants.hears(from_ms, Event::Served { ticket, found: false });
         let mut out = Vec::new();
-        wants.0.handle(Instant(from_ms * 1000) + Config::default().park_timeout, Event::Tick, &mut out);
+        wants.0.handle(
+            Instant(from_ms * 1000) + Config::default().park_timeout,
+            Event::Tick,
+            &mut out,
+        );
         out
     };
     assert_eq!(refusal(&mut wants, 0), [Action::Refuse { ticket, reason: RefusalReason::Busy }]);
     wants.hears(2_000, Event::ResponseReceived { request: first });
-    assert_eq!(refusal(&mut wants, 2_000), [Action::Refuse { ticket, reason: RefusalReason::NotHere }]);
+    assert_eq!(
+        refusal(&mut wants, 2_000),
+        [Action::Refuse { ticket, reason: RefusalReason::NotHere }]
+    );
 }
 
 /// A node that asks one source, and what it has asked for and not got, oldest first.
@@ -118,7 +130,8 @@ impl Asks {
         let local = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
         let bytes = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
         let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
-        let wanted = WantSpec { blob, bytes, holders, local, deadline, repair: false, is_pipelined: false };
+        let wanted =
+            WantSpec { blob, bytes, holders, local, deadline, repair: false, is_pipelined: false };
         self.hear(Event::Want { want: WantId(want), wanted });
     }
 
@@ -210,8 +223,15 @@ fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_o
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });
     let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
-    let wanted =
-        WantSpec { blob: BLOB, bytes: None, holders, local, deadline, repair: false, is_pipelined: true };
+    let wanted = WantSpec {
+        blob: BLOB,
+        bytes: None,
+        holders,
+        local,
+        deadline,
+        repair: false,
+        is_pipelined: true,
+    };
     asks.hear(Event::Want { want: WantId(0), wanted });
     let all = || vec![ChunkRange::new(0, 100)];
     asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), others: vec![SECONDARY] });
@@ -234,12 +254,21 @@ fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_o
 
 #[test]
 fn blob_of_any_length_is_lost_soon_if_its_only_source_lacks_it() {
-    for (chunks, is_pipelined) in [(1, false), (64, false), (65, false), (65, true), (10_000, false)] {
+    for (chunks, is_pipelined) in
+        [(1, false), (64, false), (65, false), (65, true), (10_000, false)]
+    {
         let mut exchange = Exchange::new(Config::default());
         let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
         let (holders, deadline) = (vec![(SOURCE, true)], Instant(0) + Duration::from_secs(20));
-        let wanted =
-            WantSpec { blob: BLOB, bytes: None, holders, local, deadline, repair: false, is_pipelined };
+        let wanted = WantSpec {
+            blob: BLOB,
+            bytes: None,
+            holders,
+            local,
+            deadline,
+            repair: false,
+            is_pipelined,
+        };
         let (mut now, mut out) = (Instant(0), Vec::new());
         exchange.handle(now, Event::Want { want: WantId(0), wanted }, &mut out);
         let result = loop {

@@ -4,7 +4,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkSet;
 
-use super::super::{Action, Config, Peer, FetchRequestId, WantId};
+use super::super::{Action, Config, FetchRequestId, Peer, WantId};
 use super::blob::{BlobFetch, Waiter, single_chunk};
 use super::{BlobPiece, Fetcher, WantFailure, WantSpec};
 
@@ -28,7 +28,8 @@ impl Fetcher {
         // The store's list of chunks may predate the latest writes. In that case the store is queried again.
         let local = wanted.local.filter(|local| !blob.contradicts(bytes.clone(), &local.present));
         let reserved = local.is_some();
-        let waiter = Waiter { bytes, deadline, reserved, arrived, chunks, missing_count: 0, repair };
+        let waiter =
+            Waiter { bytes, deadline, reserved, arrived, chunks, missing_count: 0, repair };
         blob.waiters.insert(want, waiter);
         blob.unavailable_since = None;
         for (peer, whole) in wanted.holders {
@@ -96,7 +97,13 @@ impl Fetcher {
     }
 
     /// Records the blob's length, and requests room for its wants.
-    pub(super) fn set_length(&mut self, config: &Config, id: BlobId, bytes: u64, out: &mut Vec<Action>) {
+    pub(super) fn set_length(
+        &mut self,
+        config: &Config,
+        id: BlobId,
+        bytes: u64,
+        out: &mut Vec<Action>,
+    ) {
         let asked: Vec<FetchRequestId> = self.manifest_requests(id);
         for request in asked {
             if let Some(taken) = self.remove_request(request) {

@@ -79,7 +79,13 @@ impl Adverts {
         blobs.into_iter().for_each(|blob| self.remove_follower(peer, blob));
     }
 
-    pub(super) fn advertise_present(&mut self, at: Instant, peer: Peer, blob: BlobId, chunks: &ChunkSet) {
+    pub(super) fn advertise_present(
+        &mut self,
+        at: Instant,
+        peer: Peer,
+        blob: BlobId,
+        chunks: &ChunkSet,
+    ) {
         if let Some(follower) = self.blobs.get_mut(&blob).and_then(|all| all.get_mut(&peer)) {
             chunks.iter().for_each(|run| follower.chunks.insert(run));
             self.schedule(at);

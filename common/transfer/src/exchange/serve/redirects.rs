@@ -44,11 +44,16 @@ impl RecentSends {
             return None;
         }
         if let Some(at) = tree.requesters.iter().position(|requester| *requester == peer) {
-            return tree.requesters[..at].iter().rev().copied().find(|requester| usable(*requester));
+            return tree.requesters[..at]
+                .iter()
+                .rev()
+                .copied()
+                .find(|requester| usable(*requester));
         }
         let parents = (0..tree.requesters.len()).filter(|at| usable(tree.requesters[*at]));
         let parent_index = tree.requesters.len().saturating_sub(1) / 2;
-        let to = parents.min_by_key(|at| at.abs_diff(parent_index)).map(|at| tree.requesters[at])?;
+        let to =
+            parents.min_by_key(|at| at.abs_diff(parent_index)).map(|at| tree.requesters[at])?;
         if tree.requesters.len() < REQUESTERS_MAX {
             tree.requesters.push(peer);
         }
@@ -94,7 +99,10 @@ impl RecentSends {
     pub(super) fn remove_expired(&mut self, now: Instant) {
         while self.expiries.front().is_some_and(|(until, _)| *until <= now) {
             let Some((_, key)) = self.expiries.pop_front() else { return };
-            if self.trees.get(&key).is_some_and(|tree| tree.pending.is_empty() && tree.expires_at <= now)
+            if self
+                .trees
+                .get(&key)
+                .is_some_and(|tree| tree.pending.is_empty() && tree.expires_at <= now)
             {
                 self.trees.remove(&key);
             }
@@ -129,7 +137,9 @@ mod tests {
     fn each_earlier_requester_of_a_chunk_receives_two_redirected_requests() {
         let mut recent = line_of(1);
         let to: Vec<_> = (1..7)
-            .map(|requester| recent.redirect_target(Instant(0), KEY, Peer(requester), &|_| true).unwrap().0)
+            .map(|requester| {
+                recent.redirect_target(Instant(0), KEY, Peer(requester), &|_| true).unwrap().0
+            })
             .collect();
         assert_eq!(to, [0, 0, 1, 1, 2, 2]);
     }

@@ -3,7 +3,9 @@
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 
-use crate::exchange::{Action, Config, Event, Exchange, Peer, FetchRequestId, Ticket, WantId, WantSpec};
+use crate::exchange::{
+    Action, Config, Event, Exchange, FetchRequestId, Peer, Ticket, WantId, WantSpec,
+};
 
 const BLOB: BlobId = BlobId([1; 32]);
 const CHUNK: u32 = 7;
@@ -34,7 +36,10 @@ impl Asked {
     }
 
     fn is_asked(&mut self, now: u64, ticket: Ticket) -> Vec<Action> {
-        self.hears(now, Event::ChunkRequested { ticket, blob: BLOB, chunk: CHUNK, failed: Vec::new() })
+        self.hears(
+            now,
+            Event::ChunkRequested { ticket, blob: BLOB, chunk: CHUNK, failed: Vec::new() },
+        )
     }
 
     /// It wants the blob itself.

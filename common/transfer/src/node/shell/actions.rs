@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use allhands_common::blob::BlobId;
-use allhands_common::wire::data::{DataResponse, DataRequest, FAILED_HOLDERS_MAX};
+use allhands_common::wire::data::{DataRequest, DataResponse, FAILED_HOLDERS_MAX};
 use tokio::sync::mpsc;
 
-use super::super::holder_link::{self, QUEUED_REQUESTS_MAX, Route};
 use super::super::error::FetchError;
-use super::super::store_io;
+use super::super::holder_link::{self, QUEUED_REQUESTS_MAX, Route};
 use super::super::pending::{ExpectedPart, PartialManifest, PendingRequest};
 use super::super::serving::OutgoingResponse;
-use super::{HolderLink, CompletedFetch, Input, ReplyLink, Report, Shell};
+use super::super::store_io;
+use super::{CompletedFetch, HolderLink, Input, ReplyLink, Report, Shell};
 use crate::exchange::{Action, Event, Peer, RefusalReason, WantFailure, WantId};
 
 /// Log filters use this name, so it does not follow the path of the module.
@@ -43,7 +43,8 @@ impl Shell {
                 self.requests.insert(request, PendingRequest { peer, blob, part });
                 let tried = tried.into_iter().filter_map(|peer| self.peers.node(peer));
                 let others = tried.take(FAILED_HOLDERS_MAX).cloned().collect();
-                let message = DataRequest::Chunk { request: request.0, blob, chunk, failed: others };
+                let message =
+                    DataRequest::Chunk { request: request.0, blob, chunk, failed: others };
                 self.send_request_or_fail(peer, message, failed);
             }
             Action::Cancel { peer, request } => {
@@ -52,7 +53,9 @@ impl Shell {
                     self.send_request(peer, DataRequest::Cancel { request: request.0 });
                 }
             }
-            Action::Follow { peer, blob } => _ = self.send_request(peer, DataRequest::Follow { blob }),
+            Action::Follow { peer, blob } => {
+                _ = self.send_request(peer, DataRequest::Follow { blob })
+            }
             Action::Unfollow { peer, blob } => {
                 if self.holder_links.contains_key(&peer) {
                     self.send_request(peer, DataRequest::Unfollow { blob });
@@ -116,7 +119,8 @@ impl Shell {
                 });
             }
             Action::Advertise { peer, blob, chunks, others } => {
-                let others = others.into_iter().filter_map(|other| self.peers.dialable_holder(other));
+                let others =
+                    others.into_iter().filter_map(|other| self.peers.dialable_holder(other));
                 let response = DataResponse::Have { blob, chunks, others: others.collect() };
                 self.respond(peer, OutgoingResponse { response, completes: None });
             }
@@ -210,7 +214,8 @@ impl Shell {
         let Some(waiter) = awaited.waiters.remove(&want) else { return };
         let (fetched, failure) = (awaited.fetched.clone(), awaited.failure.clone());
         let expected = core::mem::take(&mut awaited.expected);
-        let other_length = awaited.mismatched_lengths.first_key_value().map(|(peer, bytes)| (*peer, *bytes));
+        let other_length =
+            awaited.mismatched_lengths.first_key_value().map(|(peer, bytes)| (*peer, *bytes));
         if awaited.waiters.is_empty() {
             self.blobs.remove(&blob);
         }
@@ -221,7 +226,9 @@ impl Shell {
         }
         let outcome = match result {
             Ok(()) => match (fetched, waiter.hold) {
-                (Some(CompletedFetch { manifest, .. }), Some(hold)) => Ok(CompletedFetch { manifest, hold }),
+                (Some(CompletedFetch { manifest, .. }), Some(hold)) => {
+                    Ok(CompletedFetch { manifest, hold })
+                }
                 _ => Err(FetchError::Stopped { blob }),
             },
             Err(WantFailure::Lost { holders }) => {

@@ -5,20 +5,24 @@ use std::sync::Arc;
 use allhands_common::blob::BlobId;
 use allhands_common::chain::chain;
 use allhands_common::net::handshake::Refusal;
-use allhands_common::wire::data::{DataResponse, DataRequest, FAILED_HOLDERS_MAX, HAVE_OTHERS_MAX, Holder};
+use allhands_common::wire::data::{
+    DataRequest, DataResponse, FAILED_HOLDERS_MAX, HAVE_OTHERS_MAX, Holder,
+};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::super::holder_link::HolderResponse;
 use super::super::error::FetchError;
-use super::super::store_io::{self, OpenedBlob, WriteResult};
+use super::super::holder_link::HolderResponse;
 use super::super::pending::{ExpectedPart, ManifestProgress, PendingRequest};
 use super::super::repair;
 use super::super::serving::{self, OutgoingResponse};
+use super::super::store_io::{self, OpenedBlob, WriteResult};
 use super::super::{CompletedFetch, Report};
 use super::expected_clients::ExpectedClients;
 use super::{Input, NewWant, Shell, Waiter};
-use crate::exchange::{Event, LocalChunks, Peer, RefusalReason, FetchRequestId, Ticket, WantId, WantSpec};
+use crate::exchange::{
+    Event, FetchRequestId, LocalChunks, Peer, RefusalReason, Ticket, WantId, WantSpec,
+};
 use crate::store::{ChunkLookup, StoreError};
 
 /// The most manifest pages being read for requesters at a time. Each has 1 MiB.
@@ -77,9 +81,13 @@ impl Shell {
                     }
                 }
             }
-            Input::HolderLinkEnded { peer, link, why } => self.on_holder_link_ended(peer, link, &why),
+            Input::HolderLinkEnded { peer, link, why } => {
+                self.on_holder_link_ended(peer, link, &why)
+            }
             Input::ChunkStored { request, blob, chunk, result } => match result {
-                WriteResult::Written(()) => self.handle_event(Event::Stored { request, blob, chunk }),
+                WriteResult::Written(()) => {
+                    self.handle_event(Event::Stored { request, blob, chunk })
+                }
                 WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
                 // A late response: no room is reserved for a chunk that nobody waits for.
                 WriteResult::Failed(_)
@@ -102,7 +110,9 @@ impl Shell {
                 WriteResult::Failed(error) => self.store_failed(blob, error),
             },
             Input::Reserved { want, blob, reserved } => self.on_reserved(want, blob, reserved),
-            Input::RequestReceived { peer, message, responses } => self.on_request(peer, message, &responses),
+            Input::RequestReceived { peer, message, responses } => {
+                self.on_request(peer, message, &responses)
+            }
             Input::RequesterLinkEnded { peer, responses } => {
                 if self.requesters.get(&peer).is_some_and(|held| held.same_channel(&responses)) {
                     self.requesters.remove(&peer);
@@ -113,10 +123,16 @@ impl Shell {
                 let is_asked = self.is_current_link(ticket.peer, &link);
                 match found {
                     ChunkLookup::Intact(bytes) if is_asked => {
-                        let response = DataResponse::Chunk { request: ticket.request, bytes: bytes.into() };
-                        self.respond(ticket.peer, OutgoingResponse { response, completes: Some(ticket) });
+                        let response =
+                            DataResponse::Chunk { request: ticket.request, bytes: bytes.into() };
+                        self.respond(
+                            ticket.peer,
+                            OutgoingResponse { response, completes: Some(ticket) },
+                        );
                     }
-                    ChunkLookup::Absent if is_asked => self.handle_event(Event::Served { ticket, found: false }),
+                    ChunkLookup::Absent if is_asked => {
+                        self.handle_event(Event::Served { ticket, found: false })
+                    }
                     ChunkLookup::Intact(_) | ChunkLookup::Absent => {}
                     ChunkLookup::Damaged => {
                         // Report the damage first: if the chunk is refetched anyway, the requester is parked for it.
@@ -178,12 +194,18 @@ impl Shell {
             LocalChunks { bytes, present }
         });
         let deadline = self.now() + fetch.timeout;
-        let wanted = WantSpec { blob, bytes: fetch.bytes, holders, local, deadline, repair, is_pipelined };
+        let wanted =
+            WantSpec { blob, bytes: fetch.bytes, holders, local, deadline, repair, is_pipelined };
         self.handle_event(Event::Want { want, wanted });
     }
 
     /// Handles the store's response to a reservation.
-    fn on_reserved(&mut self, want: WantId, blob: BlobId, reserved: Result<OpenedBlob, StoreError>) {
+    fn on_reserved(
+        &mut self,
+        want: WantId,
+        blob: BlobId,
+        reserved: Result<OpenedBlob, StoreError>,
+    ) {
         let Some(awaited) = self.blobs.get_mut(&blob) else { return };
         match reserved {
             Ok(OpenedBlob { present, hold, .. }) => {
@@ -210,7 +232,8 @@ impl Shell {
         let others: Vec<(WantId, Waiter)> = others.collect();
         for (want, Waiter { length, done, .. }) in others {
             // The caller may have gone.
-            let _ = done.send(Err(FetchError::HandleLengthMismatch { blob, expected: length, bytes }));
+            let _ =
+                done.send(Err(FetchError::HandleLengthMismatch { blob, expected: length, bytes }));
             self.handle_event(Event::Unwant { want });
         }
         if self.blobs.get(&blob).is_some_and(|awaited| awaited.waiters.is_empty()) {
@@ -259,7 +282,9 @@ impl Shell {
     }
 
     fn on_chunk(&mut self, peer: Peer, request: u64, pieces: Vec<Bytes>) {
-        let Some(PendingRequest { blob, part, .. }) = self.requests.take(peer, request) else { return };
+        let Some(PendingRequest { blob, part, .. }) = self.requests.take(peer, request) else {
+            return;
+        };
         let request = FetchRequestId(request);
         let ExpectedPart::Chunk { chunk, id } = part else {
             return self.handle_event(Event::VerificationFailed { request });
@@ -276,11 +301,15 @@ impl Shell {
     fn on_response(&mut self, peer: Peer, response: DataResponse) {
         match response {
             // The link's reader turns these into `HolderResponse::Chunk`.
-            DataResponse::Chunk { request, bytes } => self.on_chunk(peer, request, vec![bytes.bytes]),
+            DataResponse::Chunk { request, bytes } => {
+                self.on_chunk(peer, request, vec![bytes.bytes])
+            }
             DataResponse::Manifest { request, bytes, first, ids } => {
                 let Some(mut pending) = self.requests.take(peer, request) else { return };
                 let ExpectedPart::Manifest(pages) = &mut pending.part else {
-                    return self.handle_event(Event::VerificationFailed { request: FetchRequestId(request) });
+                    return self.handle_event(Event::VerificationFailed {
+                        request: FetchRequestId(request),
+                    });
                 };
                 let blob = pending.blob;
                 let Some(awaited) = self.blobs.get_mut(&blob) else { return };
@@ -296,20 +325,25 @@ impl Shell {
                     return self.handle_event(Event::Refused { request, reason });
                 }
                 match pages.add(bytes, first, &ids.bytes) {
-                    ManifestProgress::Invalid => self.handle_event(Event::VerificationFailed { request: FetchRequestId(request) }),
+                    ManifestProgress::Invalid => self.handle_event(Event::VerificationFailed {
+                        request: FetchRequestId(request),
+                    }),
                     ManifestProgress::More(first) => {
                         self.requests.insert(FetchRequestId(request), pending);
                         self.send_request(peer, DataRequest::Manifest { request, blob, first });
                         self.handle_event(Event::PartialResponse { peer });
                     }
                     ManifestProgress::Complete(bytes, ids) => {
-                        self.handle_event(Event::ResponseReceived { request: FetchRequestId(request) });
+                        self.handle_event(Event::ResponseReceived {
+                            request: FetchRequestId(request),
+                        });
                         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
                         self.tasks.spawn(async move {
                             let result = store_io::store_manifest(store, blob, bytes, ids).await;
                             let request = FetchRequestId(request);
                             // Fails only if the loop has ended.
-                            let _ = inputs.send(Input::ManifestStored { request, blob, result }).await;
+                            let _ =
+                                inputs.send(Input::ManifestStored { request, blob, result }).await;
                         });
                     }
                 }
@@ -322,10 +356,13 @@ impl Shell {
                 match self.peers_of(vec![(holder, false)]).first() {
                     Some((to, _)) => self.handle_event(Event::Redirected { request, to: *to }),
                     // The target is this node, or a client that is not connected.
-                    None => self.handle_event(Event::Refused { request, reason: RefusalReason::NotHere }),
+                    None => self
+                        .handle_event(Event::Refused { request, reason: RefusalReason::NotHere }),
                 }
             }
-            DataResponse::NotHere { request } => self.on_refused(peer, request, RefusalReason::NotHere),
+            DataResponse::NotHere { request } => {
+                self.on_refused(peer, request, RefusalReason::NotHere)
+            }
             DataResponse::Busy { request } => self.on_refused(peer, request, RefusalReason::Busy),
             DataResponse::Have { blob, chunks, mut others } => {
                 let Some(awaited) = self.blobs.get(&blob) else {
@@ -347,7 +384,12 @@ impl Shell {
         }
     }
 
-    fn on_request(&mut self, peer: Peer, message: DataRequest, responses: &mpsc::Sender<OutgoingResponse>) {
+    fn on_request(
+        &mut self,
+        peer: Peer,
+        message: DataRequest,
+        responses: &mpsc::Sender<OutgoingResponse>,
+    ) {
         if let DataRequest::Hello { addresses } = message {
             let reachable = !addresses.is_empty();
             self.peers.set_addresses(peer, &addresses);

@@ -31,7 +31,9 @@ async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
     let put = honest.put(&content);
 
     let error = to.fetch(put, &[&bad]).await.unwrap_err();
-    let FetchError::HolderLengthMismatch { node, expected, bytes, .. } = &error else { panic!("{error}") };
+    let FetchError::HolderLengthMismatch { node, expected, bytes, .. } = &error else {
+        panic!("{error}")
+    };
     assert_eq!((node, *expected, *bytes), (&bad.holder.node, put.length, 64 << 30));
     assert!(!error.retry_can_help());
     let (page, asked) = (32 << 15, 1 + u64::from(Config::default().rounds_max));

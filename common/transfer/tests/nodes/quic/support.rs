@@ -20,12 +20,12 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::open_link;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::{LinkReceiver, LinkSender};
-use allhands_common::wire::data::{DataResponse, DataRequest, ChunkSet, Holder, Node};
+use allhands_common::wire::data::{ChunkSet, DataRequest, DataResponse, Holder, Node};
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;
 use allhands_transfer::exchange::Config;
-use allhands_transfer::node::{Fetch, FetchError, CompletedFetch, Options, Report, Transfer};
-use allhands_transfer::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
+use allhands_transfer::node::{CompletedFetch, Fetch, FetchError, Options, Report, Transfer};
+use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -263,7 +263,11 @@ impl TestNode {
         report.await.expect("it reports nothing").unwrap()
     }
 
-    pub(crate) async fn fetch(&self, put: Put, holders: &[&Self]) -> Result<CompletedFetch, FetchError> {
+    pub(crate) async fn fetch(
+        &self,
+        put: Put,
+        holders: &[&Self],
+    ) -> Result<CompletedFetch, FetchError> {
         self.transfer.fetch(put.fetch(holders)).await
     }
 
@@ -279,7 +283,9 @@ impl TestNode {
 }
 
 /// One who asks, on a link of its own.
-pub(crate) async fn asking(connection: &Connection) -> (LinkSender<DataRequest>, LinkReceiver<DataResponse>) {
+pub(crate) async fn asking(
+    connection: &Connection,
+) -> (LinkSender<DataRequest>, LinkReceiver<DataResponse>) {
     let (link, _) = open_link(connection, Purpose::Chunks, "test").await.unwrap();
     let (mut asks, responses) = link.split();
     say(&mut asks, DataRequest::Hello { addresses: Vec::new() }).await;

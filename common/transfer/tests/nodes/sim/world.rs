@@ -12,7 +12,8 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_transfer::exchange::{
-    Action, Config, Event, Exchange, Peer, RefusalReason, FetchRequestId, Ticket, WantFailure, WantId, WantSpec,
+    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, Ticket, WantFailure,
+    WantId, WantSpec,
 };
 
 pub(crate) const CHUNK: u64 = 1 << 20;

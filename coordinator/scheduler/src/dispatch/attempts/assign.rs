@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, EarlierTries, DependencyKind};
+use allhands_common::execution::{Awaited, DependencyKind, EarlierTries};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::{BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, SEGMENT_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
@@ -81,7 +81,9 @@ impl AttemptHandler<'_> {
         };
         // A task that runs again is told which calls to make anew, so it waits until that is known.
         let is_in_doubt = |value| self.values.is_in_doubt(self.state, value);
-        if earlier_calls(batch, range).any(|(_, call)| self.state.residents_of(call).any(is_in_doubt)) {
+        if earlier_calls(batch, range)
+            .any(|(_, call)| self.state.residents_of(call).any(is_in_doubt))
+        {
             let until = ClusterTime(self.records.now.0 / 1000).after(VALUE_RECHECK_MS);
             return self.task_handler().postpone(id, range, until);
         }
@@ -189,8 +191,10 @@ impl AttemptHandler<'_> {
         let given = input_outcomes(self.state, batch, range).filter(|of| !is_there(&of.task));
         // An outcome that several tasks take is sent once.
         let given: SortedSet<Awaited> = given.collect();
-        bytes +=
-            given.iter().map(|of| INPUT_OVERHEAD_BYTES + outcome_bytes(self.state, of.task)).sum::<usize>();
+        bytes += given
+            .iter()
+            .map(|of| INPUT_OVERHEAD_BYTES + outcome_bytes(self.state, of.task))
+            .sum::<usize>();
         let previous_tries = earlier_tries(self.state, batch, range);
         bytes += 4 * previous_tries.iter().map(|task| 16 * (1 + task.failed.len())).sum::<usize>();
         let run = Run {
@@ -222,8 +226,10 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let ReportOrigin { attempt, worker, .. } = origin;
-        let Some(attempt_state) =
-            self.attempts.get(&attempt).filter(|attempt_state| attempt_state.sent_in_message == UNSENT)
+        let Some(attempt_state) = self
+            .attempts
+            .get(&attempt)
+            .filter(|attempt_state| attempt_state.sent_in_message == UNSENT)
         else {
             return;
         };
@@ -286,11 +292,13 @@ fn input_outcomes<'a>(
     named.flat_map(move |(_, named)| {
         let mut bytes = 0;
         named.iter().filter_map(move |&(task, need)| {
-            let is_prefetched = need == DependencyKind::End && state.task_status(task) == TaskStatus::Value && {
-                bytes += INPUT_OVERHEAD_BYTES + outcome_bytes(state, task);
-                bytes <= INPUT_BYTES_MAX
-            };
-            (need.takes_value() || is_prefetched).then_some(Awaited { task, follow: need.takes_value() })
+            let is_prefetched =
+                need == DependencyKind::End && state.task_status(task) == TaskStatus::Value && {
+                    bytes += INPUT_OVERHEAD_BYTES + outcome_bytes(state, task);
+                    bytes <= INPUT_BYTES_MAX
+                };
+            (need.takes_value() || is_prefetched)
+                .then_some(Awaited { task, follow: need.takes_value() })
         })
     })
 }
@@ -302,8 +310,11 @@ fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32
         for of in input_outcomes(state, batch, TaskRange::new(index, index + 1)) {
             // Only large outcomes are worth deduplicating.
             let more = outcome_bytes(state, of.task);
-            bytes +=
-                if more < DIRECT_BYTES_MIN || large.insert(of) { INPUT_OVERHEAD_BYTES + more } else { 0 };
+            bytes += if more < DIRECT_BYTES_MIN || large.insert(of) {
+                INPUT_OVERHEAD_BYTES + more
+            } else {
+                0
+            };
         }
         if bytes > INPUT_BYTES_MAX && index > range.start {
             return index;
@@ -375,7 +386,9 @@ fn cut_next_range(
         // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
         // Workers do not split such ranges, and each task may take seconds.
-        None if !policy.resources.is_plain() && active.cost.or(learned_cost).task_ns.is_none() => lanes,
+        None if !policy.resources.is_plain() && active.cost.or(learned_cost).task_ns.is_none() => {
+            lanes
+        }
         None => {
             let slots = slots.max(lanes);
             let tasks = match batch.sealed || batch.kept || active.cost.task_ns.is_none() {
@@ -395,7 +408,8 @@ fn cut_next_range(
             range.end = *index;
         }
     }
-    let bytes_max = if policy.batch_size.is_some() { FIXED_RANGE_BYTES_MAX } else { RANGE_BYTES_MAX };
+    let bytes_max =
+        if policy.batch_size.is_some() { FIXED_RANGE_BYTES_MAX } else { RANGE_BYTES_MAX };
     range.end = range.end.min(end_within_bytes(batch, range, bytes_max));
     if batch.links().is_some_and(|links| !links.dependencies.is_empty()) {
         range.end = end_within_input_limit(state, batch, range);

@@ -35,7 +35,8 @@ impl Attempts {
             if attempt_state.open.iter().all(|open| overdue.intersection(open).next().is_none()) {
                 continue;
             }
-            let should_retract = attempt_state.sent_in_message != UNSENT && attempt_state.may_retract(now);
+            let should_retract =
+                attempt_state.sent_in_message != UNSENT && attempt_state.may_retract(now);
             if should_retract {
                 attempt_state.retract_sent_at = Some(now);
             }
@@ -86,23 +87,23 @@ impl AttemptHandler<'_> {
     /// Repeats [`Self::stop_cancelled`] for a worker's attempts with cancelled tasks.
     pub(in crate::dispatch) fn stop_all_cancelled(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
-        let has_cancelled_tasks = |id: &&AttemptId| self.attempts.get(id).is_some_and(|a| a.has_cancelled_tasks);
-        let attempts: Vec<AttemptId> = worker.attempts.iter().filter(has_cancelled_tasks).copied().collect();
+        let has_cancelled_tasks =
+            |id: &&AttemptId| self.attempts.get(id).is_some_and(|a| a.has_cancelled_tasks);
+        let attempts: Vec<AttemptId> =
+            worker.attempts.iter().filter(has_cancelled_tasks).copied().collect();
         attempts.into_iter().for_each(|attempt| self.stop_cancelled(attempt));
     }
 
     /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its unstarted tasks.
     pub(super) fn stop_cancelled(&mut self, id: AttemptId) {
-        let Some(attempt) = self
-            .attempts
-            .by_id
-            .get_mut(&id)
-            .filter(|attempt_state| attempt_state.has_cancelled_tasks && attempt_state.sent_in_message != UNSENT)
-        else {
+        let Some(attempt) = self.attempts.by_id.get_mut(&id).filter(|attempt_state| {
+            attempt_state.has_cancelled_tasks && attempt_state.sent_in_message != UNSENT
+        }) else {
             return;
         };
         let Some(batch) = self.state.batches.get(&attempt.batch) else { return };
-        let wanted: u32 = attempt.tasks_on_worker().map(|range| batch.unfinished(range).len()).sum();
+        let wanted: u32 =
+            attempt.tasks_on_worker().map(|range| batch.unfinished(range).len()).sum();
         let order = if wanted == attempt.open.len() + attempt.copied.len() {
             attempt.has_cancelled_tasks = false;
             return;

@@ -8,7 +8,7 @@ use allhands_common::id::{BlobId, TaskId};
 use allhands_common::limit::SYSTEM_RETRIES;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{
-    RUN_AGAIN, ARITY_MAX, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, Segment, SegmentBuilder,
+    ARITY_MAX, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, RUN_AGAIN, Segment, SegmentBuilder,
     is_value,
 };
 use allhands_common::wire::worker::Order;
@@ -97,10 +97,19 @@ impl AttemptHandler<'_> {
             return self.task_handler().return_to_pending(batch, range);
         }
         let is_being_recomputed = |blob: &BlobId| self.blobs.recomputing_session(blob).is_some();
-        let has_exclusions = self.health.get(batch_state).is_some_and(FunctionHealth::has_exclusions);
-        let excluded_tries = has_exclusions.then_some(|index| self.excluded_tries(batch_state, origin, index));
-        let to_retry =
-            tasks_to_retry(batch_state, origin, range, &segment, &non_retryable, is_being_recomputed, excluded_tries);
+        let has_exclusions =
+            self.health.get(batch_state).is_some_and(FunctionHealth::has_exclusions);
+        let excluded_tries =
+            has_exclusions.then_some(|index| self.excluded_tries(batch_state, origin, index));
+        let to_retry = tasks_to_retry(
+            batch_state,
+            origin,
+            range,
+            &segment,
+            &non_retryable,
+            is_being_recomputed,
+            excluded_tries,
+        );
         if to_retry.is_empty() {
             return propose_finish(origin, range, segment.bytes().clone(), info, out);
         }
@@ -128,13 +137,18 @@ impl AttemptHandler<'_> {
                 RetryReason::Failed => (RerunReason::Failure, backoff),
                 RetryReason::DataUnavailable => {
                     self.blobs.note_chunks_unavailable(origin.worker, origin.batch, index);
-                    (RerunReason::Failure, backoff.max(DATA_UNAVAILABLE_DELAY_MS * u64::from(failures)))
+                    (
+                        RerunReason::Failure,
+                        backoff.max(DATA_UNAVAILABLE_DELAY_MS * u64::from(failures)),
+                    )
                 }
                 RetryReason::BlobLost(blob) => {
                     self.blobs.note_missed(blob);
                     (RerunReason::ReturnedUnstarted, BLOB_LOST_DELAY_MS)
                 }
-                RetryReason::NextRound => (RerunReason::NextRound, batch_state.spec.policy.round_wait_ms()),
+                RetryReason::NextRound => {
+                    (RerunReason::NextRound, batch_state.spec.policy.round_wait_ms())
+                }
             };
             self.charge(origin, index, charge, wait, out);
         }
@@ -144,12 +158,17 @@ impl AttemptHandler<'_> {
     pub(super) fn excluded_tries(&self, batch: &Batch, origin: ReportOrigin, index: u32) -> u32 {
         let Some(function) = self.health.get(batch) else { return 0 };
         let tried = self.backlog.get(&origin.batch).and_then(|active| active.tries.get(index));
-        let earlier = tried.into_iter().flat_map(TryHistory::workers).filter(|it| *it != origin.worker);
-        let excluded_tries = earlier.chain([origin.worker]).filter(|it| function.is_excluded(*it)).count();
+        let earlier =
+            tried.into_iter().flat_map(TryHistory::workers).filter(|it| *it != origin.worker);
+        let excluded_tries =
+            earlier.chain([origin.worker]).filter(|it| function.is_excluded(*it)).count();
         let has_other = || {
             let job = self.state.job_of(batch)?;
             let class = self.workers.known_class(&job.program, &batch.spec.policy.resources)?;
-            self.workers.class(class)?.workers_below_load(u32::MAX).find(|id| !function.is_excluded(*id))
+            self.workers
+                .class(class)?
+                .workers_below_load(u32::MAX)
+                .find(|id| !function.is_excluded(*id))
         };
         let may_move = excluded_tries > 0 && affinity(self.state, origin.batch).is_none();
         if may_move && has_other().is_some() { excluded_tries as u32 } else { 0 }
@@ -166,7 +185,11 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles the commit of an attempt's outcomes. Its worker may drop them.
-    pub(in crate::dispatch) fn on_outcomes_committed(&mut self, origin: ReportOrigin, range: TaskRange) {
+    pub(in crate::dispatch) fn on_outcomes_committed(
+        &mut self,
+        origin: ReportOrigin,
+        range: TaskRange,
+    ) {
         let ReportOrigin { batch, attempt, worker } = origin;
         if let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) {
             let decided: Vec<TaskRange> = attempt_state.committing.intersection(range).collect();
@@ -251,7 +274,9 @@ fn tasks_to_retry(
     let policy = &batch.spec.policy;
     let mut to_retry = Vec::new();
     let retries_of = |cause: &Cause| match cause {
-        Cause::Unlent { .. } => (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::DataUnavailable),
+        Cause::Unlent { .. } => {
+            (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::DataUnavailable)
+        }
         Cause::BlobLost { blob: Some(blob), .. } if is_being_recomputed(blob) => {
             (u32::MAX, RetryReason::BlobLost(*blob))
         }
@@ -283,7 +308,8 @@ fn tasks_to_retry(
                 _ => (0, RetryReason::Failed),
             };
             let excluded_tries = excluded_tries.as_ref().filter(|_| !non_retryable.contains(index));
-            let retries = retries.saturating_add(excluded_tries.map_or(0, |excluded_tries| excluded_tries(index)));
+            let retries = retries
+                .saturating_add(excluded_tries.map_or(0, |excluded_tries| excluded_tries(index)));
             let exception = batch.try_counts(index);
             let is_already_charged = retries > 0 && exception.last_charged >= origin.attempt;
             if !batch.has_ended(index) && (is_already_charged || exception.failures < retries) {

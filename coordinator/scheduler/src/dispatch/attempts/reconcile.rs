@@ -134,7 +134,12 @@ impl AttemptHandler<'_> {
     }
 
     /// Tells a worker to drop an unwanted attempt. Its unacknowledged outcomes were already reported and decided, unless the worker has `just_registered`, in which case the report follows.
-    fn drop_unwanted_attempt(&mut self, worker: WorkerId, held: &InventoryEntry, just_registered: bool) {
+    fn drop_unwanted_attempt(
+        &mut self,
+        worker: WorkerId,
+        held: &InventoryEntry,
+        just_registered: bool,
+    ) {
         if !held.open.is_empty() {
             self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
@@ -173,7 +178,8 @@ impl AttemptHandler<'_> {
             };
             let Some(job) = self.state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
-            let (need, class) = (occupied_resources(policy, &total), self.workers.class_of(job, policy));
+            let (need, class) =
+                (occupied_resources(policy, &total), self.workers.class_of(job, policy));
             let has_room = self
                 .workers
                 .get(&worker)
@@ -237,7 +243,8 @@ impl AttemptHandler<'_> {
                 width: 1,
                 need,
             };
-            let placement = SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.need.cpus };
+            let placement =
+                SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.need.cpus };
             let parts = attempt.open.iter().chain(attempt.unreported.iter());
             for range in parts {
                 let origin = ReportOrigin { batch: held.batch, attempt: held.attempt, worker };
@@ -271,8 +278,11 @@ impl AttemptHandler<'_> {
                     .flat_map(|part| held.gaps(part).collect::<Vec<_>>())
                     .collect();
                 for part in gone {
-                    let origin =
-                        ReportOrigin { batch: *id, attempt: started.attempt, worker: started.worker };
+                    let origin = ReportOrigin {
+                        batch: *id,
+                        attempt: started.attempt,
+                        worker: started.worker,
+                    };
                     self.fail(origin, part, Cause::Abandoned, out);
                 }
             }

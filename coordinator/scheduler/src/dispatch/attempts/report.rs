@@ -17,7 +17,7 @@ use allhands_common::segment::Segment;
 use allhands_common::segment::stub::Stub;
 use allhands_common::wire::history::truncate_text;
 use allhands_common::wire::record::EndReason;
-use allhands_common::wire::worker::{RangeReport, Order, RangeEnd};
+use allhands_common::wire::worker::{Order, RangeEnd, RangeReport};
 use bytes::Bytes;
 
 use super::Attempt;
@@ -26,7 +26,7 @@ use crate::dispatch::Timer;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
 use crate::state::{Batch, large_values};
-use crate::{Action, RerunReason, Command};
+use crate::{Action, Command, RerunReason};
 
 /// The maximum number of deaths on excluded workers that are not held against a task. The log stores a task's death count in one byte.
 const EXCUSED_DEATHS_MAX: u32 = 100;
@@ -197,7 +197,12 @@ impl AttemptHandler<'_> {
     }
 
     /// Removes `range` from an attempt's open and unreported tasks. If `has_outcomes` is set, they move to `committing`.
-    pub(in crate::dispatch) fn withdraw(&mut self, id: AttemptId, range: TaskRange, has_outcomes: bool) {
+    pub(in crate::dispatch) fn withdraw(
+        &mut self,
+        id: AttemptId,
+        range: TaskRange,
+        has_outcomes: bool,
+    ) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
@@ -234,7 +239,13 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles a task that has blocked, which frees its slot.
-    fn on_blocked(&mut self, origin: ReportOrigin, index: u32, on: Vec<Awaited>, run_us: Option<u64>) {
+    fn on_blocked(
+        &mut self,
+        origin: ReportOrigin,
+        index: u32,
+        on: Vec<Awaited>,
+        run_us: Option<u64>,
+    ) {
         let ReportOrigin { batch, attempt, worker } = origin;
         let mine = self
             .attempts
@@ -319,8 +330,8 @@ impl AttemptHandler<'_> {
         if let Ok(segment) = Segment::parse(bytes.bytes.clone())
             && segment.tasks() == range.len()
         {
-            for values in
-                ranges_with_values(&segment, range).flat_map(|run| wanted.intersection(run).collect::<Vec<_>>())
+            for values in ranges_with_values(&segment, range)
+                .flat_map(|run| wanted.intersection(run).collect::<Vec<_>>())
             {
                 let rows = TaskRange::new(values.start - range.start, values.end - range.start);
                 if let Ok(slice) = segment.slice(rows) {
@@ -357,7 +368,8 @@ impl AttemptHandler<'_> {
         let cause = match cause {
             Cause::ExecutorDied { signal, exit, stderr_tail, .. } => {
                 if policy.idempotent
-                    && u32::from(deaths) < u32::from(EXECUTOR_DEATHS_MAX) + excluded_tries.min(EXCUSED_DEATHS_MAX)
+                    && u32::from(deaths)
+                        < u32::from(EXECUTOR_DEATHS_MAX) + excluded_tries.min(EXCUSED_DEATHS_MAX)
                 {
                     return self.charge(origin, index, RerunReason::KilledExecutor, 0, out);
                 }
@@ -426,10 +438,16 @@ impl AttemptHandler<'_> {
         match reason {
             RerunReason::Failure | RerunReason::KilledExecutor => {
                 let streak = self.health.track(batch_state).and_then(|it| it.streak_number(worker));
-                active.tries.mark_tried(index).record_try(worker, streak, self.now + PROVEN_WORKER_TIMEOUT);
+                active.tries.mark_tried(index).record_try(
+                    worker,
+                    streak,
+                    self.now + PROVEN_WORKER_TIMEOUT,
+                );
             }
             RerunReason::NextRound => active.tries.remove(one),
-            RerunReason::WorkerLost | RerunReason::SuspectedOfCrash | RerunReason::ReturnedUnstarted => {}
+            RerunReason::WorkerLost
+            | RerunReason::SuspectedOfCrash
+            | RerunReason::ReturnedUnstarted => {}
         }
         let not_before = self.timers.cluster_time(self.now).after(wait_ms);
         let command = Command::CountTry { batch, index, attempt, reason, not_before };
@@ -448,7 +466,10 @@ impl AttemptHandler<'_> {
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.assigned.remove(range);
-            batch_state.unfinished(range).iter().for_each(|part| active.awaiting_commit.insert(part));
+            batch_state
+                .unfinished(range)
+                .iter()
+                .for_each(|part| active.awaiting_commit.insert(part));
         }
         let tries = batch_state.next_try(range.start);
         let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries };

@@ -52,8 +52,10 @@ impl Dispatcher {
             if !speculates || !batch.spec.policy.idempotent {
                 self.suggest_speculation(now, state, worker, &straggler);
             } else if !self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
-                idle_slots -=
-                    u32::from(self.attempt_handler(now, state).start_speculative_copy(batch, worker, &straggler));
+                idle_slots -= u32::from(
+                    self.attempt_handler(now, state)
+                        .start_speculative_copy(batch, worker, &straggler),
+                );
             }
         }
     }
@@ -89,7 +91,13 @@ impl Dispatcher {
     }
 
     /// Tells a program, once, that its job waits only for stragglers.
-    fn suggest_speculation(&mut self, now: Instant, state: &State, worker: WorkerId, straggler: &Straggler) {
+    fn suggest_speculation(
+        &mut self,
+        now: Instant,
+        state: &State,
+        worker: WorkerId,
+        straggler: &Straggler,
+    ) {
         let Straggler { job, task, attempt, ref call, age_ms, peers_us } = *straggler;
         if self.usages.was_warned(job) || !self.has_only_stragglers(now, state, job) {
             return;
@@ -113,13 +121,19 @@ impl Dispatcher {
 
 impl AttemptHandler<'_> {
     /// Makes a straggler pending for other workers. Returns `false` if it is too early for another copy.
-    fn start_speculative_copy(&mut self, batch: &Batch, worker: WorkerId, straggler: &Straggler) -> bool {
+    fn start_speculative_copy(
+        &mut self,
+        batch: &Batch,
+        worker: WorkerId,
+        straggler: &Straggler,
+    ) -> bool {
         let Straggler { task, attempt, age_ms, .. } = *straggler;
         let one = TaskRange::new(task.index, task.index + 1);
         let attempts = self.backlog.get(&task.batch).into_iter().flat_map(|it| &it.attempts);
         let others = attempts.filter_map(|id| self.attempts.get(id));
         let originals = others.filter(|other| other.copied.contains(task.index));
-        if age_ms < originals.fold(STRAGGLER_MS_MIN, |ms, _| ms.saturating_mul(COPY_BACKOFF_FACTOR)) {
+        if age_ms < originals.fold(STRAGGLER_MS_MIN, |ms, _| ms.saturating_mul(COPY_BACKOFF_FACTOR))
+        {
             return false;
         }
         // The worker will appear idle once the original is cancelled. Recording a failure keeps further copies away from it.

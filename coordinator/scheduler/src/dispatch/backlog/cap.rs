@@ -53,7 +53,9 @@ impl Backlog {
 
     /// The usage of the call that a capped batch belongs to.
     pub(in crate::dispatch) fn call_usage(&self, attempts: &Attempts, batch: &Batch) -> CallUsage {
-        let Some(capped) = self.capped_calls.get(&call_of(batch)) else { return CallUsage::default() };
+        let Some(capped) = self.capped_calls.get(&call_of(batch)) else {
+            return CallUsage::default();
+        };
         let mut out = CallUsage { ranges: capped.ranges, threads_by_worker: SortedMap::new() };
         let threaded = capped.threaded.iter().filter_map(|id| self.get(id));
         // Only one of a call's ranges runs on a worker at a time. The others are queued.
@@ -125,15 +127,21 @@ impl TaskHandler<'_> {
     ) {
         self.backlog.queues.adjust_running_ranges(job, width, increment);
         let Some(active) = self.backlog.get_mut(&id) else { return };
-        active.running_ranges = if increment { active.running_ranges + 1 } else { active.running_ranges.saturating_sub(1) };
+        active.running_ranges = if increment {
+            active.running_ranges + 1
+        } else {
+            active.running_ranges.saturating_sub(1)
+        };
         let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };
-        let (call, cap) = (call_of(batch), batch.spec.policy.concurrency_limit(self.workers.slots()));
+        let (call, cap) =
+            (call_of(batch), batch.spec.policy.concurrency_limit(self.workers.slots()));
         let capped =
             self.backlog.capped_calls.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(id) };
         let threaded = !capped.threaded.is_empty();
         if batch.spec.policy.prefer == Prefer::Processes {
-            capped.ranges = if increment { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
+            capped.ranges =
+                if increment { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
         }
         // The cap was just reached or left.
         let crossed_cap = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.ranges);
@@ -145,7 +153,8 @@ impl TaskHandler<'_> {
     }
 
     fn requeue_call(&mut self, call: CallId) {
-        let all = self.backlog.capped_calls.get(&call).into_iter().flat_map(|capped| &capped.batches);
+        let all =
+            self.backlog.capped_calls.get(&call).into_iter().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
         all.into_iter().for_each(|id| self.requeue(id));
     }

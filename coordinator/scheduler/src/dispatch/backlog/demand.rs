@@ -64,7 +64,8 @@ impl Dispatcher {
                 *used += waiting;
             }
             demand.tasks += waiting;
-            parts += u128::from(waiting) * PARTS_PER_WORKER / u128::from(tasks_per_worker(need, offer));
+            parts +=
+                u128::from(waiting) * PARTS_PER_WORKER / u128::from(tasks_per_worker(need, offer));
         }
         demand.workers = u64::try_from(parts.div_ceil(PARTS_PER_WORKER)).unwrap_or(u64::MAX);
         demand

@@ -22,8 +22,11 @@ impl Backlog {
         let mut held: SortedMap<BatchId, RangeSet> = SortedMap::new();
         for (id, attempt) in attempts.all() {
             let set = held.entry(attempt.batch).or_default();
-            for range in
-                attempt.open.iter().chain(attempt.unreported.iter()).chain(attempt.committing.iter())
+            for range in attempt
+                .open
+                .iter()
+                .chain(attempt.unreported.iter())
+                .chain(attempt.committing.iter())
             {
                 if set.intersection(range).next().is_some() {
                     let what = format!("{range} of {}, also in attempt {id}", attempt.batch);

@@ -87,7 +87,8 @@ impl Queues {
         let first = |batches: &BTreeSet<QueueKey>| {
             batches.iter().map(|(.., batch)| *batch).find(|batch| !skipped.contains(batch))
         };
-        let lines = self.class_queues.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
+        let lines =
+            self.class_queues.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
         // The first batch of each job in each class's queue, by priority.
         let mut all = lines.flat_map(|(&(priority, class), line)| {
             let jobs = line.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
@@ -125,7 +126,12 @@ impl Queues {
     }
 
     /// Increments or decrements a job's number of running ranges. A range counts once for each slot that it is spread over.
-    pub(in crate::dispatch) fn adjust_running_ranges(&mut self, job: JobId, width: u32, increment: bool) {
+    pub(in crate::dispatch) fn adjust_running_ranges(
+        &mut self,
+        job: JobId,
+        width: u32,
+        increment: bool,
+    ) {
         let running = self.running_ranges.entry(job).or_insert(0);
         *running = if increment { *running + width } else { running.saturating_sub(width) };
         if *running == 0 {
@@ -140,12 +146,17 @@ impl Queues {
 
     /// The jobs that have batches waiting, once for each priority and class.
     pub(in crate::dispatch) fn jobs(&self) -> impl Iterator<Item = (ClassId, JobId)> + '_ {
-        self.class_queues.iter().flat_map(|((_, class), line)| line.keys().map(|job| (*class, *job)))
+        self.class_queues
+            .iter()
+            .flat_map(|((_, class), line)| line.keys().map(|job| (*class, *job)))
     }
 
     /// Every batch that waits, in no order.
     pub(in crate::dispatch) fn batches(&self) -> impl Iterator<Item = BatchId> + '_ {
-        self.class_queues.values().flat_map(|line| line.values().flatten()).map(|(.., batch)| *batch)
+        self.class_queues
+            .values()
+            .flat_map(|line| line.values().flatten())
+            .map(|(.., batch)| *batch)
     }
 
     /// The queued batches of one class.

@@ -59,7 +59,12 @@ impl BlobHandler<'_> {
                 held.extend(holder.filter(is_held).map(|_| *id));
             }
             if *whole {
-                self.make_holder_a_replica(worker, BlobRef { id: *id, bytes: *bytes }, new, &mut orders);
+                self.make_holder_a_replica(
+                    worker,
+                    BlobRef { id: *id, bytes: *bytes },
+                    new,
+                    &mut orders,
+                );
             }
             self.plan_replicas(*id, &mut orders);
         }
@@ -81,7 +86,8 @@ impl BlobHandler<'_> {
             new && **replica_state == ReplicaState::Complete
                 && self.workers.get(id).is_some_and(|worker_state| worker_state.is_usable())
         };
-        if kept.replicas.iter().filter(has).count() < wanted && !kept.replicas.contains_key(&worker) {
+        if kept.replicas.iter().filter(has).count() < wanted && !kept.replicas.contains_key(&worker)
+        {
             kept.refused_by.remove(&worker);
             self.blobs.add_replica(worker, blob.id, ReplicaState::Complete);
             orders.add(worker, blob);
@@ -133,10 +139,15 @@ impl BlobHandler<'_> {
     }
 
     /// Handles a session's withdrawal of offers.
-    pub(in crate::dispatch) fn on_offers_withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn on_offers_withdrawn(
+        &mut self,
+        session: SessionId,
+        blobs: &[BlobId],
+    ) {
         self.blobs.remove_offers(session, blobs);
-        let is_for_calls =
-            |blob: &&BlobId| self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_claimed_by_calls);
+        let is_for_calls = |blob: &&BlobId| {
+            self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_claimed_by_calls)
+        };
         let lent: Vec<BlobId> = blobs.iter().filter(is_for_calls).copied().collect();
         lent.into_iter().for_each(|blob| self.replan_blob(blob));
     }

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use allhands_common::limit::{
-    SESSION_PINS_MAX, SESSION_OFFERS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
+    SESSION_OFFERS_MAX, SESSION_PINS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
 };
 use allhands_common::sorted::SortedMap;
 use allhands_common::violation::{Violation, violated};
@@ -44,7 +44,11 @@ impl Blobs {
             if holders.any(|id| store(id).is_none_or(|p| !p.blobs.contains(blob))) {
                 return wrong(format!("a holder of {blob} does not hold it"));
             }
-            if entry.wanting_workers.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
+            if entry
+                .wanting_workers
+                .keys()
+                .any(|id| store(id).is_none_or(|p| !p.wants.contains(blob)))
+            {
                 return wrong(format!("a worker that wants {blob} does not"));
             }
             let offers = |id| self.offers.get(id);
@@ -59,7 +63,8 @@ impl Blobs {
             if entry.changed_files.keys().any(|id| entry.offered_by.contains(id)) {
                 return wrong(format!("a session offers {blob}, and has it not any more"));
             }
-            let holds = |id| entry.complete_holders.contains(id) || entry.partial_holders.contains(id);
+            let holds =
+                |id| entry.complete_holders.contains(id) || entry.partial_holders.contains(id);
             if !entry.distrusted.iter().all(holds) {
                 return wrong(format!("one that has nothing of {blob} is distrusted for it"));
             }
@@ -92,7 +97,9 @@ impl Blobs {
         if let Some(session) = self.offers.keys().find(|id| !clients.contains(id)) {
             return wrong(format!("session {session} is not known"));
         }
-        if let Some(what) = self.locations.find_violation(|worker| self.stores.contains_key(&worker)) {
+        if let Some(what) =
+            self.locations.find_violation(|worker| self.stores.contains_key(&worker))
+        {
             return wrong(what);
         }
         let attached = |id| clients.is_attached(id);

@@ -82,7 +82,8 @@ impl BlobHandler<'_> {
     ) {
         let detached = state.jobs.get(&job).and_then(|job_state| job_state.detached.as_ref());
         let is_needed = |blob: &BlobId| detached.is_some_and(|d| d.blobs.get(blob).is_some());
-        let (needed, over_limit): (Vec<BlobId>, Vec<BlobId>) = blobs.iter().partition(|b| is_needed(b));
+        let (needed, over_limit): (Vec<BlobId>, Vec<BlobId>) =
+            blobs.iter().partition(|b| is_needed(b));
         self.update_job_claims(state, job, &needed);
         for blob in needed {
             if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
@@ -91,7 +92,8 @@ impl BlobHandler<'_> {
             }
         }
         if !over_limit.is_empty() {
-            let over_limit = over_limit.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
+            let over_limit =
+                over_limit.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
             self.clients.send(session, ToClient::Placements(over_limit), out);
         }
     }
@@ -132,7 +134,8 @@ impl BlobHandler<'_> {
         let keeping = kept.replicas.iter().filter(|(id, _)| self.workers.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =
             keeping.partition(|(_, replica_state)| **replica_state == ReplicaState::Complete);
-        let more_may_come = self.workers.is_resuming() && have.len() < self.blobs.wanted_replicas(&blob);
+        let more_may_come =
+            self.workers.is_resuming() && have.len() < self.blobs.wanted_replicas(&blob);
         let can_be_reached = || {
             let mut stores = self.blobs.stores.iter();
             stores.any(|(id, p)| self.workers.is_usable(*id) && !p.holder.addresses.is_empty())

@@ -239,7 +239,8 @@ mod tests {
             locations.note_assigned(worker, BLOB, chunks);
             (chunks.start..chunks.end).for_each(|chunk| model[chunk as usize] = Some(worker));
             for chunk in 0..40 {
-                let last: Vec<_> = locations.last_assignees(BLOB, range(chunk, chunk + 1)).collect();
+                let last: Vec<_> =
+                    locations.last_assignees(BLOB, range(chunk, chunk + 1)).collect();
                 let expected: Vec<_> = model[chunk as usize].into_iter().collect();
                 assert_eq!(last, expected, "chunk {chunk}");
             }

@@ -215,8 +215,10 @@ impl Blobs {
         range: TaskRange,
     ) {
         for part in self.needs.split_by_chunks(batch, range).flat_map(|(_, parts)| parts) {
-            let is_whole =
-                self.directory.get(&part.blob).is_some_and(|entry| entry.complete_holders.contains(&worker));
+            let is_whole = self
+                .directory
+                .get(&part.blob)
+                .is_some_and(|entry| entry.complete_holders.contains(&worker));
             if !is_whole && self.stores.contains_key(&worker) {
                 self.locations.note_assigned(worker, part.blob, part.chunks);
             }
@@ -313,7 +315,9 @@ mod tests {
     #[test]
     fn leader_forgets_which_chunks_a_task_needs_once_it_has_finished() {
         let mut needs = needs(&[10, 2, 10]);
-        let end = |needs: &mut ChunkNeeds, start, end| needs.remove_tasks(BATCH, TaskRange::new(start, end));
+        let end = |needs: &mut ChunkNeeds, start, end| {
+            needs.remove_tasks(BATCH, TaskRange::new(start, end))
+        };
         end(&mut needs, 12, 15);
         assert_eq!(pieces(&needs, 10, 20), [(10, 20, Some(0))], "what ends in the middle stays");
         end(&mut needs, 0, 12);

@@ -82,7 +82,12 @@ impl ClaimedBlob {
 
 impl Blobs {
     /// Notes that a worker is to keep a blob.
-    pub(super) fn add_replica(&mut self, worker: WorkerId, blob: BlobId, replica_state: ReplicaState) {
+    pub(super) fn add_replica(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobId,
+        replica_state: ReplicaState,
+    ) {
         if let Some(kept) = self.claimed.get_mut(&blob) {
             kept.replicas.insert(worker, replica_state);
             self.kept_by_worker.entry(worker).or_default().insert(blob);
@@ -151,10 +156,15 @@ impl Blobs {
     }
 
     /// Whether each blob is complete on some present worker.
-    pub(in crate::dispatch) fn are_all_available(&self, workers: &Workers, blobs: &[BlobId]) -> bool {
+    pub(in crate::dispatch) fn are_all_available(
+        &self,
+        workers: &Workers,
+        blobs: &[BlobId],
+    ) -> bool {
         let present = |id: &WorkerId| workers.is_present(*id);
         blobs.iter().all(|blob| {
-            let holders = self.directory.get(blob).into_iter().flat_map(|entry| &entry.complete_holders);
+            let holders =
+                self.directory.get(blob).into_iter().flat_map(|entry| &entry.complete_holders);
             let kept = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
             holders.copied().chain(kept).any(|id| present(&id))
         })
@@ -173,9 +183,16 @@ impl Blobs {
 
 impl BlobHandler<'_> {
     /// Adds a session's claims. `all` means that it has now repeated every claim since it attached, so stale ones end.
-    pub(in crate::dispatch) fn add_session_claims(&mut self, session: SessionId, blobs: Vec<KeepRequest>, all: bool) {
+    pub(in crate::dispatch) fn add_session_claims(
+        &mut self,
+        session: SessionId,
+        blobs: Vec<KeepRequest>,
+        all: bool,
+    ) {
         let mut orders = KeepOrders::default();
-        for KeepRequest { blob: BlobRef { id, bytes }, replicas, known_holder, is_recomputable } in blobs {
+        for KeepRequest { blob: BlobRef { id, bytes }, replicas, known_holder, is_recomputable } in
+            blobs
+        {
             let keeps = self.blobs.session_claims.entry(session).or_default();
             if !keeps.contains_key(&id) && keeps.len() >= SESSION_PINS_MAX {
                 continue;
@@ -203,7 +220,11 @@ impl BlobHandler<'_> {
     }
 
     /// Adds the cache's claims on `blobs`, and ends those on `released`.
-    pub(in crate::dispatch) fn update_cache_claims(&mut self, blobs: Vec<BlobRef>, released: &[BlobId]) {
+    pub(in crate::dispatch) fn update_cache_claims(
+        &mut self,
+        blobs: Vec<BlobRef>,
+        released: &[BlobId],
+    ) {
         let mut orders = KeepOrders::default();
         for blob in released {
             let kept = self.blobs.claimed.get(blob);
@@ -229,7 +250,11 @@ impl BlobHandler<'_> {
     }
 
     /// Ends a session's claims on `blobs`.
-    pub(in crate::dispatch) fn release_session_claims(&mut self, session: SessionId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn release_session_claims(
+        &mut self,
+        session: SessionId,
+        blobs: &[BlobId],
+    ) {
         let mut orders = KeepOrders::default();
         self.end_claims(session, blobs, &mut orders);
         self.send_keep_orders(orders);
@@ -323,7 +348,12 @@ impl BlobHandler<'_> {
     }
 
     /// Handles a worker's report that it cannot keep a blob.
-    pub(in crate::dispatch) fn on_keep_refused(&mut self, worker: WorkerId, blob: BlobId, why: String) {
+    pub(in crate::dispatch) fn on_keep_refused(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobId,
+        why: String,
+    ) {
         self.blobs.remove_replica(worker, blob);
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
             kept.refused_by.insert(worker);
@@ -361,7 +391,8 @@ impl BlobHandler<'_> {
         if !kept.persistence.is_empty() {
             self.blobs.replanned.insert(blob);
         }
-        let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.is_staying(*id)).collect();
+        let have: Vec<WorkerId> =
+            kept.holders().filter(|id| self.workers.is_staying(*id)).collect();
         // The array of a call cannot be recomputed, so every copy stays: any of its replicas may have died unnoticed.
         let staying = if wanted > 0 && kept.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
@@ -372,7 +403,8 @@ impl BlobHandler<'_> {
         }
         // Leaving replicas are released once all the chosen replacements have the blob, but never if they hold the last copy.
         if have.len() >= wanted.min(keeping.max(1)) {
-            let is_leaving = |id: WorkerId| self.workers.is_usable(id) && !self.workers.is_staying(id);
+            let is_leaving =
+                |id: WorkerId| self.workers.is_usable(id) && !self.workers.is_staying(id);
             spare.extend(kept.replicas.keys().filter(|id| is_leaving(**id)));
         }
         for worker in spare {
@@ -383,7 +415,9 @@ impl BlobHandler<'_> {
 
     /// Whether a worker could become another replica of a blob.
     fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
-        self.workers.is_staying(id) && !kept.replicas.contains_key(&id) && !kept.refused_by.contains(&id)
+        self.workers.is_staying(id)
+            && !kept.replicas.contains_key(&id)
+            && !kept.refused_by.contains(&id)
     }
 
     /// A worker that could become another replica and already has the blob.
@@ -423,8 +457,11 @@ impl BlobHandler<'_> {
         for (worker, blobs) in orders.keep {
             let mut by_need: SortedMap<NeededBy, Vec<BlobRef>> = SortedMap::new();
             for blob in blobs {
-                let told =
-                    self.blobs.claimed.get(&blob.id).map_or(NeededBy::Session, |kept| kept.announced_owner);
+                let told = self
+                    .blobs
+                    .claimed
+                    .get(&blob.id)
+                    .map_or(NeededBy::Session, |kept| kept.announced_owner);
                 by_need.entry(told).or_default().push(blob);
             }
             for (needed_by, blobs) in by_need {

@@ -28,7 +28,8 @@ impl Dispatcher {
             Some((truncate_name(&self.blobs.stores.get(id)?.holder.node.name), whole))
         });
         let clients = entry.offered_by.iter().take(BLOB_NAMES_SHOWN_MAX);
-        let clients = clients.filter_map(|id| Some(truncate_name(&self.blobs.offers.get(id)?.owner)));
+        let clients =
+            clients.filter_map(|id| Some(truncate_name(&self.blobs.offers.get(id)?.owner)));
         let kept = self.blobs.claimed.get(&blob);
         let offering = entry.offered_by.iter().chain(entry.changed_files.keys());
         let keeping = kept.into_iter().flat_map(ClaimedBlob::sessions);

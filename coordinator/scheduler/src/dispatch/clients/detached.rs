@@ -80,7 +80,11 @@ impl Clients {
         loop {
             let batches = parts.next().into_iter().flatten().map(named).collect();
             let (name, has_more) = (job_state.name.clone(), parts.peek().is_some());
-            self.send(session, ToClient::JobAttached { request, job, name, batches, has_more }, out);
+            self.send(
+                session,
+                ToClient::JobAttached { request, job, name, batches, has_more },
+                out,
+            );
             if !has_more {
                 break;
             }

@@ -26,7 +26,8 @@ impl ActiveBatch {
         cost: Cost,
     ) -> u32 {
         let next = first + 1;
-        let Some(links) = batch.links().filter(|_| self.has_unmet_dependencies(next) && may_chain(&batch.spec))
+        let Some(links) =
+            batch.links().filter(|_| self.has_unmet_dependencies(next) && may_chain(&batch.spec))
         else {
             return next;
         };
@@ -34,8 +35,9 @@ impl ActiveBatch {
             let before = TaskId { batch: id, index: index - 1 };
             let named = links.dependencies.get(index);
             self.has_one_unmet_dependency(*index)
-                && named
-                    .is_some_and(|all| all.iter().any(|(on, need)| *on == before && need.takes_value()))
+                && named.is_some_and(|all| {
+                    all.iter().any(|(on, need)| *on == before && need.takes_value())
+                })
         };
         let most = cost.target_tasks().min(CHAIN_TASKS_MAX);
         (next..first.saturating_add(most)).take_while(follows).last().map_or(next, |last| last + 1)

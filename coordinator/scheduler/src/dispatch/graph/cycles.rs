@@ -13,7 +13,7 @@ use allhands_common::limit::BLOCKED_ON_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
 
-use super::{Graph, BlockedTask};
+use super::{BlockedTask, Graph};
 use crate::State;
 use crate::dispatch::handlers::{TaskHandler, WaitSearch};
 use crate::dispatch::workers::Workers;
@@ -128,7 +128,8 @@ impl WaitSearch<'_> {
             TaskStatus::Unfinished => match self.graph.blocked.get(&task) {
                 Some(BlockedTask { on, is_in_cycle }) => {
                     // An outcome that exists is still on its way to the task.
-                    let there = |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
+                    let there =
+                        |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
                     // A list of the maximum length may be truncated, so the task may also wait for outcomes that are not in it.
                     let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
                     let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
@@ -152,7 +153,10 @@ impl WaitSearch<'_> {
                     None => (Vec::new(), usize::from(self.backlog.is_pending(self.state, task))),
                 },
             },
-            TaskStatus::Unknown | TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Stopped(_) => (Vec::new(), 0),
+            TaskStatus::Unknown
+            | TaskStatus::Value
+            | TaskStatus::Fault(_)
+            | TaskStatus::Stopped(_) => (Vec::new(), 0),
         }
     }
 }
@@ -176,7 +180,9 @@ impl TaskHandler<'_> {
         let theirs = self.graph.blocked.iter().filter(|(_, blocked)| blocked.on.contains(&awaited));
         let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
         for task in tasks {
-            if self.attempts.is_blocked_on_worker(self.backlog, worker, task) && self.is_in_unbreakable_cycle(task) {
+            if self.attempts.is_blocked_on_worker(self.backlog, worker, task)
+                && self.is_in_unbreakable_cycle(task)
+            {
                 self.graph.report_cycle(self.workers, self.state, worker, task);
             }
         }
@@ -191,7 +197,8 @@ impl TaskHandler<'_> {
                 return false;
             }
             let mut stuck = left.iter().filter(|(_, left)| **left > 0).map(|(one, _)| *one);
-            let Some(shares) = stuck.find(|one| self.single_flight.computing_task_for(*one).is_some())
+            let Some(shares) =
+                stuck.find(|one| self.single_flight.computing_task_for(*one).is_some())
             else {
                 return true;
             };

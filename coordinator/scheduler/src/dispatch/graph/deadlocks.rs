@@ -75,22 +75,32 @@ impl Dispatcher {
         let should_check = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
         let stuck = if should_check { self.wait_search(state).find_deadlock() } else { None };
         let is_broken = stuck.is_some_and(|stuck| self.break_deadlock(now, state, &stuck, out));
-        let delay = if is_broken { CHECK_DELAY_BOUNDS[0] } else { self.graph.deadlock_check.delay * 2 };
+        let delay =
+            if is_broken { CHECK_DELAY_BOUNDS[0] } else { self.graph.deadlock_check.delay * 2 };
         self.graph.deadlock_check =
             DeadlockCheck { is_scheduled: false, delay: delay.min(CHECK_DELAY_BOUNDS[1]) };
     }
 
     /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
-    fn break_deadlock(&mut self, now: Instant, state: &State, stuck: &Deadlock, out: &mut Vec<Action>) -> bool {
-        let mut needed =
-            stuck.attempts.iter().map(|id| self.wait_search(state).starved_dependencies(*id, stuck));
+    fn break_deadlock(
+        &mut self,
+        now: Instant,
+        state: &State,
+        stuck: &Deadlock,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        let mut needed = stuck
+            .attempts
+            .iter()
+            .map(|id| self.wait_search(state).starved_dependencies(*id, stuck));
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
         let (mut is_broken, mut given) = (false, false);
         for (task, class) in needed {
             let Some(class_state) = self.workers.class(class) else { continue };
             let need = Resources { memory_bytes: 0, ..class_state.need.clone() };
             let workers = class_state.eligible.iter().map(|(_, worker)| *worker);
-            let lacking = |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.held_resources);
+            let lacking =
+                |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.held_resources);
             let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
             let range = match task.segment_number() {
                 Some(_) => FULL_RANGE,
@@ -99,10 +109,17 @@ impl Dispatcher {
             if able.is_empty() {
                 let lacking = workers.clone().find_map(|id| lacking(&id));
                 let Some((name, count)) = lacking else { continue };
-                let (need, holders) =
-                    (format!("{count} {name}"), self.wait_search(state).describe_holders(name, stuck));
+                let (need, holders) = (
+                    format!("{count} {name}"),
+                    self.wait_search(state).describe_holders(name, stuck),
+                );
                 let cause = Cause::ResourceDeadlock { need, holders };
-                self.task_handler(state).fail_pending(task.batch, &RangeSet::of(range), &cause, out);
+                self.task_handler(state).fail_pending(
+                    task.batch,
+                    &RangeSet::of(range),
+                    &cause,
+                    out,
+                );
                 is_broken = true;
             } else if !given
                 && let Some(assignment) =
@@ -119,17 +136,24 @@ impl Dispatcher {
 impl WaitSearch<'_> {
     /// The deadlocked ranges, if there are any.
     fn find_deadlock(&self) -> Option<Deadlock> {
-        let waits =
-            self.attempts.all().iter().filter(|(_, attempt)| attempt.hold == ResourceHold::AllButSlots);
+        let waits = self
+            .attempts
+            .all()
+            .iter()
+            .filter(|(_, attempt)| attempt.hold == ResourceHold::AllButSlots);
         let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
         let mut attempts: Vec<AttemptId> = keeps.map(|(id, _)| *id).collect();
         for _ in 0..ROUNDS_MAX {
             let mut held_resources: SortedMap<WorkerId, Resources> = SortedMap::new();
             for attempt in attempts.iter().filter_map(|id| self.attempts.get(id)) {
-                held_resources.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held_resources());
+                held_resources
+                    .entry(attempt.worker)
+                    .or_insert(Resources::cpus(0))
+                    .add(&attempt.held_resources());
             }
             let is_full = |class: &Class| {
-                let lacks = |id: &WorkerId| self.shortage(&class.need, *id, &held_resources).is_some();
+                let lacks =
+                    |id: &WorkerId| self.shortage(&class.need, *id, &held_resources).is_some();
                 // A class without suitable workers is handled by `unplaceable`.
                 !class.eligible.is_empty() && class.eligible.iter().all(|(_, id)| lacks(id))
             };
@@ -137,7 +161,8 @@ impl WaitSearch<'_> {
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
             let starved_classes: SortedSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_tasks(*id)).collect();
-            let unmet_waits = self.unmet_waits(tasks, &|batch| self.class_in(batch, &starved_classes).is_some());
+            let unmet_waits =
+                self.unmet_waits(tasks, &|batch| self.class_in(batch, &starved_classes).is_some());
             let before = attempts.len();
             let is_stuck = |task: &TaskId| unmet_waits.get(task).is_some_and(|left| *left > 0);
             attempts.retain(|id| self.attempts.blocked_tasks(*id).any(|task| is_stuck(&task)));
@@ -198,7 +223,8 @@ impl WaitSearch<'_> {
         let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
         let more = holders.len().saturating_sub(HOLDERS_NAMED_MAX);
         let named = holders.into_iter().take(HOLDERS_NAMED_MAX).filter_map(|id| {
-            let (task, attempt) = (self.attempts.blocked_tasks(*id).next()?, self.attempts.get(id)?);
+            let (task, attempt) =
+                (self.attempts.blocked_tasks(*id).next()?, self.attempts.get(id)?);
             let spec = &self.state.batches.get(&task.batch)?.spec;
             let function = match spec.functions.as_slice() {
                 [only] => &only.label,

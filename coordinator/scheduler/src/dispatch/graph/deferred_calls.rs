@@ -83,5 +83,6 @@ impl AttemptHandler<'_> {
 fn is_superseded(state: &State, task: TaskId) -> bool {
     let batch = state.batches.get(&task.batch);
     let policy = batch.map(|batch| &batch.spec.policy.equal_calls);
-    matches!(policy, Some(Some(EqualCalls::Defer { .. }))) && state.newest_equal_call(task).is_some()
+    matches!(policy, Some(Some(EqualCalls::Defer { .. })))
+        && state.newest_equal_call(task).is_some()
 }

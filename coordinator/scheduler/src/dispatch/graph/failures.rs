@@ -7,7 +7,7 @@ use alloc::string::{String, ToString};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 
-use crate::state::{TaskStatus, FaultKind, State};
+use crate::state::{FaultKind, State, TaskStatus};
 
 /// Maximum number of remembered failures.
 const FAILURES_MAX: usize = 1024;
@@ -27,7 +27,9 @@ impl RecentFailures {
         for index in range.start..range.end {
             let task = TaskId { batch, index };
             let reason = match state.task_status(task) {
-                TaskStatus::Fault(FaultKind::ReturnedErr(message)) => format!("its function {message}"),
+                TaskStatus::Fault(FaultKind::ReturnedErr(message)) => {
+                    format!("its function {message}")
+                }
                 TaskStatus::Fault(FaultKind::Failed { message, .. }) => message.clone(),
                 TaskStatus::Stopped(rest) => rest.cause.to_string(),
                 _ => continue,

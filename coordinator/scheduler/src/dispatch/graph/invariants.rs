@@ -23,8 +23,14 @@ impl Graph {
         workers: &Workers,
         state: &State,
     ) -> Result<(), Violation> {
-        if !self.failed_dependants.is_empty() || !self.unknown_task_waits.has_no_new_waits() || !self.outcomes_to_send.is_empty() {
-            return violated("a step works off what it has found of the graph", format!("{self:?}"));
+        if !self.failed_dependants.is_empty()
+            || !self.unknown_task_waits.has_no_new_waits()
+            || !self.outcomes_to_send.is_empty()
+        {
+            return violated(
+                "a step works off what it has found of the graph",
+                format!("{self:?}"),
+            );
         }
         self.check_watchers(backlog, clients, state)?;
         self.check_blocked(attempts, workers, state)
@@ -86,7 +92,10 @@ impl Graph {
                 let task = TaskId { batch: attempt.batch, index };
                 blocked.insert(task);
                 let Some(waits) = self.blocked.get(&task) else {
-                    return violated("it is known for what a blocked task waits", format!("{task}"));
+                    return violated(
+                        "it is known for what a blocked task waits",
+                        format!("{task}"),
+                    );
                 };
                 let unseen = waits.on.iter().filter(|_| !waits.is_in_cycle).find(|awaited| {
                     let end = self.resolve(state, **awaited);

@@ -77,9 +77,13 @@ impl TaskHandler<'_> {
                 self.graph.watchers.remove(&task);
             }
             match watcher {
-                Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired_cause(named)),
+                Watcher::Dependant { task, named, .. } => {
+                    self.fail_dependant(task, expired_cause(named))
+                }
                 // The shell will find no outcome, and send an error instead.
-                Watcher::Worker(worker, awaited) => self.workers.send_outcome(self.state, worker, awaited),
+                Watcher::Worker(worker, awaited) => {
+                    self.workers.send_outcome(self.state, worker, awaited)
+                }
                 Watcher::Session(session, awaited) => {
                     self.graph.adjust_awaited_count(session, false);
                     self.graph.outcomes_to_send.entry(session).or_default().push(awaited);

@@ -5,13 +5,18 @@ use alloc::vec::Vec;
 use allhands_common::time::Instant;
 
 use super::shares::{Shares, has_several_owners};
-use super::{FULL_RANGE, Candidate, Wait};
+use super::{Candidate, FULL_RANGE, Wait};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
 impl Dispatcher {
     /// Assigns queued tasks while workers have room.
-    pub(in crate::dispatch) fn assign_work(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
+    pub(in crate::dispatch) fn assign_work(
+        &mut self,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
         let (mut full, mut skipped) = (Vec::new(), Vec::new());
         let is_shared = has_several_owners(state);
         loop {
@@ -22,15 +27,20 @@ impl Dispatcher {
             let is_short = self.backlog.is_short(state, batch);
             let may_queue = !shares.as_ref().is_some_and(|shares| shares.needs_idle_slot(job));
             let others_wait = !may_queue || !full.is_empty();
-            if let Some(idle) = self.placer(now, state).assign_to_idle_threads(class, batch, others_wait) {
+            if let Some(idle) =
+                self.placer(now, state).assign_to_idle_threads(class, batch, others_wait)
+            {
                 self.attempt_handler(now, state).assign(idle, false, FULL_RANGE, out);
                 continue;
             }
             let candidate = Candidate { class, batch, job, is_short };
             // A failing worker is idle, and without this filter it would make each waiting batch of the job appear placeable.
             let placer = self.placer(now, state);
-            let least_loaded =
-                self.workers.least_loaded_with_room(candidate, may_queue, placer.streak_filter(candidate));
+            let least_loaded = self.workers.least_loaded_with_room(
+                candidate,
+                may_queue,
+                placer.streak_filter(candidate),
+            );
             let has_failed = placer.function_health(candidate).is_some();
             let Some(least_loaded) = least_loaded else {
                 if self.workers.reinstate_for(now, class) {

@@ -73,7 +73,8 @@ impl Dispatcher {
         if !self.placer(now, state).has_idle_worker() {
             return;
         }
-        let BalancePlan { retractions, move_deferred, next } = self.placer(now, state).plan_moves(below);
+        let BalancePlan { retractions, move_deferred, next } =
+            self.placer(now, state).plan_moves(below);
         self.balancing.continue_below = next;
         let any = !retractions.is_empty() || !move_deferred.is_empty() || next.is_some();
         for (id, tasks) in retractions {

@@ -66,7 +66,9 @@ impl TaskHandler<'_> {
 impl AttemptHandler<'_> {
     /// Enforces a batch's time limits, and releases delayed tasks that are due.
     pub(in crate::dispatch) fn enforce_time_limits(&mut self, id: BatchId, out: &mut Vec<Action>) {
-        let Some(batch) = self.state.batches.get(&id).filter(|batch| !batch.is_over()) else { return };
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| !batch.is_over()) else {
+            return;
+        };
         let time = self.timers.cluster_time(self.now);
         let policy = &batch.spec.policy;
         let deadline = policy.deadline_ms.map(|limit| deadline_after(batch.opened_at, limit));
@@ -78,8 +80,9 @@ impl AttemptHandler<'_> {
             out.push(Action::Propose(Command::Stop { batch: id, remaining_failure }));
             return;
         }
-        let late =
-            policy.queue_timeout_ms.and_then(|limit_ms| self.enforce_queue_timeout(id, batch, limit_ms, out));
+        let late = policy
+            .queue_timeout_ms
+            .and_then(|limit_ms| self.enforce_queue_timeout(id, batch, limit_ms, out));
         let ends = cancel_overdue(id, batch, time, out);
         let deadline = deadline.into_iter().chain(ends).min();
         let retry = self.task_handler().release_due_tasks(id, time);
@@ -144,7 +147,10 @@ pub(in crate::dispatch) const fn deadline_after(from: ClusterTime, ms: u64) -> C
 }
 
 /// The earliest start of a segment's tasks, given their submission time and delay.
-pub(in crate::dispatch) fn earliest_start(batch: &Batch, argument: &ArgumentSegment) -> ClusterTime {
+pub(in crate::dispatch) fn earliest_start(
+    batch: &Batch,
+    argument: &ArgumentSegment,
+) -> ClusterTime {
     let delay_ms = batch.spec.policy.delay_ms.unwrap_or(0);
     deadline_after(batch.opened_at, u64::from(argument.after_ms).saturating_add(delay_ms))
 }

@@ -36,15 +36,20 @@ impl Workers {
         }
         let class = self.class(id)?;
         // The least loaded worker has the most free slots, but other resources may be free anywhere.
-        let examined_max = if class.need == Resources::cpus(1) { WORKERS_EXAMINED_MAX } else { usize::MAX };
+        let examined_max =
+            if class.need == Resources::cpus(1) { WORKERS_EXAMINED_MAX } else { usize::MAX };
         let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, is_short);
-        let least_loaded =
-            class.workers_below_load(Worker::load_limit(is_short)).filter(passes).take(examined_max).find(has_room);
+        let least_loaded = class
+            .workers_below_load(Worker::load_limit(is_short))
+            .filter(passes)
+            .take(examined_max)
+            .find(has_room);
         // The loads by which workers are sorted include lent slots.
         let is_idle =
             |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
         let able = self.lenders().filter(|(_, worker)| worker.can_run(&class.need, &class.program));
-        let idle = least_loaded.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
+        let idle =
+            least_loaded.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
         // A range that needs several slots may always queue: they are seldom idle at once unless the worker saves them for that range.
         if !may_queue && class.need.cpus == 1 {
             return idle;

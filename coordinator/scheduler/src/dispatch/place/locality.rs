@@ -23,7 +23,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::{FULL_RANGE, Candidate, Choice, Wait, is_eligible};
+use super::{Candidate, Choice, FULL_RANGE, Wait, is_eligible};
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempt;
@@ -94,7 +94,11 @@ impl Dispatcher {
 
 impl Placer<'_> {
     /// Splits `range` into pieces whose tasks need the same data. Each consumer of large values is a piece of its own.
-    fn pieces(&self, id: BatchId, range: TaskRange) -> impl Iterator<Item = (TaskRange, InputData<'_>)> {
+    fn pieces(
+        &self,
+        id: BatchId,
+        range: TaskRange,
+    ) -> impl Iterator<Item = (TaskRange, InputData<'_>)> {
         let (active, mut rest) = (self.backlog.get(&id), range);
         core::iter::from_fn(move || {
             let (mut piece, chunks) = self.blobs.needs.split_by_chunks(id, rest).next()?;
@@ -149,7 +153,8 @@ impl Placer<'_> {
                 (Ok((worker, if fixed.is_some() { all } else { alike() })), None)
             };
             let holder = self.best_holder(class, fallback, data);
-            let Some(worker_state) = self.workers.get(&holder).filter(|_| holder != fallback) else {
+            let Some(worker_state) = self.workers.get(&holder).filter(|_| holder != fallback)
+            else {
                 return give(fallback);
             };
             if worker_state.is_idle_for(&class.need, Some(job)) {
@@ -195,7 +200,8 @@ impl Placer<'_> {
             {
                 let lacks = self.missing_bytes(worker, data);
                 let load = |id| self.workers.get(&id).map(Worker::load);
-                if lacks < lacking || lacks == lacking && best != fallback && load(worker) < load(best)
+                if lacks < lacking
+                    || lacks == lacking && best != fallback && load(worker) < load(best)
                 {
                     (best, lacking) = (worker, lacks);
                 }
@@ -229,8 +235,10 @@ impl Placer<'_> {
             let has = self.blobs.estimate_chunks_held(worker, &part.blob, part.chunks);
             u64::from(part.chunks.len().saturating_sub(has)) * u64::from(CHUNK_BYTES)
         };
-        let values =
-            data.values.iter().filter(|(task, value)| !self.values.is_on_worker(worker, *task, value));
+        let values = data
+            .values
+            .iter()
+            .filter(|(task, value)| !self.values.is_on_worker(worker, *task, value));
         let values = values.map(|(_, value)| value.bytes);
         data.chunks.iter().map(lacks).chain(values).fold(0, u64::saturating_add)
     }
@@ -268,11 +276,14 @@ impl Placer<'_> {
     pub(super) fn retractable_tasks(&self, id: AttemptId, idle: WorkerId) -> Retractable {
         let Some(attempt) = self.attempts.get(&id) else { return Retractable::Unlimited };
         let transfer = self.extra_transfer_time(attempt, idle);
-        if transfer.is_zero() || attempt.move_deferred_since.is_some_and(|since| since + transfer <= self.now)
+        if transfer.is_zero()
+            || attempt.move_deferred_since.is_some_and(|since| since + transfer <= self.now)
         {
             return Retractable::Unlimited;
         }
-        let Some(busy) = self.estimate_busy_time(attempt.worker) else { return Retractable::Unlimited };
+        let Some(busy) = self.estimate_busy_time(attempt.worker) else {
+            return Retractable::Unlimited;
+        };
         let open = attempt.open.len().max(1);
         let gain = busy.saturating_sub(transfer).as_nanos() * u128::from(open) / 2;
         match u32::try_from(gain / busy.as_nanos().max(1)).unwrap_or(u32::MAX) {

@@ -52,7 +52,11 @@ impl Dispatcher {
 
 impl AttemptHandler<'_> {
     /// Notes that a task was too large for its worker. Returns whether it may try a larger one.
-    pub(in crate::dispatch) fn try_larger_worker(&mut self, origin: ReportOrigin, index: u32) -> bool {
+    pub(in crate::dispatch) fn try_larger_worker(
+        &mut self,
+        origin: ReportOrigin,
+        index: u32,
+    ) -> bool {
         let Some(batch) = self.state.batches.get(&origin.batch) else { return false };
         let Some(job) = self.state.job_of(batch) else { return false };
         let Some(worker) = self.workers.get(&origin.worker) else { return false };
@@ -80,10 +84,15 @@ impl Placer<'_> {
     pub(super) fn memory_need(&self, class: ClassId, batch: BatchId) -> u64 {
         let Some(active) = self.backlog.get(&batch) else { return 0 };
         let MemoryNeed { measured, exceeded_limits } = &active.memory;
-        let measured = measured.filter(|(_, at)| self.now < *at + MEASUREMENT_TTL).map(|(need, _)| need);
+        let measured =
+            measured.filter(|(_, at)| self.now < *at + MEASUREMENT_TTL).map(|(need, _)| need);
         let pending = exceeded_limits.iter().filter(|(index, _)| active.pending.contains(**index));
         let Some(need) = pending.map(|(_, had)| had + 1).chain(measured).max() else { return 0 };
-        let able = self.workers.class(class).into_iter().flat_map(|class| class.workers_below_load(u32::MAX));
+        let able = self
+            .workers
+            .class(class)
+            .into_iter()
+            .flat_map(|class| class.workers_below_load(u32::MAX));
         let mut largest = 0;
         for worker in able.filter_map(|id| self.workers.get(&id)) {
             largest = largest.max(worker.total.memory_bytes);

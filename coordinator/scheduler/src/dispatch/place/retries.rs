@@ -159,9 +159,13 @@ impl Placer<'_> {
         let may_become_proven = |(id, worker): (WorkerId, &Worker)| match fit(id) {
             Suitability::Proven => true,
             Suitability::Unproven => has_fresh || self.runs_function(candidate, worker),
-            Suitability::Failing | Suitability::Tried | Suitability::TriedLast | Suitability::Excluded => false,
+            Suitability::Failing
+            | Suitability::Tried
+            | Suitability::TriedLast
+            | Suitability::Excluded => false,
         };
-        let waits_for_proven = self.now < until && self.eligible_workers(candidate).any(may_become_proven);
+        let waits_for_proven =
+            self.now < until && self.eligible_workers(candidate).any(may_become_proven);
         let fits = || self.eligible_workers(candidate).map(|(id, _)| fit(id));
         let least = match waits_for_proven {
             true => Suitability::Proven,

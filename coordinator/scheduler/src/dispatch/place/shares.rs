@@ -68,8 +68,9 @@ impl<'a> Shares<'a> {
         for (job, held) in queues.running_ranges().iter() {
             *ranges.entry(owner(state, *job)).or_default() += held;
         }
-        let can_run =
-            |class| workers.class(class).is_some_and(|it| it.workers_below_load(u32::MAX).next().is_some());
+        let can_run = |class| {
+            workers.class(class).is_some_and(|it| it.workers_below_load(u32::MAX).next().is_some())
+        };
         let jobs = queues.jobs().filter(|(class, _)| can_run(*class));
         Self { state, ranges, waiting: jobs.map(|(_, job)| owner(state, job)).collect() }
     }
@@ -107,14 +108,16 @@ impl Dispatcher {
             return;
         }
         let asked = self.attempts.all().iter().filter_map(|(id, attempt)| {
-            let is_old = now.since(attempt.assigned_at) >= RETRACT_INTERVAL && attempt.may_retract(now);
+            let is_old =
+                now.since(attempt.assigned_at) >= RETRACT_INTERVAL && attempt.may_retract(now);
             let worker = self.workers.get(&attempt.worker).filter(|_| is_old)?;
             // If the worker has no queue, one of the attempt's tasks is already running and cannot be retracted.
             let has_slot = worker.slots_held(Some(attempt.job)) <= worker.total.cpus;
             let tasks =
                 (attempt.open.len() - attempt.blocked.len()).saturating_sub(has_slot.into());
             let may_move = affinity(shares.state, attempt.batch).is_none();
-            (tasks > 0 && may_move && shares.ranges_held(attempt.job) > held).then_some((*id, tasks))
+            (tasks > 0 && may_move && shares.ranges_held(attempt.job) > held)
+                .then_some((*id, tasks))
         });
         for (id, tasks) in asked.collect::<Vec<(AttemptId, u32)>>() {
             self.attempts.retract(&mut self.workers, now, id, tasks);

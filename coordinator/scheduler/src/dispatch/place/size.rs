@@ -90,7 +90,8 @@ impl Cost {
         slots: u32,
         learned: Self,
     ) -> u32 {
-        let least = self.task_ns.filter(|ns| *ns < TINY_TASK_NS).map_or(0, |ns| STREAMED_RANGE_NS_MIN / ns);
+        let least =
+            self.task_ns.filter(|ns| *ns < TINY_TASK_NS).map_or(0, |ns| STREAMED_RANGE_NS_MIN / ns);
         self.range_tasks(unfinished, slots, learned).max(self.limit_by_outcome_bytes(least))
     }
 

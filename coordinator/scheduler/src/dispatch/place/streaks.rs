@@ -35,7 +35,9 @@ impl Placer<'_> {
         worker: WorkerId,
         within: TaskRange,
     ) -> Option<(Probe, TaskRange)> {
-        let Allowance::OneProbe(probe) = self.allowance(candidate, self.function_health(candidate)?, worker) else {
+        let Allowance::OneProbe(probe) =
+            self.allowance(candidate, self.function_health(candidate)?, worker)
+        else {
             return None;
         };
         if self.state.batches.get(&candidate.batch)?.spec.policy.batch_size.is_some() {
@@ -54,7 +56,10 @@ impl Placer<'_> {
     }
 
     /// The record of the batch's function, if the function has failed and the batch has no affinity.
-    pub(super) fn function_health(&self, Candidate { batch, .. }: Candidate) -> Option<&FunctionHealth> {
+    pub(super) fn function_health(
+        &self,
+        Candidate { batch, .. }: Candidate,
+    ) -> Option<&FunctionHealth> {
         if self.health.is_empty() {
             return None;
         }
@@ -62,7 +67,12 @@ impl Placer<'_> {
         affinity(self.state, batch).is_none().then_some(function)
     }
 
-    fn allowance(&self, candidate: Candidate, function: &FunctionHealth, worker: WorkerId) -> Allowance {
+    fn allowance(
+        &self,
+        candidate: Candidate,
+        function: &FunctionHealth,
+        worker: WorkerId,
+    ) -> Allowance {
         if !function.has_streak(worker) {
             return Allowance::Unlimited;
         }
@@ -82,6 +92,9 @@ impl Placer<'_> {
         // An excluded worker gets no call that must not run twice, because it would probably fail and could not be retried.
         let batch = self.state.batches.get(&candidate.batch);
         let may_probe = !is_excluded || batch.is_some_and(|batch| batch.spec.policy.idempotent);
-        function.due_probe(self.now, worker).filter(|_| may_probe).map_or(Allowance::Nothing, Allowance::OneProbe)
+        function
+            .due_probe(self.now, worker)
+            .filter(|_| may_probe)
+            .map_or(Allowance::Nothing, Allowance::OneProbe)
     }
 }

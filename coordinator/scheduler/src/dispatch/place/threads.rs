@@ -79,12 +79,15 @@ impl Placer<'_> {
         if policy.prefer == Prefer::Processes || !policy.resources.custom.is_empty() {
             return None;
         }
-        let CallUsage { ranges, mut threads_by_worker } = self.backlog.call_usage(self.attempts, batch);
+        let CallUsage { ranges, mut threads_by_worker } =
+            self.backlog.call_usage(self.attempts, batch);
         if policy.n_jobs == -1 {
             threads_by_worker.extend(self.attempts.threads_in_use(self.backlog.get(&id)?));
         }
         let cap = policy.concurrency_limit(self.workers.slots());
-        if ranges + threads_by_worker.values().sum::<u32>() > cap || others_wait && batch.tasks > cap {
+        if ranges + threads_by_worker.values().sum::<u32>() > cap
+            || others_wait && batch.tasks > cap
+        {
             return None;
         }
         let Class { need, program, .. } = self.workers.class(class)?;

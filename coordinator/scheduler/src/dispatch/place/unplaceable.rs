@@ -55,7 +55,8 @@ impl TaskHandler<'_> {
     /// joining.
     pub(super) fn note_no_room(&mut self, now: Instant, id: ClassId) {
         self.schedule_deadlock_check(now, id);
-        let is_unplaceable = self.workers.is_unplaceable(id) && !crate::planted("unplaceable_waits");
+        let is_unplaceable =
+            self.workers.is_unplaceable(id) && !crate::planted("unplaceable_waits");
         let Some(since) = self.workers.unplaceable_since(id) else { return };
         if !is_unplaceable {
             *since = None;
@@ -81,8 +82,9 @@ impl TaskHandler<'_> {
         if self.workers.can_pool_provide(now, &class.program.platform, &class.need) {
             return;
         }
-        let cause =
-            Cause::Unplaceable { message: self.workers.describe_obstacles(&class.program, &class.need) };
+        let cause = Cause::Unplaceable {
+            message: self.workers.describe_obstacles(&class.program, &class.need),
+        };
         let waiting: Vec<BatchId> = self.backlog.queues().batches_of(id).collect();
         let all = RangeSet::of(TaskRange::new(0, u32::MAX));
         for batch in waiting {

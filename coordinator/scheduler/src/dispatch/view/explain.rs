@@ -12,7 +12,7 @@ use allhands_common::wire::record::EndReason;
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::place::Candidate;
-use crate::state::{Batch, TaskStatus, FaultKind};
+use crate::state::{Batch, FaultKind, TaskStatus};
 
 /// Maximum number of jobs that are listed as holding slots, so that they fit on one line.
 const HOLDERS_MAX: usize = 3;
@@ -149,11 +149,13 @@ impl Dispatcher {
 
     /// An [`Explanation::Ended`] with the recorded attempts and worker.
     fn ended_as(&self, state: &State, job: JobId, task: TaskId, ending: TaskEnd) -> Explanation {
-        let recorded = self.records.get(job).into_iter().flat_map(|record| record.stretches_from(0));
+        let recorded =
+            self.records.get(job).into_iter().flat_map(|record| record.stretches_from(0));
         let begun = recorded.filter_map(|(_, stretch)| {
             let theirs = stretch.batch == task.batch && stretch.range.contains(task.index);
             let (_, worker) = stretch.attempt.filter(|_| theirs)?;
-            (!matches!(stretch.end, Some(EndReason::Returned | EndReason::Refused))).then_some(worker)
+            (!matches!(stretch.end, Some(EndReason::Returned | EndReason::Refused)))
+                .then_some(worker)
         });
         let (attempts, last) =
             begun.fold((0, None), |(count, _), worker| (count + 1, Some(worker)));
@@ -202,13 +204,16 @@ impl Dispatcher {
                 name: state.worker_name(attempt.worker),
                 attempt: *id,
                 running: attempt.running,
-                since_ms: u64::try_from(now.since(attempt.assigned_at).as_millis()).unwrap_or(u64::MAX),
+                since_ms: u64::try_from(now.since(attempt.assigned_at).as_millis())
+                    .unwrap_or(u64::MAX),
             };
         }
         let policy = &batch.spec.policy;
         if let Some(active) = self.backlog.get(&task.batch) {
             if active.has_unmet_dependencies(task.index) {
-                return Explanation::AwaitsDependencies { on: unfinished_dependencies(state, task) };
+                return Explanation::AwaitsDependencies {
+                    on: unfinished_dependencies(state, task),
+                };
             }
             if let Some(until) = active.delayed.get(&task.index) {
                 let tries = batch.next_try(task.index) - 1;
@@ -216,7 +221,9 @@ impl Dispatcher {
             }
             if active.awaiting_cache.contains(task.index) {
                 let with = self.single_flight.computing_task_for(task);
-                return with.map_or(Explanation::AwaitsCache, |with| Explanation::SharesComputation { with });
+                return with.map_or(Explanation::AwaitsCache, |with| {
+                    Explanation::SharesComputation { with }
+                });
             }
             if active.awaiting_commit.contains(task.index) || active.assigned.contains(task.index) {
                 return Explanation::AwaitsCommit;
@@ -278,7 +285,8 @@ impl Dispatcher {
         let named = able.filter_map(|worker| Some((worker, why(worker)?)));
         let avoided = named.filter(|(worker, _)| !placer.would_get(candidate, &one, *worker));
         let quarantined = self.workers.iter().filter(|(_, worker)| !worker.is_usable());
-        let quarantined = quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.description.clone())));
+        let quarantined =
+            quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.description.clone())));
         Some(
             avoided
                 .chain(quarantined)

@@ -11,7 +11,9 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment};
 use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
-use allhands_common::wire::history::{Details, Error, Event, LiveJob, Observation, QueueReason, truncate_text};
+use allhands_common::wire::history::{
+    Details, Error, Event, LiveJob, Observation, QueueReason, truncate_text,
+};
 
 use super::history_buffer::{HistoryBuffer, SpanPlacement};
 use super::record::Records;
@@ -50,12 +52,22 @@ impl Dispatcher {
         for job in unread.collect::<SortedSet<_>>() {
             self.records.push_event(job, || Event::ResultsUnread);
         }
-        let observed = self.records.history_buffer.as_mut().map(core::mem::take).unwrap_or_default();
-        observed.into_details().map(|details| self.add_cluster_info(state, details, clock_ms)).collect()
+        let observed =
+            self.records.history_buffer.as_mut().map(core::mem::take).unwrap_or_default();
+        observed
+            .into_details()
+            .map(|details| self.add_cluster_info(state, details, clock_ms))
+            .collect()
     }
 
     /// A job's open attempts and waiting tasks, as many as one [`Details`] holds.
-    pub fn live_details(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<LiveJob> {
+    pub fn live_details(
+        &self,
+        now: Instant,
+        state: &State,
+        job: JobId,
+        clock_ms: u64,
+    ) -> Option<LiveJob> {
         let summary = state.summary(job)?;
         let mut open = HistoryBuffer::default();
         self.records.copy_open_spans(job, &mut open);
@@ -81,8 +93,12 @@ impl Dispatcher {
         let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
         let workers = named.collect::<SortedSet<WorkerId>>().into_iter().filter_map(|id| {
             let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
-            let lost =
-                || self.workers.lost().get(&id).map(|lost| (truncate_text(&lost.name), &lost.resources));
+            let lost = || {
+                self.workers
+                    .lost()
+                    .get(&id)
+                    .map(|lost| (truncate_text(&lost.name), &lost.resources))
+            };
             there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
         });
         let (term, slots) = (self.config.term, self.workers.slots());
@@ -145,7 +161,11 @@ impl Records {
                 FORWARDED => each.for_each(|row| {
                     let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
                     if let Some(execution) = bytes.first_chunk().copied().map(TaskId::from_bytes) {
-                        observed.push_event(job, now, Event::Returned { task: task(row), execution });
+                        observed.push_event(
+                            job,
+                            now,
+                            Event::Returned { task: task(row), execution },
+                        );
                     }
                 }),
                 _ => {}
@@ -194,7 +214,11 @@ impl Records {
 }
 
 /// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with `slots`.
-pub(in crate::dispatch) fn queued_for(policy: &Policy, total: &Resources, slots: u32) -> QueueReason {
+pub(in crate::dispatch) fn queued_for(
+    policy: &Policy,
+    total: &Resources,
+    slots: u32,
+) -> QueueReason {
     let need = &policy.resources;
     let by_slots = u64::from(total.cpus / need.cpus.max(1));
     let is_scarce = |need: u64, has: u64| need.saturating_mul(by_slots) > has;

@@ -61,7 +61,9 @@ impl HistoryBuffer {
         SpanPlacement { queued_for, slots }: SpanPlacement,
     ) {
         let on: usize = stretch.pauses.iter().map(|pause| pause.awaited.len() + 1).sum();
-        let Some(details) = self.reserve(job, TASK_BYTES * (stretch.edges.len() + on)) else { return };
+        let Some(details) = self.reserve(job, TASK_BYTES * (stretch.edges.len() + on)) else {
+            return;
+        };
         let other = details.functions.iter().rposition(|other| other == function);
         let function = other.unwrap_or_else(|| {
             details.functions.push(function.into());
@@ -86,7 +88,13 @@ impl HistoryBuffer {
     }
 
     /// Adds `count` tries that failed with this error.
-    pub(in crate::dispatch) fn push_error(&mut self, job: JobId, at: Moment, error: Error, count: u64) {
+    pub(in crate::dispatch) fn push_error(
+        &mut self,
+        job: JobId,
+        at: Moment,
+        error: Error,
+        count: u64,
+    ) {
         let (observed, kind) = (self.jobs.entry(job).or_default(), error.kind());
         match observed.last_error_by_kind.get(&kind) {
             Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
@@ -106,7 +114,10 @@ impl HistoryBuffer {
             }
         }
         self.jobs.into_iter().flat_map(|(job, of)| {
-            of.full_details.into_iter().chain([of.current]).map(move |details| Details { job, ..details })
+            of.full_details
+                .into_iter()
+                .chain([of.current])
+                .map(move |details| Details { job, ..details })
         })
     }
 

@@ -118,12 +118,18 @@ impl TaskMessages {
         attempt: AttemptId,
         text: &str,
     ) {
-        let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
+        let line =
+            Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
         self.notices.push((job, Note { task, attempt, said: TaskMessage::Line(line) }));
     }
 
     /// Forgets the progress of tasks that have left their attempt.
-    pub(in crate::dispatch) fn forget_progress(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
+    pub(in crate::dispatch) fn forget_progress(
+        &mut self,
+        job: JobId,
+        batch: BatchId,
+        range: TaskRange,
+    ) {
         let messages = self.jobs.get_mut(&job).filter(|messages| !messages.progress.is_empty());
         let Some(messages) = messages else { return };
         let at = |index| TaskId { batch, index };

@@ -116,7 +116,12 @@ impl Records {
         stretch.assigned = Some(at);
         let number = self.push(batch, stretch);
         let merges_stretches = !batch.kept || batch.is_read_in_segments();
-        let live = OpenAttempt { job: batch.job, merges_stretches, placement, stretch_numbers: SmallVec::new() };
+        let live = OpenAttempt {
+            job: batch.job,
+            merges_stretches,
+            placement,
+            stretch_numbers: SmallVec::new(),
+        };
         self.open_attempts.entry(attempt).or_insert(live).stretch_numbers.push(number);
         self.enforce_limits(batch.job);
     }
@@ -147,13 +152,10 @@ impl Records {
     }
 
     /// Records when waiting tasks became ready.
-    pub(in crate::dispatch) fn note_ready(
-        &mut self,
-        batch: BatchId,
-        range: TaskRange,
-        at: Moment,
-    ) {
-        if self.ready_times.len() < READY_TIMES_MAX || self.ready_times.contains_key(&(batch, range.start)) {
+    pub(in crate::dispatch) fn note_ready(&mut self, batch: BatchId, range: TaskRange, at: Moment) {
+        if self.ready_times.len() < READY_TIMES_MAX
+            || self.ready_times.contains_key(&(batch, range.start))
+        {
             self.ready_times.insert((batch, range.start), (range.end, at));
         }
     }
@@ -248,7 +250,9 @@ impl Records {
             (stretch.finished, stretch.end) = (Some(now), Some(end));
         });
         // Usually an attempt ends as a whole, so there is no other stretch to update or merge.
-        if end != EndReason::Ran || self.open_attempts.get(&attempt).is_none_or(|live| live.stretch_numbers.len() == 1) {
+        if end != EndReason::Ran
+            || self.open_attempts.get(&attempt).is_none_or(|live| live.stretch_numbers.len() == 1)
+        {
             return;
         }
         if frees_lane && lanes <= 1 {
@@ -290,7 +294,9 @@ impl Records {
     /// Closes an attempt. Its unfinished tasks count as given up.
     pub(in crate::dispatch) fn close(&mut self, attempt: AttemptId) {
         self.note_given_up(attempt, TaskRange::new(0, u32::MAX));
-        let Some((live, observed)) = self.open_attempts.remove(&attempt).zip(self.history_buffer.as_mut()) else {
+        let Some((live, observed)) =
+            self.open_attempts.remove(&attempt).zip(self.history_buffer.as_mut())
+        else {
             return;
         };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
@@ -301,7 +307,10 @@ impl Records {
     /// Copies the stretches of a job's open attempts.
     pub(super) fn copy_open_spans(&self, job: JobId, into: &mut HistoryBuffer) {
         let Some(record) = self.jobs.get(&job) else { return };
-        self.open_attempts.values().filter(|live| live.job == job).for_each(|live| record.copy_spans(live, into));
+        self.open_attempts
+            .values()
+            .filter(|live| live.job == job)
+            .for_each(|live| record.copy_spans(live, into));
     }
 
     /// Passes an event of a job to the history, if there is one.
@@ -328,7 +337,12 @@ impl Records {
     }
 
     /// Applies `change` to an attempt's unfinished stretches within `range`, splitting them at its ends.
-    fn update_unfinished(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
+    fn update_unfinished(
+        &mut self,
+        attempt: AttemptId,
+        range: TaskRange,
+        mut change: impl FnMut(&mut Stretch),
+    ) {
         let Some(live) = self.open_attempts.get_mut(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         let (mut rest, mut moved) = (Vec::new(), 0);
@@ -364,7 +378,12 @@ impl Records {
     }
 
     /// Applies `change` to an attempt's stretches that ran and overlap `range`.
-    fn update_finished(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
+    fn update_finished(
+        &mut self,
+        attempt: AttemptId,
+        range: TaskRange,
+        mut change: impl FnMut(&mut Stretch),
+    ) {
         let Some(live) = self.open_attempts.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         for number in &live.stretch_numbers {
@@ -377,7 +396,10 @@ impl Records {
 
     /// Merges the stretch of `range`, which has just ended, into the one before it.
     fn merge_with_previous(&mut self, attempt: AttemptId, range: TaskRange) {
-        let Some(live) = self.open_attempts.get_mut(&attempt).filter(|live| live.merges_stretches) else { return };
+        let Some(live) = self.open_attempts.get_mut(&attempt).filter(|live| live.merges_stretches)
+        else {
+            return;
+        };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         let (mut this, mut before) = (None, None);
         for number in &live.stretch_numbers {
@@ -449,7 +471,8 @@ impl Records {
 
     /// Enforces the limits by dropping the job's oldest stretches, and then the oldest jobs.
     fn enforce_limits(&mut self, job: JobId) {
-        let is_wanted = |attempt| self.history_buffer.is_some() && self.open_attempts.contains_key(&attempt);
+        let is_wanted =
+            |attempt| self.history_buffer.is_some() && self.open_attempts.contains_key(&attempt);
         if let Some(record) = self.jobs.get_mut(&job) {
             let before = record.stretches.len();
             while record.stretches.len() > STRETCHES_MAX || record.edge_count > EDGES_MAX {
@@ -479,7 +502,10 @@ impl Record {
     }
 
     /// The stretches from number `from` on, each with its number.
-    pub(in crate::dispatch) fn stretches_from(&self, from: u64) -> impl Iterator<Item = (u64, &Stretch)> {
+    pub(in crate::dispatch) fn stretches_from(
+        &self,
+        from: u64,
+    ) -> impl Iterator<Item = (u64, &Stretch)> {
         let skipped = usize::try_from(from.saturating_sub(self.first_number)).unwrap_or(usize::MAX);
         let numbered = (self.first_number..).zip(&self.stretches).skip(skipped);
         numbered.filter(|(_, stretch)| !stretch.range.is_empty())
@@ -509,11 +535,12 @@ impl Record {
 
     /// Copies the stretches of an attempt.
     fn copy_spans(&self, live: &OpenAttempt, into: &mut HistoryBuffer) {
-        let stretches =
-            live.stretch_numbers.iter().filter_map(|number| match number.checked_sub(self.first_number) {
+        let stretches = live.stretch_numbers.iter().filter_map(|number| {
+            match number.checked_sub(self.first_number) {
                 Some(place) => self.stretches.get(usize::try_from(place).ok()?),
                 None => self.evicted.get(number),
-            });
+            }
+        });
         for stretch in stretches {
             if let Some(RecordedBatch { spec, parent, .. }) = self.batches.get(&stretch.batch) {
                 into.push_span(live.job, stretch.clone(), spec.label(), *parent, live.placement);

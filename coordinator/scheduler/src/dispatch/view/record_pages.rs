@@ -29,7 +29,8 @@ impl Dispatcher {
             return None;
         }
         let dropped_stretches = record.map_or(0, Record::dropped_count);
-        let mut page = Page { job, now: self.timers.moment(now), dropped_stretches, ..Page::default() };
+        let mut page =
+            Page { job, now: self.timers.moment(now), dropped_stretches, ..Page::default() };
         let mut bytes = 0;
         for (number, stretch) in record.into_iter().flat_map(|record| record.stretches_from(from)) {
             bytes += bytes_of(stretch);
@@ -55,7 +56,8 @@ impl Dispatcher {
                 })
             })
             .collect();
-        page.workers = workers.into_iter().map(|id| (id, truncate_name(&state.worker_name(id)))).collect();
+        page.workers =
+            workers.into_iter().map(|id| (id, truncate_name(&state.worker_name(id)))).collect();
         Some(page)
     }
 
@@ -84,7 +86,10 @@ impl Dispatcher {
                 }
                 let stretch = new_stretch(id, batch, range);
                 bytes += bytes_of(&stretch);
-                let waits = self.backlog.get(&id).is_some_and(|active| active.has_unmet_dependencies(range.start));
+                let waits = self
+                    .backlog
+                    .get(&id)
+                    .is_some_and(|active| active.has_unmet_dependencies(range.start));
                 let ready = (!waits).then(|| self.records.ready_at(id, range.start));
                 let ready = ready.map(|at| at.unwrap_or(stretch.submitted));
                 waiting.push(Stretch { ready, ..stretch });

@@ -11,7 +11,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::truncate_name;
 use allhands_common::wire::history::truncate_text;
 use allhands_common::wire::usage::{
-    Load, TaskSample, RunningTasks, RunningView, TASKS_SHOWN_MAX, Usage, FunctionUsage,
+    FunctionUsage, Load, RunningTasks, RunningView, TASKS_SHOWN_MAX, TaskSample, Usage,
 };
 
 use crate::State;
@@ -55,9 +55,14 @@ impl Usages {
         self.workers.insert(worker, UsageReport { at: now, load, tasks });
     }
 
-    pub(in crate::dispatch) fn note_used(&mut self, state: &State, all: &[(JobId, String, FunctionUsage)]) {
+    pub(in crate::dispatch) fn note_used(
+        &mut self,
+        state: &State,
+        all: &[(JobId, String, FunctionUsage)],
+    ) {
         for (job, function, used) in all.iter().filter(|(job, ..)| state.jobs.contains_key(job)) {
-            let (usages, function) = (self.functions.entry(*job).or_default(), truncate_name(function));
+            let (usages, function) =
+                (self.functions.entry(*job).or_default(), truncate_name(function));
             if usages.len() < FUNCTIONS_PER_JOB_MAX || usages.contains_key(&function) {
                 usages.entry(function).or_default().add(*used);
             }
@@ -139,9 +144,15 @@ impl Dispatcher {
         all.sort_by_key(|one| Reverse(one.age_ms()));
         let tasks = all.iter().take(TASKS_SHOWN_MAX).map(|one| {
             let TaskSample { call, stack, .. } = one.running;
-            let stack =
-                stack.clone().map(|(age_ms, text)| (age_ms.saturating_add(one.report_age_ms), text));
-            let running = TaskSample { call: truncate_text(call), age_ms: one.age_ms(), stack, ..*one.running };
+            let stack = stack
+                .clone()
+                .map(|(age_ms, text)| (age_ms.saturating_add(one.report_age_ms), text));
+            let running = TaskSample {
+                call: truncate_text(call),
+                age_ms: one.age_ms(),
+                stack,
+                ..*one.running
+            };
             RunningView { running, worker: state.worker_name(one.worker), peers_us: one.peers_us }
         });
         RunningTasks { tasks: tasks.collect(), is_truncated: all.len() >= TASKS_SHOWN_MAX }
@@ -165,18 +176,20 @@ impl Dispatcher {
         worker: WorkerId,
     ) -> impl Iterator<Item = Straggler> {
         let listed = self.usages.workers.get(&worker).into_iter();
-        listed.flat_map(move |list| self.open_tasks_in(now, state, worker, list)).filter_map(|one| {
-            let TaskSample { task, attempt, age_ms, .. } = *one.running;
-            let peers_us = one.peers_us?;
-            Some(Straggler {
-                job: one.job,
-                task,
-                attempt,
-                call: one.running.call.clone(),
-                age_ms,
-                peers_us,
-            })
-        })
+        listed.flat_map(move |list| self.open_tasks_in(now, state, worker, list)).filter_map(
+            |one| {
+                let TaskSample { task, attempt, age_ms, .. } = *one.running;
+                let peers_us = one.peers_us?;
+                Some(Straggler {
+                    job: one.job,
+                    task,
+                    attempt,
+                    call: one.running.call.clone(),
+                    age_ms,
+                    peers_us,
+                })
+            },
+        )
     }
 
     /// How many attempts of a job run a straggler. `None` if any of the job's running tasks is not a straggler.
@@ -191,7 +204,11 @@ impl Dispatcher {
         Some(attempts.collect::<Option<BTreeSet<_>>>()?.len())
     }
 
-    fn open_tasks<'a>(&'a self, now: Instant, state: &'a State) -> impl Iterator<Item = OpenTask<'a>> {
+    fn open_tasks<'a>(
+        &'a self,
+        now: Instant,
+        state: &'a State,
+    ) -> impl Iterator<Item = OpenTask<'a>> {
         self.usages
             .fresh_reports(now)
             .flat_map(move |(worker, list)| self.open_tasks_in(now, state, worker, list))

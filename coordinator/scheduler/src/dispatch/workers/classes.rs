@@ -29,7 +29,10 @@ pub(in crate::dispatch) struct Class {
 
 impl Class {
     /// Workers that can hold a task and have less than this load, least loaded first.
-    pub(in crate::dispatch) fn workers_below_load(&self, load: u32) -> impl Iterator<Item = WorkerId> + '_ {
+    pub(in crate::dispatch) fn workers_below_load(
+        &self,
+        load: u32,
+    ) -> impl Iterator<Item = WorkerId> + '_ {
         self.eligible.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
     }
 }
@@ -85,8 +88,10 @@ impl Workers {
             eligible: BTreeSet::new(),
             unplaceable_since: None,
         };
-        let able =
-            self.by_id.iter().filter(|(_, worker)| worker.is_usable() && worker.can_run(need, program));
+        let able = self
+            .by_id
+            .iter()
+            .filter(|(_, worker)| worker.is_usable() && worker.can_run(need, program));
         class.eligible.extend(able.map(|(id, worker)| (worker.load(), *id)));
         let id = ClassId(self.classes.next_id);
         self.classes.next_id += 1;

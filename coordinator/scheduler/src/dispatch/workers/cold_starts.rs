@@ -55,7 +55,10 @@ impl Workers {
     /// Whether an attempt waits for a start on a cold worker, while others are warm.
     pub(in crate::dispatch) fn is_cold_starting(&self, id: AttemptId, attempt: &Attempt) -> bool {
         self.get(&attempt.worker).is_some_and(|worker| worker.starting.contains(&id))
-            && self.warm_by_job.get(&attempt.job).is_some_and(|warm| !warm.contains(&attempt.worker))
+            && self
+                .warm_by_job
+                .get(&attempt.job)
+                .is_some_and(|warm| !warm.contains(&attempt.worker))
     }
 
     /// The warm workers that could start a task of `job` at once, least loaded first.
@@ -64,16 +67,20 @@ impl Workers {
         class: ClassId,
         job: JobId,
     ) -> impl Iterator<Item = WorkerId> {
-        self.class(class).zip(self.warm_by_job.get(&job)).into_iter().flat_map(move |(class, warm)| {
-            let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
-            let warm = class.workers_below_load(FULL_LOAD).filter(|id| warm.contains(id));
-            warm.filter(move |id| self.get(id).is_some_and(is_idle))
-        })
+        self.class(class).zip(self.warm_by_job.get(&job)).into_iter().flat_map(
+            move |(class, warm)| {
+                let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
+                let warm = class.workers_below_load(FULL_LOAD).filter(|id| warm.contains(id));
+                warm.filter(move |id| self.get(id).is_some_and(is_idle))
+            },
+        )
     }
 
     /// The workers on which some job lends slots.
     pub(in crate::dispatch) fn lenders(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
-        self.slot_lenders.iter().filter_map(|id| Some((*id, self.get(id).filter(|one| one.is_usable())?)))
+        self.slot_lenders
+            .iter()
+            .filter_map(|id| Some((*id, self.get(id).filter(|one| one.is_usable())?)))
     }
 
     /// Whether ranges of `job` wait for a start on some worker.

@@ -58,7 +58,10 @@ impl Workers {
         if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.update(id, |worker| {
                 worker.is_quarantined = false;
-                worker.bad_disk.iter_mut().for_each(|disk| disk.reinstated_until = now + REINSTATEMENT_PERIOD);
+                worker
+                    .bad_disk
+                    .iter_mut()
+                    .for_each(|disk| disk.reinstated_until = now + REINSTATEMENT_PERIOD);
             });
         }
     }
@@ -80,8 +83,10 @@ impl Dispatcher {
     ) {
         let has_others = self.workers.iter().any(|(other, it)| *other != id && it.is_usable());
         self.workers.update(id, |worker| {
-            let reinstated_until = worker.bad_disk.as_ref().map_or(now, |disk| disk.reinstated_until);
-            worker.bad_disk = Some(BadDisk { fault, heartbeat: worker.last_heartbeat, reinstated_until });
+            let reinstated_until =
+                worker.bad_disk.as_ref().map_or(now, |disk| disk.reinstated_until);
+            worker.bad_disk =
+                Some(BadDisk { fault, heartbeat: worker.last_heartbeat, reinstated_until });
             worker.is_quarantined = has_others && reinstated_until <= now;
         });
         if self.workers.get(&id).is_some_and(|worker| worker.is_quarantined) {
@@ -96,7 +101,8 @@ impl Dispatcher {
             last.is_some_and(|last| last + FAULT_EXPIRY_HEARTBEATS < worker.last_heartbeat)
         };
         if self.workers.get(&id).is_some_and(is_over) {
-            self.workers.update(id, |worker| (worker.bad_disk, worker.is_quarantined) = (None, false));
+            self.workers
+                .update(id, |worker| (worker.bad_disk, worker.is_quarantined) = (None, false));
             self.blob_handler().plan_under_replicated();
         }
     }

@@ -12,7 +12,10 @@ use crate::dispatch::attempts::Attempts;
 
 impl Workers {
     /// Checks each worker's load, and the slot counts.
-    pub(in crate::dispatch) fn check_invariants(&self, attempts: &Attempts) -> Result<(), Violation> {
+    pub(in crate::dispatch) fn check_invariants(
+        &self,
+        attempts: &Attempts,
+    ) -> Result<(), Violation> {
         let mut sums: SortedMap<WorkerId, Resources> = SortedMap::new();
         let mut long: SortedMap<WorkerId, u32> = SortedMap::new();
         for (id, attempt) in attempts.all() {
@@ -20,7 +23,8 @@ impl Workers {
                 return violated("what is blocked is open", format!("attempt {id}"));
             }
             if attempt.hold != attempt.expected_hold() {
-                let what = format!("attempt {id}: {:?}, not {:?}", attempt.hold, attempt.expected_hold());
+                let what =
+                    format!("attempt {id}: {:?}, not {:?}", attempt.hold, attempt.expected_hold());
                 return violated("a range occupies a slot unless all of it waits", what);
             }
             let long = long.entry(attempt.worker).or_insert(0);
@@ -60,9 +64,13 @@ impl Workers {
         if listed != self.values().map(|worker| worker.batches.len()).sum()
             || self.batch_holders.iter().any(|(batch, ids)| !ids.iter().all(|id| holds(batch, id)))
         {
-            return violated("batches and their holders list each other", format!("{listed} listed"));
+            return violated(
+                "batches and their holders list each other",
+                format!("{listed} listed"),
+            );
         }
-        let slots: u32 = self.values().filter(|worker| worker.is_usable()).map(|w| w.total.cpus).sum();
+        let slots: u32 =
+            self.values().filter(|worker| worker.is_usable()).map(|w| w.total.cpus).sum();
         if slots != self.slots() {
             return violated(
                 "slots are those of usable workers",

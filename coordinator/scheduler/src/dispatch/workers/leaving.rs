@@ -23,8 +23,8 @@ impl Dispatcher {
     /// Records whether a worker wants to leave, which it repeats with each heartbeat.
     pub(super) fn note_leaving(&mut self, id: WorkerId, wants_to_leave: bool) {
         let workers = &mut self.workers;
-        let may_leave =
-            wants_to_leave && workers.iter().any(|(other, _)| *other != id && workers.is_staying(*other));
+        let may_leave = wants_to_leave
+            && workers.iter().any(|(other, _)| *other != id && workers.is_staying(*other));
         let has_changed = match may_leave {
             true => workers.leaving.insert(id),
             false => workers.leaving.remove(&id),

@@ -19,7 +19,7 @@ use crate::dispatch::attempts::report::ReportOrigin;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::FULL_RANGE;
 use crate::dispatch::{Dispatcher, Timer};
-use crate::{Action, RerunReason, Command, State};
+use crate::{Action, Command, RerunReason, State};
 
 /// Number of lost workers that are remembered for display.
 const LOST_MAX: usize = 256;
@@ -137,8 +137,10 @@ impl Dispatcher {
         self.workers.flush_delayed_orders(id);
         self.timers.set(now + self.config.worker_timeout, Timer::Worker(id));
         // The worker has already reported its unacknowledged outcomes, and will not repeat them.
-        let open: Vec<InventoryEntry> =
-            held.iter().map(|held| InventoryEntry { unacknowledged: Vec::new(), ..held.clone() }).collect();
+        let open: Vec<InventoryEntry> = held
+            .iter()
+            .map(|held| InventoryEntry { unacknowledged: Vec::new(), ..held.clone() })
+            .collect();
         self.attempt_handler(now, state).adopt(id, &open);
         self.blob_handler().reinstate_store(id, out);
         self.clients.announce_slots(self.workers.slots(), out);
@@ -182,14 +184,18 @@ impl AttemptHandler<'_> {
         // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
-        blocked.iter().for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
+        blocked
+            .iter()
+            .for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
         let mut rest = open.iter();
         // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
             self.charge_loss(origin, first.start, out);
-            self.task_handler().return_to_pending(origin.batch, TaskRange::new(first.start + 1, first.end));
+            self.task_handler()
+                .return_to_pending(origin.batch, TaskRange::new(first.start + 1, first.end));
         }
-        rest.chain(&unreported).for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
+        rest.chain(&unreported)
+            .for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
     }
 
     fn charge_loss(&mut self, origin: ReportOrigin, index: u32, out: &mut Vec<Action>) {

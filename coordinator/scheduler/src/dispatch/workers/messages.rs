@@ -12,7 +12,7 @@ use allhands_common::wire::worker::{FromWorker, InventoryEntry};
 use crate::dispatch::attempts::cancel;
 use crate::dispatch::clients::refusal_reason;
 use crate::dispatch::{Dispatcher, cancelled};
-use crate::{Action, Requester, Command, State};
+use crate::{Action, Command, Requester, State};
 
 impl Dispatcher {
     pub(in crate::dispatch) fn handle_worker(
@@ -43,10 +43,18 @@ impl Dispatcher {
                 self.values.on_values_requested(state, (Requester::Worker(id), None), ids, out)
             }
             FromWorker::Value(value) => self.values.on_value_received(id, value, out),
-            FromWorker::HoldsResults(batches) => self.workers.note_held_batches(state, id, &batches, &[]),
+            FromWorker::HoldsResults(batches) => {
+                self.workers.note_held_batches(state, id, &batches, &[])
+            }
             FromWorker::WantBlob { blob, use_relay } => {
                 if !self.blobs.notify_source_changed(&self.workers, id, blob.id, out)
-                    && !self.blob_handler().try_relay(now, Requester::Worker(id), blob, use_relay, out)
+                    && !self.blob_handler().try_relay(
+                        now,
+                        Requester::Worker(id),
+                        blob,
+                        use_relay,
+                        out,
+                    )
                 {
                     self.blob_handler().on_blob_wanted(id, blob, out);
                 }
@@ -85,7 +93,9 @@ impl Dispatcher {
                             self.workers.update_capabilities(id, |it| it.total.cpus = slots.max(1));
                             self.clients.announce_slots(self.workers.slots(), out);
                         }
-                        Measurement::MemoryNeeds(needs) => self.record_memory_needs(now, id, &needs),
+                        Measurement::MemoryNeeds(needs) => {
+                            self.record_memory_needs(now, id, &needs)
+                        }
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {
                             self.usages.note_running(now, id, load, tasks);
@@ -124,12 +134,15 @@ impl Dispatcher {
                     // The caller learns of a refusal as an outcome, so the batch is opened and then stopped.
                     if let Some(message) = refusal {
                         let cause = Cause::Unplaceable { message };
-                        let remaining_failure = Failed { cause, worker: None, attempt: None, tries: 0 };
+                        let remaining_failure =
+                            Failed { cause, worker: None, attempt: None, tries: 0 };
                         out.push(Action::Propose(Command::Stop { batch, remaining_failure }));
                     }
                 }
             }
-            FromWorker::CannotKeep { blob, reason } => self.blob_handler().on_keep_refused(id, blob, reason),
+            FromWorker::CannotKeep { blob, reason } => {
+                self.blob_handler().on_keep_refused(id, blob, reason)
+            }
             FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => {
                 self.records.note_observation(&self.attempts, id, attempt, what)
@@ -144,13 +157,21 @@ impl Dispatcher {
     }
 
     /// Handles the part that all heartbeats have in common. Returns `false` if a newer heartbeat has already arrived.
-    fn accept_heartbeat(&mut self, now: Instant, id: WorkerId, number: u64, processed: u64) -> bool {
+    fn accept_heartbeat(
+        &mut self,
+        now: Instant,
+        id: WorkerId,
+        number: u64,
+        processed: u64,
+    ) -> bool {
         let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat)
         else {
             return false;
         };
         worker.last_heartbeat = number;
-        if processed < core::mem::replace(&mut worker.last_message_at_heartbeat, worker.last_message) {
+        if processed
+            < core::mem::replace(&mut worker.last_message_at_heartbeat, worker.last_message)
+        {
             // The last message may have been lost. An empty one reveals the gap.
             self.workers.mark_for_flush(id);
         }
@@ -177,7 +198,10 @@ impl Dispatcher {
         self.attempt_handler(now, state).reconcile(id, Some(processed), held, out);
         self.attempt_handler(now, state).stop_all_cancelled(id);
         let has_drained = held.is_empty() && self.workers.is_draining(id);
-        if has_drained && state.allows_residents() && !self.values.holds_unstored_value(&self.workers, id) {
+        if has_drained
+            && state.allows_residents()
+            && !self.values.holds_unstored_value(&self.workers, id)
+        {
             out.push(Action::MayLeave { worker: id });
         }
     }

@@ -40,7 +40,8 @@ impl Workers {
     /// because a message's head may be only a quarter of its bulk.
     pub(in crate::dispatch) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let worker = self.by_id.get_mut(&id);
-        let Some(worker) = worker.filter(|worker| worker.present || is_kept_for_absent_worker(&order))
+        let Some(worker) =
+            worker.filter(|worker| worker.present || is_kept_for_absent_worker(&order))
         else {
             return;
         };
@@ -107,7 +108,11 @@ impl Workers {
     }
 
     /// Whether an outcome has been sent to a worker that has not processed it yet.
-    pub(in crate::dispatch) fn is_outcome_in_flight(&self, worker: WorkerId, awaited: Awaited) -> bool {
+    pub(in crate::dispatch) fn is_outcome_in_flight(
+        &self,
+        worker: WorkerId,
+        awaited: Awaited,
+    ) -> bool {
         self.get(&worker).is_some_and(|worker| worker.outcomes_in_flight.contains_key(&awaited))
     }
 

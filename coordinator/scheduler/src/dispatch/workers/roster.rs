@@ -15,7 +15,9 @@ impl Dispatcher {
     /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be ignored: they are late, or
     /// two daemons share an identity.
     pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
-        self.workers.get(&worker).is_some_and(|worker_state| worker_state.earlier_boots.contains(&boot))
+        self.workers
+            .get(&worker)
+            .is_some_and(|worker_state| worker_state.earlier_boots.contains(&boot))
     }
 
     /// Handles a worker's first or repeated registration.
@@ -80,7 +82,9 @@ impl Dispatcher {
         let last_seen = worker.map_or_else(|| self.timers.started_at(), |worker| worker.last_seen);
         match SilenceCheck::evaluate(last_seen + allowed, at, now, allowed) {
             SilenceCheck::RecheckAt(then) => self.timers.set(then, Timer::Worker(id)),
-            SilenceCheck::TimedOut if worker.is_some() => self.declare_worker_lost(now, state, id, out),
+            SilenceCheck::TimedOut if worker.is_some() => {
+                self.declare_worker_lost(now, state, id, out)
+            }
             SilenceCheck::TimedOut => {
                 let Some(record) = state.workers.get(&id) else { return };
                 let (name, resources) = (record.name.clone(), record.resources.clone());

@@ -6,7 +6,7 @@ use allhands_common::caching::CacheKey;
 
 use super::Service;
 use crate::cache::table::Page;
-use crate::cache::{ServiceEvent, CopiedPage, entry, evict};
+use crate::cache::{CopiedPage, ServiceEvent, entry, evict};
 
 impl Service {
     /// Stores those results of a page that are missing here.

@@ -42,7 +42,11 @@ impl Service {
             self.links.last_linked = Some((file, is_possible && table.link(&extent.file).is_ok()));
         }
         let (offset, length) = (extent.offset.try_into().ok()?, length.try_into().ok()?);
-        (self.links.last_linked == Some((file, true))).then_some(LogLocation { file, offset, length })
+        (self.links.last_linked == Some((file, true))).then_some(LogLocation {
+            file,
+            offset,
+            length,
+        })
     }
 
     pub(super) fn trim_if_due(&mut self) {

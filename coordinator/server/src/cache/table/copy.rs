@@ -48,7 +48,9 @@ impl Table {
                 more = true;
                 break;
             }
-            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(result)) else { continue };
+            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(result)) else {
+                continue;
+            };
             if let Entry::Vacant(unknown) = functions.entry(head.function) {
                 let function = self.functions.get(&txn, &head.function.to_le_bytes())?;
                 let Some(function) = function.and_then(read_function) else { continue };

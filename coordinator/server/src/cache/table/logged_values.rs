@@ -35,17 +35,31 @@ impl LoggedValues {
         Self { untrimmed: Mutex::new(numbers.collect()), directory, locations }
     }
 
-    pub(super) fn add(&self, txn: &mut RwTxn<'_>, place: LogLocation, key: &[u8]) -> heed::Result<()> {
+    pub(super) fn add(
+        &self,
+        txn: &mut RwTxn<'_>,
+        place: LogLocation,
+        key: &[u8],
+    ) -> heed::Result<()> {
         self.locations.put(txn, &[&place.to_bytes(), key].concat(), &())
     }
 
-    pub(super) fn remove(&self, txn: &mut RwTxn<'_>, place: LogLocation, key: &[u8]) -> heed::Result<()> {
+    pub(super) fn remove(
+        &self,
+        txn: &mut RwTxn<'_>,
+        place: LogLocation,
+        key: &[u8],
+    ) -> heed::Result<()> {
         self.untrimmed().insert(place.file);
         self.locations.delete(txn, &[&place.to_bytes(), key].concat()).map(drop)
     }
 
     /// An encoded result with its value, which may have to be read into `buffer`. It is not checked.
-    pub(super) fn with_value<'a>(&self, bytes: &'a [u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    pub(super) fn with_value<'a>(
+        &self,
+        bytes: &'a [u8],
+        buffer: &'a mut Vec<u8>,
+    ) -> Option<&'a [u8]> {
         let Some(place) = entry::log_location(bytes) else { return Some(bytes) };
         let file = File::open(self.path(place.file))
             .ok()
@@ -94,7 +108,8 @@ impl Table {
     pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
         self.logged.untrimmed().remove(&number);
         let (txn, path) = (self.env.read_txn()?, self.logged.path(number));
-        let mut rows = self.logged.locations.prefix_iter(&txn, &LogLocation::prefix(number))?.peekable();
+        let mut rows =
+            self.logged.locations.prefix_iter(&txn, &LogLocation::prefix(number))?.peekable();
         if rows.peek().is_none() {
             return Ok(fs::remove_file(path)?);
         }

@@ -50,8 +50,9 @@ fn values_are_not_copied_and_their_space_is_freed_once_the_log_is_purged() {
     assert!(taken(&dir.join("results/data.mdb")) < 4);
 
     let table = Table::open(dir).unwrap();
-    let remove =
-        |numbers: [u32; 2]| table.remove(&numbers.map(|n| Owner::from_name("ann").table_key(&key(n)))).unwrap();
+    let remove = |numbers: [u32; 2]| {
+        table.remove(&numbers.map(|n| Owner::from_name("ann").table_key(&key(n)))).unwrap()
+    };
     remove([1, 3]);
     table.trim(7).unwrap();
     assert_eq!((taken(&link), table.next_untrimmed(0)), (4, Some(7)), "the log still needs them");

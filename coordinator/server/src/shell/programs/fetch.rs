@@ -46,7 +46,9 @@ impl OtherCoordinators {
         id: ProgramId,
         dir: PathBuf,
     ) -> Result<Option<Arc<Manifest>>, AssemblyError> {
-        let Some(manifest) = self.fetch_piece(other, id, Piece::Manifest).await else { return Ok(None) };
+        let Some(manifest) = self.fetch_piece(other, id, Piece::Manifest).await else {
+            return Ok(None);
+        };
         let begin = move || Assembly::begin(&dir, id, &manifest, PROGRAM_BYTES_MAX);
         let assembly = Arc::new(run_blocking(begin).await?);
         for chunk in assembly.missing() {
@@ -58,7 +60,12 @@ impl OtherCoordinators {
         run_blocking(move || Ok(Some(assembly.finish()?))).await
     }
 
-    async fn fetch_piece(&self, other: CoordinatorId, id: ProgramId, piece: Piece) -> Option<Bytes> {
+    async fn fetch_piece(
+        &self,
+        other: CoordinatorId,
+        id: ProgramId,
+        piece: Piece,
+    ) -> Option<Bytes> {
         let got = self.peers.fetch_program(other, id, piece).await;
         got.unwrap_or_else(|error| {
             let cause = chain(&*error);

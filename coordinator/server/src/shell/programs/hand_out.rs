@@ -63,7 +63,8 @@ impl Shell {
             let _permit = permits.acquire_owned().await.ok()?;
             let out = out.upgrade()?;
             let read = spawn_blocking(move || program::read_chunk(&File::open(path)?, chunk));
-            let read = read.await.ok()?.map(|bytes| Bytes::from_owner(InFlightChunk { bytes, _permit }));
+            let read =
+                read.await.ok()?.map(|bytes| Bytes::from_owner(InFlightChunk { bytes, _permit }));
             out.send(piece_response(id, piece, read)).ok()
         });
     }

@@ -109,7 +109,9 @@ impl Store {
         let mut total: u64 = self.programs.values().map(|stored| stored.bytes).sum();
         while total > self.bytes_max {
             let idle = self.programs.iter().filter(|(id, _)| !live.contains(id));
-            let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.last_used) else { return };
+            let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.last_used) else {
+                return;
+            };
             let (id, bytes) = (*id, stored.bytes);
             tracing::info!(program = %id, bytes, "deleting an unused executable from this coordinator's disk to make room");
             self.remove(id);
@@ -123,7 +125,9 @@ pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     // A file has this name only once it is complete and synced.
     let file = File::open(program::path(dir, id)).ok()?;
     let piece = match piece {
-        Piece::Manifest => manifest_of(&file).and_then(|manifest| program::encode_manifest(&manifest)),
+        Piece::Manifest => {
+            manifest_of(&file).and_then(|manifest| program::encode_manifest(&manifest))
+        }
         Piece::Chunk(chunk) => program::read_chunk(&file, chunk),
         Piece::Compressed { .. } => return None,
     };

@@ -235,7 +235,14 @@ fn with_absent_client() -> Rig {
     let (mut rig, session, request) = (rig(), CLIENT, RequestId(0));
     rig.apply(Command::OpenSession { session, owner: String::new() });
     let (program, name) = (program(BYTES), String::new());
-    rig.apply(Command::OpenJob { session, request, low_water_mark: request, program, name, detached_retention_ms: None });
+    rig.apply(Command::OpenJob {
+        session,
+        request,
+        low_water_mark: request,
+        program,
+        name,
+        detached_retention_ms: None,
+    });
     rig.shell.links.sessions.remove(&session);
     rig.shell.serve_program(WORKER, id_of(BYTES), Piece::Chunk(0));
     assert!(rig.worker.is_empty(), "the client may reconnect");

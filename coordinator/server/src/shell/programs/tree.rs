@@ -38,7 +38,8 @@ mod tests {
     #[test]
     fn each_retry_of_a_program_download_asks_a_worker_closer_to_the_original_source() {
         let mut tree = Tree::default();
-        let mut above = |worker| tree.next_sources(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
+        let mut above =
+            |worker| tree.next_sources(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
         let first: Vec<_> = (10..17).map(|worker| above(worker).first().copied()).collect();
         assert_eq!(first, [None, Some(10), Some(10), Some(11), Some(11), Some(12), Some(12)]);
         assert_eq!([above(17), above(17)], [vec![13, 11, 10], vec![11, 10]]);

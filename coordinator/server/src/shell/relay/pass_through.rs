@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet, Holder};
 use allhands_transfer::node::{Fetch, Transfer};
-use allhands_transfer::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
+use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 use tokio::runtime::Handle;
 
 use super::cache::Cache;

@@ -51,7 +51,10 @@ fn worker_retains_a_blob_passed_to_child_tasks_until_the_last_of_them_ends() {
     let orders = orders(&first).into_iter().filter(|(worker, _)| *worker == 1);
     let place = |wanted: fn(&Order) -> bool| orders.clone().position(|(_, order)| wanted(&order));
     let keep = place(|order| matches!(order, Order::Keep { .. }));
-    assert!(keep < place(|order| matches!(order, Order::SubmitAcknowledged { .. })), "before its task may end");
+    assert!(
+        keep < place(|order| matches!(order, Order::SubmitAcknowledged { .. })),
+        "before its task may end"
+    );
     let second = leader.call(1, vec![given(parent, attempt(0), 1, true)]);
     assert_eq!(words(&second), [], "it knows");
     assert_eq!(words(&leader.done(1, attempt(0), parent)), []);

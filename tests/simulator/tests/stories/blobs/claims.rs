@@ -33,11 +33,18 @@ pub(super) fn words(actions: &[Action]) -> Vec<(u64, bool)> {
 
 /// A keep of the blob.
 fn keep_of(replicas: u8, at: Option<u64>) -> KeepRequest {
-    KeepRequest { blob: BlobRef { id: BLOB, bytes: BYTES }, replicas, known_holder: at.map(WorkerId), is_recomputable: false }
+    KeepRequest {
+        blob: BlobRef { id: BLOB, bytes: BYTES },
+        replicas,
+        known_holder: at.map(WorkerId),
+        is_recomputable: false,
+    }
 }
 
 fn keep(leader: &mut Leader, replicas: u8, at: Option<u64>) -> Vec<(u64, bool)> {
-    words(&leader.client(FromClient::Keep { blobs: vec![keep_of(replicas, at)], is_complete: false }))
+    words(
+        &leader.client(FromClient::Keep { blobs: vec![keep_of(replicas, at)], is_complete: false }),
+    )
 }
 
 fn release(leader: &mut Leader) -> Vec<(u64, bool)> {
@@ -184,7 +191,8 @@ fn cached_result_has_two_replicas_whether_or_not_a_client_needs_it() {
     assert_eq!(release(&mut leader).len(), 1);
     assert_eq!(needs(&mut leader, false), []);
     assert!(leader.dispatcher.has_all_blobs(&[BLOB]), "nobody has removed it");
-    (1..=3).for_each(|worker| _ = leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) }));
+    (1..=3)
+        .for_each(|worker| _ = leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) }));
     assert!(!leader.dispatcher.has_all_blobs(&[BLOB]));
 }
 
@@ -233,7 +241,8 @@ fn blob_gets_the_highest_replica_count_requested_by_any_session() {
     let say = |leader: &mut Leader, message| {
         words(&leader.step(Event::Client { session: other, owner: "bob".into(), message }))
     };
-    let attach = FromClient::Attach { session: other, low_water_mark: RequestId(0), batches: Vec::new() };
+    let attach =
+        FromClient::Attach { session: other, low_water_mark: RequestId(0), batches: Vec::new() };
     say(&mut leader, attach);
     let keep = FromClient::Keep { blobs: vec![keep_of(3, None)], is_complete: true };
     assert_eq!(say(&mut leader, keep), [(2, true), (3, true)]);
@@ -336,7 +345,10 @@ fn closed_session_releases_its_blobs() {
 #[test]
 fn leader_retains_a_limited_number_of_blobs_per_session() {
     let mut leader = with_workers(1);
-    let one = |number| KeepRequest { blob: BlobRef { id: blob(number), bytes: 1 }, ..keep_of(1, Some(1)) };
+    let one = |number| KeepRequest {
+        blob: BlobRef { id: blob(number), bytes: 1 },
+        ..keep_of(1, Some(1))
+    };
     let all: Vec<KeepRequest> = (0..SESSION_PINS_MAX + 9).map(one).collect();
     let actions = leader.client(FromClient::Keep { blobs: all, is_complete: false });
     let told: Vec<usize> = orders(&actions)

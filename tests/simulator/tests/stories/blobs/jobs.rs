@@ -3,8 +3,8 @@
 use allhands_common::codec;
 use allhands_common::id::{JobId, WorkerId};
 use allhands_common::limit::JOB_BLOBS_MAX;
-use allhands_common::result_refs::ResultRefs;
 use allhands_common::policy::Policy;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{DONE, STORED, SegmentBuilder};
 use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_common::wire::worker::Order;
@@ -20,7 +20,8 @@ const REFERENCE: BlobRef = BlobRef { id: BLOB, bytes: BYTES };
 /// A leader with ann, who has opened a job that goes on without her, and workers that hold nothing.
 fn opened(workers: u64) -> Leader {
     let mut leader = with_workers(workers);
-    let (request, name, detached_retention_ms) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    let (request, name, detached_retention_ms) =
+        (RequestId(1), "nightly".into(), Some(RETENTION_MS));
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     leader
 }
@@ -223,7 +224,10 @@ fn job_retains_a_limited_number_of_blobs_and_only_at_the_request_of_its_own_clie
     let say = |leader: &mut Leader, message| {
         leader.step(Event::Client { session, owner: "bob".into(), message })
     };
-    say(&mut leader, FromClient::Attach { session, low_water_mark: RequestId(0), batches: Vec::new() });
+    say(
+        &mut leader,
+        FromClient::Attach { session, low_water_mark: RequestId(0), batches: Vec::new() },
+    );
     let before = needed(&leader).len();
     say(
         &mut leader,

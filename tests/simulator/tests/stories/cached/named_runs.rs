@@ -14,7 +14,12 @@ fn of_run(name: &str) -> Policy {
 fn begun() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
     let (request, name) = (RequestId(1), "sweep.py".into());
-    leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms: Some(0) });
+    leader.client(FromClient::OpenJob {
+        request,
+        program: program(),
+        name,
+        detached_retention_ms: Some(0),
+    });
     leader.submit_in(JobId(1), 0, 3, of_run("sweep"));
     assert_eq!(runs(&leader.respond(0, vec![key(1), key(2), key(3)], None)).len(), 1);
     leader
@@ -22,10 +27,16 @@ fn begun() -> Leader {
 
 /// Another program of `owner` begins a run.
 fn begin_another(leader: &mut Leader, number: u8, owner: &str, run: &str) {
-    let (session, low_water_mark, name) = (SessionId([number; 16]), RequestId(0), "sweep.py".into());
+    let (session, low_water_mark, name) =
+        (SessionId([number; 16]), RequestId(0), "sweep.py".into());
     let messages = [
         FromClient::Attach { session, low_water_mark, batches: Vec::new() },
-        FromClient::OpenJob { request: low_water_mark, program: program(), name, detached_retention_ms: Some(0) },
+        FromClient::OpenJob {
+            request: low_water_mark,
+            program: program(),
+            name,
+            detached_retention_ms: Some(0),
+        },
         FromClient::OpenBatch {
             batch: BatchId([number; 16]),
             sequence: 0,

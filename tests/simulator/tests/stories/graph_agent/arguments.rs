@@ -21,5 +21,8 @@ fn range_waits_for_its_other_arguments_if_the_client_has_dropped_some() {
         worker.loads.pop_front().map(|(_, load)| load.segments)
     };
     assert_eq!(response(ended, Bulk::default()), None);
-    assert_eq!(response(open, arguments(open).into()), Some(vec![stubs[0].clone(), arguments(open)]));
+    assert_eq!(
+        response(open, arguments(open).into()),
+        Some(vec![stubs[0].clone(), arguments(open)])
+    );
 }

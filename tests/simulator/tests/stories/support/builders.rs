@@ -9,7 +9,7 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::{DONE, ERROR, SegmentBuilder};
-use allhands_common::wire::worker::{RangeReport, InventoryEntry, RangeEnd, Registration};
+use allhands_common::wire::worker::{InventoryEntry, RangeEnd, RangeReport, Registration};
 use bytes::Bytes;
 
 pub(crate) const SESSION: SessionId = SessionId([9; 16]);
@@ -99,7 +99,11 @@ pub(crate) const fn failed(cause: Cause) -> Failed {
     Failed { cause, worker: None, attempt: None, tries: 1 }
 }
 
-pub(crate) fn registration(worker: u64, resources: Resources, inventory: Vec<InventoryEntry>) -> Registration {
+pub(crate) fn registration(
+    worker: u64,
+    resources: Resources,
+    inventory: Vec<InventoryEntry>,
+) -> Registration {
     Registration {
         worker: WorkerId(worker),
         boot: BootId([1; 16]),

@@ -13,8 +13,8 @@ use allhands_common::wire::usage::{Load, TaskSample};
 use allhands_common::wire::worker::{FromWorker, InventoryEntry, Order, RangeEnd};
 use allhands_scheduler::Action;
 
-use super::leader::{Leader, orders, told};
 use super::builders::*;
+use super::leader::{Leader, orders, told};
 
 /// The step of time, in milliseconds.
 const STEP_MS: u64 = 5;
@@ -186,7 +186,8 @@ impl Fleet {
                 self.leader.heartbeat(worker, now / 250 + 1, 0, self.inventory(worker));
             actions.extend(self.leader.client(FromClient::Heartbeat));
             if let Some(&hangs) = self.bad_disks.get(&worker) {
-                let fault = Measurement::Disk(DiskFault { description: "a bad disk".into(), hangs });
+                let fault =
+                    Measurement::Disk(DiskFault { description: "a bad disk".into(), hangs });
                 let measured = FromWorker::Measured([fault].into_iter().collect());
                 actions.extend(self.leader.worker(worker, measured));
             }

@@ -8,12 +8,14 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, InventoryEntry, Order, RangeEnd};
+use allhands_common::wire::worker::{
+    Blocked, ChildCall, FromWorker, InventoryEntry, Order, RangeEnd,
+};
 use allhands_scheduler::{Action, OutcomeLocation};
 use bytes::Bytes;
 
-use super::leader::{Leader, orders};
 use super::builders::*;
+use super::leader::{Leader, orders};
 
 /// A task of the `sequence`-th batch of [`SESSION`].
 pub(crate) fn task(sequence: u32, index: u32) -> TaskId {

@@ -13,7 +13,9 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::worker::{RangeReport, FromWorker, InventoryEntry, Order, RangeEnd, Run};
+use allhands_common::wire::worker::{
+    FromWorker, InventoryEntry, Order, RangeEnd, RangeReport, Run,
+};
 use allhands_scheduler::{Action, Command, Config, Dispatcher, Effect, Entry, Event, State};
 use bytes::Bytes;
 

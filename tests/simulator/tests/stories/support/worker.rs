@@ -9,8 +9,8 @@ use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
 use allhands_scheduler::Action;
 
-use super::leader::Leader;
 use super::builders::*;
+use super::leader::Leader;
 
 /// An agent with executors that run a load as soon as they are told to.
 #[derive(Debug)]

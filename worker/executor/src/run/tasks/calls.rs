@@ -104,7 +104,10 @@ pub fn submit(called: CallBatch) -> Result<(BatchId, u32), TaskCallError> {
     with_task(|held| submit_for(held, called))?
 }
 
-fn submit_for(held: &mut TaskGuard<'_>, called: CallBatch) -> Result<(BatchId, u32), TaskCallError> {
+fn submit_for(
+    held: &mut TaskGuard<'_>,
+    called: CallBatch,
+) -> Result<(BatchId, u32), TaskCallError> {
     let (executor, load, parent) = (held.executor, &held.seat.active.load, held.task);
     if executor.waiters.was_cancelled(parent) {
         return Err(TaskCallError::Cancelled);
@@ -211,9 +214,6 @@ mod tests {
             calls.open.push_back(id(number));
             assert!(calls.open.len() + calls.to_recheck.len() <= OPEN_MAX);
         }
-        assert!(
-            checked < 8 * OPEN_MAX,
-            "{checked}: what never ends is not looked at each time"
-        );
+        assert!(checked < 8 * OPEN_MAX, "{checked}: what never ends is not looked at each time");
     }
 }

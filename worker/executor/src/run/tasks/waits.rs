@@ -88,8 +88,10 @@ impl<F: Future + Unpin> Future for Yielding<F> {
             None => future.poll(context),
         };
         if polled.is_pending() {
-            let on =
-                EXECUTOR.get().zip(current()).map(|(executor, current)| current.awaited_outcomes(executor));
+            let on = EXECUTOR
+                .get()
+                .zip(current())
+                .map(|(executor, current)| current.awaited_outcomes(executor));
             let waker = context.waker().clone();
             if let Some(on) = on.filter(|on| !on.is_empty()) {
                 self.blocked = Blocked::begin(on, Box::new(move || waker.wake_by_ref())).ok();

@@ -76,7 +76,8 @@ fn timeline_entry_is_small_in_memory() {
 
 #[test]
 fn slow_task_is_recorded_in_the_job_history_even_after_many_newer_tasks_have_ended() {
-    let mut records = Records { history_buffer: Some(HistoryBuffer::default()), ..Records::default() };
+    let mut records =
+        Records { history_buffer: Some(HistoryBuffer::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
     for (job, number) in jobs.zip(1..) {
@@ -88,5 +89,8 @@ fn slow_task_is_recorded_in_the_job_history_even_after_many_newer_tasks_have_end
     assert!(records.is_consistent());
     let spans = records.history_buffer.unwrap().into_details().flat_map(|details| details.spans);
     let theirs = spans.map(|span| span.stretch).filter(|one| one.range.start < 2);
-    assert_eq!(theirs.map(|one| one.end.unwrap()).collect::<Vec<_>>(), [EndReason::Ran, EndReason::GivenUp]);
+    assert_eq!(
+        theirs.map(|one| one.end.unwrap()).collect::<Vec<_>>(),
+        [EndReason::Ran, EndReason::GivenUp]
+    );
 }
