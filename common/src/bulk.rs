@@ -77,7 +77,8 @@ pub fn gather<T: HasBulk>(message: &mut T) -> Bytes {
 /// # Errors
 /// When the announced lengths do not add up to the bytes that came.
 pub fn attach<T: HasBulk>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMismatch> {
-    let (mut announced, carried) = (0usize, bulk.len());
+    let mut announced = 0usize;
+    let carried = bulk.len();
     message.each_bulk(&mut |field| {
         let length = field.announced as usize;
         announced = announced.saturating_add(length);

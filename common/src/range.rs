@@ -155,7 +155,8 @@ impl RangeSet {
         }
         let left = TaskRange::new(self.0[from].start, range.start);
         let right = TaskRange::new(range.end, self.0[to - 1].end);
-        let (mut gone_from, mut gone_to) = (from, to);
+        let mut gone_from = from;
+        let mut gone_to = to;
         if !left.is_empty() {
             self.0[from] = left;
             gone_from += 1;

@@ -62,7 +62,8 @@ impl Resident {
 
     /// The error message for a value that no worker has any more.
     pub fn lost_message(&self) -> String {
-        let (task, [one, other]) = (self.id.task, self.replicas.map(|replica| replica.worker));
+        let task = self.id.task;
+        let [one, other] = self.replicas.map(|replica| replica.worker);
         format!(
             "the result of execution {task} is gone: its program has ended or dropped the \
              execution, or the two workers that kept it ({one} and {other}) were lost together. \

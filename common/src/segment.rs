@@ -159,7 +159,8 @@ impl SegmentBuilder {
         bytes.append(&mut self.finished_runs);
         // Most segments have one run, which is thus copied once.
         self.current_run.move_to(&mut bytes);
-        (self.tasks, self.runs) = (0, 0);
+        self.tasks = 0;
+        self.runs = 0;
         bytes.into()
     }
 
@@ -248,7 +249,8 @@ impl Run {
         self.column().iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
         out.append(&mut self.payload);
         self.ends.clear();
-        (self.tasks, self.lengths) = (0, None);
+        self.tasks = 0;
+        self.lengths = None;
     }
 }
 
@@ -302,16 +304,20 @@ impl Segment {
         if header[0] != VERSION {
             return Err(SegmentError::Version(header[0]));
         }
-        let (codec, tasks, count) = (header[1], u32_at(header, 4), u32_at(header, 8));
+        let codec = header[1];
+        let tasks = u32_at(header, 4);
+        let count = u32_at(header, 8);
         if count > tasks {
             return Err(SegmentError::Field("number of row groups"));
         }
         let mut runs = Vec::with_capacity((count as usize).min(bytes.len() / RUN_HEADER_BYTES));
-        let (mut at, mut first) = (HEADER_BYTES, 0u32);
+        let mut at = HEADER_BYTES;
+        let mut first = 0u32;
         for _ in 0..count {
             let header =
                 bytes.get(at..at + RUN_HEADER_BYTES).ok_or_else(|| truncated("run header"))?;
-            let (arity, length) = (usize::from(header[2]), u32_at(header, 4));
+            let arity = usize::from(header[2]);
+            let length = u32_at(header, 4);
             let wrong = SegmentError::Field("run header");
             let layout = Layout::from_byte(header[3]).ok_or(wrong)?;
             if arity > ARITY_MAX || length == 0 {
@@ -346,7 +352,8 @@ impl Segment {
                 return Err(SegmentError::Field("payload length"));
             }
             runs.push(run);
-            (at, first) = (end, last);
+            at = end;
+            first = last;
         }
         if first != tasks {
             return Err(SegmentError::Field("task count"));
@@ -493,8 +500,8 @@ impl Segment {
         out: &mut Vec<u8>,
     ) -> Result<(), SegmentError> {
         let wrong = SegmentError::Field("table of end offsets");
-        let (from, to) =
-            ((part.start - run.tasks.start) as usize, (part.end - run.tasks.start) as usize);
+        let from = (part.start - run.tasks.start) as usize;
+        let to = (part.end - run.tasks.start) as usize;
         let payload = &self.bytes[run.payload_offset..run.end];
         if run.layout != Layout::Ends {
             let row = run.row_bytes(&self.bytes) as usize;
@@ -513,7 +520,8 @@ impl Segment {
             0 => 0,
             strings => u32_at(&self.bytes, run.column_offset + 4 * (strings - 1)),
         };
-        let (start, end) = (end_of(from), end_of(to));
+        let start = end_of(from);
+        let end = end_of(to);
         let strings = payload.get(start as usize..end as usize).ok_or(wrong)?;
         write_run_header(out, run.tag, run.arity as u8, run.layout, part.len(), strings.len());
         for string in from * run.arity..to * run.arity {

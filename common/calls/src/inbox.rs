@@ -217,7 +217,8 @@ impl Inbox {
         range: TaskRange,
         outcomes: Outcomes,
     ) -> MutexGuard<'_, InboxState> {
-        let (mut failures, mut valueless) = (0, false);
+        let mut failures = 0;
+        let mut valueless = false;
         for (tag, tasks) in outcomes.runs() {
             valueless |= !is_value(tag);
             if tag == ERROR || (tag == FAILED && self.rules.errors_count) {

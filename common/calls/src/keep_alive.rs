@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn array_stays_alive_until_all_tasks_that_use_it_have_had_their_results_read() {
-        let ((_one, a), (_other, b)) = (array(3), array(4));
+        let (_one, a) = array(3);
+        let (_other, b) = array(4);
         let mut keep_alives = KeepAlives::default();
         (0..3).for_each(|index| keep_alives.keep(index, vec![a.clone()]));
         // The call at 3 names nothing.

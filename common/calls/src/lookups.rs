@@ -85,7 +85,8 @@ pub fn is_code(path: &Path) -> bool {
 /// The paths in `directory` that match a glob pattern, except for code files. As in the shell, `*` leaves out hidden files.
 pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
     let parts: Vec<&str> = pattern.split('/').filter(|part| !part.is_empty()).collect();
-    let (mut to_visit, mut entries_left) = (vec![(directory.to_owned(), 0)], ENTRIES_MAX);
+    let mut to_visit = vec![(directory.to_owned(), 0)];
+    let mut entries_left = ENTRIES_MAX;
     std::iter::from_fn(move || {
         while let Some((path, done)) = to_visit.pop() {
             let Some(&part) = parts.get(done) else {
@@ -105,7 +106,8 @@ pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf>
             entries_left -= entries.len();
             entries.retain(|(name, _)| name_matches(part, name) && !is_code(name.as_ref()));
             entries.sort_by(|(one, _), (other, _)| other.cmp(one));
-            let (is_deep, is_last) = (part == "**", done + 1 == parts.len());
+            let is_deep = part == "**";
+            let is_last = done + 1 == parts.len();
             for (name, kind) in entries {
                 if is_deep && kind.is_some_and(|kind| kind.is_dir()) {
                     to_visit.push((path.join(&name), done));
@@ -130,7 +132,8 @@ fn name_matches(pattern: &str, name: &OsStr) -> bool {
 
 /// Advice on how to add `path` to the option `what`, which is `files` or `outputs`. `is_native` selects Rust's syntax instead of Python's.
 pub fn option_hint(what: &str, path: &Path, is_native: bool) -> String {
-    let (path, variable) = (path.to_string_lossy(), what.to_uppercase());
+    let path = path.to_string_lossy();
+    let variable = what.to_uppercase();
     match is_native {
         true => format!("`Parallel::new().{what}([{path:?}])`, or set ALLHANDS_{variable}={path}"),
         false => format!("allhands.init({what}=[{path:?}]), or set ALLHANDS_{variable}={path}"),

@@ -135,7 +135,8 @@ impl Outbox {
             cancel: None,
             stopped: false,
         };
-        let (destination, polled) = (OnceLock::new(), AtomicBool::new(false));
+        let destination = OnceLock::new();
+        let polled = AtomicBool::new(false);
         Self { state: Mutex::new(state), inbox, part, replicas, destination, polled }
     }
 

@@ -123,7 +123,8 @@ impl Outcomes {
         segment: Segment,
         results: impl IntoIterator<Item = (BlobId, Result<Arc<dyn FetchedBlob>, String>)>,
     ) -> Result<Self, SegmentError> {
-        let (mut stored, mut lost) = (Vec::new(), Vec::new());
+        let mut stored = Vec::new();
+        let mut lost = Vec::new();
         for (id, result) in results {
             match result {
                 Ok(received) => stored.push(LargeResult::Received(received)),

@@ -204,7 +204,8 @@ impl OutputReceiver {
             directories.extend((directories.len() < DIRECTORIES_MAX).then(|| path.to_owned()));
             return Ok(());
         };
-        let (key, original) = (path_key(path), destination.existing_file());
+        let key = path_key(path);
+        let original = destination.existing_file();
         destination.write(&mut archive.take(contents.bytes), Some(contents))?;
         let written = WrittenFile { digest: contents.digest, at: self.clock, by };
         let called = self.open_batches.get(&by.batch).copied().unwrap_or(self.last_opened_at);

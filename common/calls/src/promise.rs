@@ -398,6 +398,7 @@ pub fn outcome_of(segment: &Bytes) -> Option<Outcome> {
     let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1)?;
     let (tag, string) = segment.value(0)?;
     let bytes = segment.bytes().slice_ref(string);
-    let (codec, error) = (segment.codec(), error_text_of(&segment, 0));
+    let codec = segment.codec();
+    let error = error_text_of(&segment, 0);
     Some(Outcome { tag, codec, bytes, arguments: None, arrays: Arc::default(), error })
 }

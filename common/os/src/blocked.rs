@@ -24,7 +24,8 @@ impl BlockedOn {
         let call: libc::c_long = words.next()?.parse().ok()?;
         let mut arguments =
             words.map(|word| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok());
-        let (first, timeout) = (arguments.next()??, arguments.nth(2)??);
+        let first = arguments.next()??;
+        let timeout = arguments.nth(2)??;
         if call == libc::SYS_futex {
             return (timeout == 0).then_some(Self::Futex(first));
         }
@@ -67,7 +68,8 @@ mod tests {
     use super::*;
 
     fn sleep_on(lock: &Mutex<()>) -> BlockedOn {
-        let (held, (tell, told)) = (lock.lock(), mpsc::channel());
+        let held = lock.lock();
+        let (tell, told) = mpsc::channel();
         thread::scope(|scope| {
             scope.spawn(move || {
                 tell.send(rustix::thread::gettid()).unwrap();

@@ -253,7 +253,8 @@ impl Cell {
     #[inline]
     #[expect(unsafe_code, reason = "memory that another process writes is seen through a pointer")]
     fn lines(&self) -> &[Line] {
-        let (first, lines) = (self.map.as_ptr().cast::<Line>(), self.map.len() / size_of::<Line>());
+        let first = self.map.as_ptr().cast::<Line>();
+        let lines = self.map.len() / size_of::<Line>();
         // SAFETY: the map has room for so many lines, is aligned to a page, and lives as long as
         // `self`; the memfd is sealed against shrinking, so every byte stays there. `Line` is made of
         // atomics only: any bit pattern is valid and the other process may write at any time.

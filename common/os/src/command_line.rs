@@ -61,7 +61,8 @@ pub fn reexec_if_needed() -> io::Result<()> {
 }
 
 fn read_appendix(bytes: u32) -> io::Result<Vec<u8>> {
-    let (mut file, mut line) = (File::open(OWN_EXECUTABLE)?, Vec::new());
+    let mut file = File::open(OWN_EXECUTABLE)?;
+    let mut line = Vec::new();
     file.seek(SeekFrom::End(-i64::from(bytes)))?;
     file.read_to_end(&mut line)?;
     Ok(line)

@@ -157,17 +157,19 @@ impl<'a> DynamicSection<'a> {
         }
         let mut this =
             Self { file, loads: Vec::new(), entries_offset: 0, entry_count: 0, strings_offset: 0 };
-        let (table, size) = (this.checked_offset(this.u64(32)?)?, usize::from(this.u16(54)?));
+        let table = this.checked_offset(this.u64(32)?)?;
+        let size = usize::from(this.u16(54)?);
         for number in 0..usize::from(this.u16(56)?) {
             let header = table + number * size;
-            let (offset, bytes) = (this.u64(header + 8)?, this.u64(header + 32)?);
+            let offset = this.u64(header + 8)?;
+            let bytes = this.u64(header + 32)?;
             match this.u32(header)? {
                 PT_LOAD => {
                     this.loads.push(LoadSegment { address: this.u64(header + 16)?, offset, bytes });
                 }
                 PT_DYNAMIC => {
-                    (this.entries_offset, this.entry_count) =
-                        (this.checked_offset(offset)?, bytes as usize / 16);
+                    this.entries_offset = this.checked_offset(offset)?;
+                    this.entry_count = bytes as usize / 16;
                 }
                 _ => {}
             }

@@ -71,7 +71,8 @@ fn directory() -> Directory {
 impl SnapshotId {
     /// Records the current state, and returns its id. Returns `None` before [`enable`].
     pub fn now() -> Option<Self> {
-        let (mut all, directory) = (snapshots()?, directory());
+        let mut all = snapshots()?;
+        let directory = directory();
         if let Some((last, seen)) = &all.last
             && all.states[last.0].directory == directory
             && addresses().is_some_and(|now| now.eq(seen.iter().copied()))

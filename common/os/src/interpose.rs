@@ -84,7 +84,8 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
             .redirected_bases
             .retain(|_| state.loader_counts.is_some_and(|(_, removed)| removed == changes.1));
         for_each_object(|info| {
-            let (base, count) = (info.dlpi_addr as usize, info.dlpi_phnum.into());
+            let base = info.dlpi_addr as usize;
+            let count = info.dlpi_phnum.into();
             let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;
             if is_settled && !state.redirected_bases.contains(&base) {
                 // SAFETY: the loader passes so many headers, and keeps the object during this call.

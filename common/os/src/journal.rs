@@ -35,7 +35,8 @@ impl Journal {
     /// There is no memory.
     #[expect(unsafe_code, reason = "forked children share it")]
     pub fn new() -> io::Result<&'static Self> {
-        let (anywhere, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        let anywhere = std::ptr::null_mut();
+        let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: the kernel chooses a free address.
         let map = unsafe { mmap_anonymous(anywhere, size_of::<Self>(), access, MapFlags::SHARED) }?;
         // SAFETY: it is aligned and never unmapped, and zeros are valid for each field.
@@ -131,7 +132,8 @@ mod tests {
 
     #[test]
     fn each_record_is_taken_once_in_each_period_unless_too_many_wait() {
-        let (journal, long) = (Journal::new().unwrap(), [b'x'; 999]);
+        let journal = Journal::new().unwrap();
+        let long = [b'x'; 999];
         let add = |count| {
             (0..count).for_each(|n: usize| journal.add(1, &[n.to_string().as_bytes(), &long]));
         };

@@ -57,7 +57,8 @@ impl MemoryGauge {
     fn read_with(&self, text: impl Fn(&Path) -> String) -> MemoryStatus {
         let machine = text("/proc/meminfo".as_ref());
         let bytes = |name| field(&machine, name).unwrap_or(0) << 10;
-        let (total_bytes, free_bytes) = (bytes("MemTotal:"), bytes("MemAvailable:"));
+        let total_bytes = bytes("MemTotal:");
+        let free_bytes = bytes("MemAvailable:");
         let free_bytes = free_bytes + spare_zfs_bytes(&text(ZFS_CACHE.as_ref()));
         let mut status = MemoryStatus { total_bytes, free_bytes, may_swap: bytes("SwapFree:") > 0 };
         let number = |file: &Path| text(file).trim().parse::<u64>().ok();

@@ -274,7 +274,8 @@ fn resolve(directory: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
         note(path);
         return Some(());
     }
-    let (mut link, mut buffer) = ([0; 32], [0; PATH_BYTES_MAX]);
+    let mut link = [0; 32];
+    let mut buffer = [0; PATH_BYTES_MAX];
     write!(&mut link[..], "/proc/self/fd/{directory}").ok()?;
     let end = readlinkat_raw(CWD, CStr::from_bytes_until_nul(&link).ok()?, &mut buffer[..]).ok()?;
     let whole = buffer.get_mut(..=end + path.len())?;
@@ -318,7 +319,8 @@ pub fn absolute<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
         }
     }
     let whole = buffer.get_mut(..=end.max(1))?;
-    (whole[0], whole[end.max(1)]) = (b'/', 0);
+    whole[0] = b'/';
+    whole[end.max(1)] = 0;
     CStr::from_bytes_with_nul(whole).ok()
 }
 

@@ -95,7 +95,8 @@ impl PartialLines {
 }
 
 fn print(is_error: bool, mut bytes: &[u8]) {
-    let (out, error) = (io::stdout(), io::stderr());
+    let out = io::stdout();
+    let error = io::stderr();
     let file = if is_error { error.as_fd() } else { out.as_fd() };
     while !bytes.is_empty() {
         // The program's own output can come between these writes, so each write ends at a newline.

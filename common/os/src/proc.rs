@@ -124,7 +124,8 @@ impl Stat {
 
     fn parse(text: &str) -> Option<Self> {
         let mut fields = fields_from(text, 4)?;
-        let (parent, group) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let parent = fields.next()?.parse().ok()?;
+        let group = fields.next()?.parse().ok()?;
         let ticks: u64 = fields.skip(8).take(4).filter_map(|field| field.parse::<u64>().ok()).sum();
         Some(Self { parent, group, cpu_us: ticks * 1_000_000 / clock_ticks_per_second() })
     }

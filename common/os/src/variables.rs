@@ -100,7 +100,8 @@ fn inherited() -> Vec<u8> {
 
 /// The value that a variable had when this process was started.
 pub fn at_start(name: &str) -> Option<OsString> {
-    let (all, start) = (inherited(), format!("{name}="));
+    let all = inherited();
+    let start = format!("{name}=");
     let value = all.split(|byte| *byte == 0).find_map(|one| one.strip_prefix(start.as_bytes()))?;
     Some(OsStr::from_bytes(value).into())
 }

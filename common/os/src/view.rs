@@ -62,7 +62,8 @@ pub fn describe(directory: &Path, binds: &[Bind]) -> io::Result<()> {
 /// # Errors
 /// The kernel allows no namespace, or a source is missing.
 pub fn enter(setup_dir: &Path) -> io::Result<()> {
-    let (binds, directory) = (fs::read(setup_dir.join("binds"))?, std::env::current_dir());
+    let binds = fs::read(setup_dir.join("binds"))?;
+    let directory = std::env::current_dir();
     let is_root = geteuid().is_root();
     unshare(is_root).map_err(with_context("make a mount namespace".into()))?;
     let (view, root) = (setup_dir.join("view"), setup_dir.join("view/in"));
@@ -102,7 +103,8 @@ pub fn enter(setup_dir: &Path) -> io::Result<()> {
 
 #[expect(unsafe_code, reason = "rustix marks it for the sake of other flags")]
 fn unshare(is_root: bool) -> io::Result<()> {
-    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+    let user = geteuid().as_raw();
+    let group = getegid().as_raw();
     let of_users = if is_root { UnshareFlags::empty() } else { UnshareFlags::NEWUSER };
     // SAFETY: only `UnshareFlags::FILES` could take descriptors from other threads.
     unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNS | of_users) }?;

@@ -18,7 +18,8 @@ pub struct Channel<Out, In> {
 impl<Out, In> Channel<Out, In> {
     /// Creates both ends of a channel.
     pub fn pair() -> (Self, Channel<In, Out>) {
-        let ((out, theirs), (back, incoming)) = (unbounded_channel(), unbounded_channel());
+        let (out, theirs) = unbounded_channel();
+        let (back, incoming) = unbounded_channel();
         (Self { out, incoming }, Channel { out: back, incoming: theirs })
     }
 

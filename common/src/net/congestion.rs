@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn long_queue_pauses_only_slow_start() {
-        let (mut path, long) = (PathState::new(), SHORTEST + SLOW_START_DELAY_MAX);
+        let mut path = PathState::new();
+        let long = SHORTEST + SLOW_START_DELAY_MAX;
         assert!(path.on_ack(PACKET, SHORTEST, SHORTEST));
         assert!(!path.on_ack(PACKET, long, SHORTEST));
         assert!(path.on_loss(PACKET));

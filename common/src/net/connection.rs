@@ -45,7 +45,8 @@ impl Connection {
         quinn: quinn::Connection,
         own: &Identity,
     ) -> Result<Self, PeerIdentityError> {
-        let (cluster, role) = (own.own().cluster, own.own().role);
+        let cluster = own.own().cluster;
+        let role = own.own().role;
         let peer = PeerIdentity::of_connection(&quinn)
             .and_then(|peer| peer.check_cluster(cluster))
             .inspect_err(|error| {

@@ -174,7 +174,8 @@ pub async fn connect(
     }
     let mut dialling = JoinSet::new();
     for address in addresses.iter().copied() {
-        let (endpoint, role) = (endpoint.clone(), expected.role);
+        let endpoint = endpoint.clone();
+        let role = expected.role;
         let name = expected.name.map(str::to_owned);
         dialling.spawn(async move {
             let expected = ExpectedPeer { role, name: name.as_deref() };

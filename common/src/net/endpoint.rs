@@ -127,7 +127,8 @@ impl Endpoint {
         let crypto = tls::client(&identity).map_err(|source| BindError::Tls { source })?;
         let client = ClientConfig::new(Arc::new(crypto));
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-        let (idle_timeout, accepts_joiners) = (transport::IDLE_TIMEOUT, false);
+        let idle_timeout = transport::IDLE_TIMEOUT;
+        let accepts_joiners = false;
         Self {
             sockets,
             fresh_ports,
@@ -300,7 +301,8 @@ impl Endpoint {
         expected: ExpectedPeer<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
-        let (usual, fresh) = (self.sockets.next_to_dial(), self.fresh_ports.for_dial(address));
+        let usual = self.sockets.next_to_dial();
+        let fresh = self.fresh_ports.for_dial(address);
         let dialled =
             self.connect_from(fresh.as_ref().unwrap_or(usual), address, expected, deadline).await;
         match &dialled {
@@ -371,7 +373,8 @@ impl Endpoint {
             }
             match Arc::clone(&self.handshakes).try_acquire_owned() {
                 Ok(permit) => {
-                    let (identity, accepts_joiners) = (self.identity.clone(), self.accepts_joiners);
+                    let identity = self.identity.clone();
+                    let accepts_joiners = self.accepts_joiners;
                     return Some(PendingConnection { incoming, identity, accepts_joiners, permit });
                 }
                 Err(_) => incoming.refuse(),

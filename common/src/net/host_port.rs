@@ -280,7 +280,8 @@ mod tests {
 
     #[test]
     fn ipv4_socket_reaches_only_ipv4_addresses() {
-        let (v4, v6) = (([127, 0, 0, 1], 1).into(), (Ipv6Addr::LOCALHOST, 1).into());
+        let v4 = ([127, 0, 0, 1], 1).into();
+        let v6 = (Ipv6Addr::LOCALHOST, 1).into();
         assert_eq!(reachable_from([0, 0, 0, 0].into(), vec![v6, v4]), [v4]);
         assert_eq!(reachable_from(Ipv6Addr::UNSPECIFIED.into(), vec![v6, v4]), [v6, v4]);
     }

@@ -281,7 +281,8 @@ impl JoinClient {
         let crypto = tls::joiner_client(self.token.authority)?;
         let config = ClientConfig::new(Arc::new(crypto));
         loop {
-            let (mut tried, mut all_permanent) = (String::new(), true);
+            let mut tried = String::new();
+            let mut all_permanent = true;
             for at in coordinators {
                 match self.request_certificate(at, &config, &request).await {
                     Ok((cert_pem, ca_pem)) => {

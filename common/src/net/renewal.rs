@@ -117,7 +117,8 @@ enum RenewalRequestError {
 /// Renews this process's certificate whenever it is due, and never returns. Warns if it must be renewed by hand.
 pub async fn keep_renewed(identity: Identity, coordinators: Vec<HostPort>) {
     loop {
-        let (now, validity) = (now(), identity.validity());
+        let now = now();
+        let validity = identity.validity();
         let wait = validity.renewal_due().duration_since(now).unwrap_or_default();
         if !wait.is_zero() {
             sleep(wait.min(CLOCK_CHECK_INTERVAL)).await;

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn quic_stateless_reset_key_is_stable_across_restarts() {
-        let (before, after) = (token_key(&[1; 32]), token_key(&[1; 32]));
+        let before = token_key(&[1; 32]);
+        let after = token_key(&[1; 32]);
         let mut signature = [0; 32];
         before.sign(b"connection", &mut signature);
         assert!(after.verify(b"connection", &signature).is_ok());

@@ -74,7 +74,8 @@ impl Tunnel {
             Arc::new(TokioRuntime),
         )?;
         let (open_sender, open_requests) = mpsc::channel(1);
-        let (state, names) = (watch::Sender::new(State::Closed), watch::Sender::default());
+        let state = watch::Sender::new(State::Closed);
+        let names = watch::Sender::default();
         let tunnel = Self {
             quic,
             is_needed: AtomicBool::new(false),
@@ -136,7 +137,8 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self, mut gateways: Vec<Gateway>, mut open_requests: mpsc::Receiver<()>) {
-        let (mut pause, mut pause_max) = (RETRY_BACKOFF.0, RETRY_UNPROVEN_MAX);
+        let mut pause = RETRY_BACKOFF.0;
+        let mut pause_max = RETRY_UNPROVEN_MAX;
         while open_requests.recv().await.is_some() {
             self.state.send_replace(State::Opening);
             match log_in(&mut gateways).await {
@@ -161,7 +163,8 @@ impl Driver {
             "UDP gets no answer, so the cluster is reached through a gateway"
         );
         self.state.send_replace(State::Open { since: Instant::now(), gateway });
-        let (received, names) = (&self.received, &self.names);
+        let received = &self.received;
+        let names = &self.names;
         let reading = async {
             loop {
                 match stream::read(&mut login.output, login::SILENCE_MAX).await? {

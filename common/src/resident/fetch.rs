@@ -280,7 +280,8 @@ mod tests {
 
     #[test]
     fn leader_is_asked_after_an_unreachable_replica_and_a_silent_one() {
-        let (mut fetcher, id) = (Fetcher::default(), value(0).id);
+        let mut fetcher = Fetcher::default();
+        let id = value(0).id;
         fetcher.want(value(0), false);
         fetcher.link_up(REPLICAS[1]);
         assert_eq!(poll(&mut fetcher, START), [FetchAction::Link(REPLICAS[0])]);

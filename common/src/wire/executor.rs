@@ -448,7 +448,8 @@ mod tests {
 
     #[test]
     fn encoding_of_an_executor_message_matches_golden_bytes() {
-        let (mut head, mut bulk) = (Vec::new(), Vec::new());
+        let mut head = Vec::new();
+        let mut bulk = Vec::new();
         write_frame(&mut outcomes(), &mut head, &mut bulk).unwrap();
         let expected = [
             19, 0, 0, 0, 3, 0, 0, 0, 1, 1, 3, 2, 4, 5, 2, 251, 44, 1, 0, 9, 10, 1, 251, 44, 1, 0, 1,
@@ -459,7 +460,8 @@ mod tests {
 
     #[test]
     fn frame_round_trips() {
-        let (mut head, mut bulk) = (Vec::new(), Vec::new());
+        let mut head = Vec::new();
+        let mut bulk = Vec::new();
         write_frame(&mut outcomes(), &mut head, &mut bulk).unwrap();
         let lengths = read_header(*head.first_chunk().unwrap()).unwrap();
         assert_eq!(lengths, (head.len() - HEADER_BYTES, 3));

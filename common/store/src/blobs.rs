@@ -348,7 +348,8 @@ impl Store {
 
     fn find(&self, id: &BlobId, partial: bool) -> Option<Blob> {
         let mut index = self.lock();
-        let (body, used) = (index.acquire_handle(id, partial)?, index.touch(id));
+        let body = index.acquire_handle(id, partial)?;
+        let used = index.touch(id);
         drop(index);
         Some(self.new_handle(body, used, partial))
     }

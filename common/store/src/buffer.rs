@@ -45,7 +45,8 @@ impl Buffer {
 
     /// Reads from `source` until the buffer holds a whole chunk or the source ends.
     pub(crate) fn fill(&mut self, source: &mut impl Read) -> io::Result<()> {
-        let (mut filled, whole) = (0, self.resize(CHUNK_BYTES.into()));
+        let mut filled = 0;
+        let whole = self.resize(CHUNK_BYTES.into());
         while filled < whole.len() {
             match source.read(&mut whole[filled..]) {
                 Ok(0) => break,
@@ -100,7 +101,8 @@ mod tests {
     #[test]
     fn buffer_is_page_aligned_and_reads_at_most_one_chunk_at_a_time() {
         let source: Vec<u8> = (0..CHUNK_BYTES + 5).map(|at| (at / 7) as u8).collect();
-        let (mut rest, mut buffer) = (&source[..], Buffer::take());
+        let mut rest = &source[..];
+        let mut buffer = Buffer::take();
         buffer.fill(&mut rest).unwrap();
         assert_eq!(buffer.as_ptr().align_offset(PAGE_BYTES), 0);
         assert!(*buffer == source[..CHUNK_BYTES as usize]);

@@ -73,12 +73,14 @@ impl FileInPlace {
     /// # Errors
     /// It is no regular file.
     pub fn from_fd(file: OwnedFd, path: &Path) -> Result<Self, InPlaceError> {
-        let (file, path) = (File::from(file), path.to_owned());
+        let file = File::from(file);
+        let path = path.to_owned();
         let stat = stat(&file, &path)?;
         if !FileType::from_raw_mode(stat.stx_mode.into()).is_file() {
             return Err(InPlaceError::NotAFile { path });
         }
-        let (identity, manifest) = (identity_of(&stat), OnceLock::new());
+        let identity = identity_of(&stat);
+        let manifest = OnceLock::new();
         Ok(Self { identity, file, path, manifest, _removal: None })
     }
 
@@ -223,7 +225,8 @@ impl FileInPlace {
     /// Checks that the file is unchanged and contains `range`. Returns the range's length.
     fn check_range(&self, range: &Range<u64>) -> Result<u64, InPlaceError> {
         self.check()?;
-        let (bytes, at) = (self.identity.bytes, range.start.max(range.end));
+        let bytes = self.identity.bytes;
+        let at = range.start.max(range.end);
         if at > bytes {
             return Err(InPlaceError::OutOfRange { path: self.path.clone(), bytes, at });
         }

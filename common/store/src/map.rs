@@ -251,7 +251,8 @@ mod tests {
     #[test]
     fn writes_to_a_private_map_do_not_reach_the_file() {
         let range = FileRange { file: file(b"abcdef"), offset: 1, bytes: 4 };
-        let (mut own, shared) = (range.map_private().unwrap(), range.map().unwrap());
+        let mut own = range.map_private().unwrap();
+        let shared = range.map().unwrap();
         own[0] = b'X';
         assert_eq!((&*own, &*shared), (&b"Xcde"[..], &b"bcde"[..]));
         assert_eq!(&*range.map().unwrap(), b"bcde");

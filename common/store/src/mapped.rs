@@ -27,7 +27,8 @@ pub(crate) fn marked_ranges(
     file: BorrowedFd<'_>,
     bytes: Range<u64>,
 ) -> io::Result<Vec<Range<u64>>> {
-    let (mut found, mut open) = (Vec::new(), vec![bytes]);
+    let mut found = Vec::new();
+    let mut open = vec![bytes];
     while let Some(part) = open.pop() {
         if part.is_empty() {
             continue;
@@ -37,7 +38,8 @@ pub(crate) fn marked_ranges(
         if libc::c_int::from(lock.l_type) == libc::F_UNLCK {
             continue;
         }
-        let (start, length) = (lock.l_start.unsigned_abs(), lock.l_len.unsigned_abs());
+        let start = lock.l_start.unsigned_abs();
+        let length = lock.l_len.unsigned_abs();
         // A length of zero means to the end of the file.
         let end = if length == 0 { part.end } else { part.end.min(start + length) };
         let start = part.start.max(start);
@@ -97,7 +99,8 @@ mod tests {
             mark(file.as_fd(), &bytes).unwrap();
             FileRange { file, offset: bytes.start, bytes: bytes.end - bytes.start }
         };
-        let (one, two) = (lend(4096..8192), lend(12288..20480));
+        let one = lend(4096..8192);
+        let two = lend(12288..20480);
         assert_eq!(sorted(&own, 0..5 * 4096), [4096..8192, 12288..20480]);
         assert_eq!(sorted(&own, 5000..13000), [5000..8192, 12288..13000]);
         assert_eq!(sorted(&own, 8192..12288), []);

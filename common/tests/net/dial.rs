@@ -140,7 +140,8 @@ async fn peer_behind_a_nat_that_drops_the_usual_port_is_reached_from_another() {
     let dialler = dialler(&authority, addresses[0]);
     let usual = dialler.endpoint.local_address().unwrap().port();
     let translate = async {
-        let (mut packet, mut inner) = (vec![0; 1 << 16], None::<SocketAddr>);
+        let mut packet = vec![0; 1 << 16];
+        let mut inner = None::<SocketAddr>;
         loop {
             let (length, from) = nat.recv_from(&mut packet).await.unwrap();
             if from == server.address {

@@ -41,7 +41,8 @@ fn frame_kind_codes_are_consecutive_and_stable() {
 #[test]
 fn frame_header_with_a_length_over_the_limit_is_rejected() {
     for kind in Kind::ALL {
-        let (head, bulk) = (kind.head_bytes_max() as usize, kind.bulk_bytes_max() as usize);
+        let head = kind.head_bytes_max() as usize;
+        let bulk = kind.bulk_bytes_max() as usize;
         assert!(Header::new(kind, head, bulk).is_ok());
         assert!(matches!(Header::new(kind, head + 1, 0), Err(FrameError::HeadTooLong { .. })));
         assert!(matches!(Header::new(kind, 0, bulk + 1), Err(FrameError::BulkTooLong { .. })));
@@ -58,7 +59,8 @@ fn frame_header_with_a_length_over_the_limit_is_rejected() {
 #[test]
 fn outdated_protocol_version_is_reported_even_if_the_frame_kind_is_also_unknown() {
     let mut bytes = GOLDEN[0].3;
-    let (theirs, ours) = (OLDEST_VERSION - 1, PROTOCOL_VERSION);
+    let theirs = OLDEST_VERSION - 1;
+    let ours = PROTOCOL_VERSION;
     bytes[4..6].copy_from_slice(&theirs.to_le_bytes());
     bytes[6..8].copy_from_slice(&[0xff, 0xff]);
     let error = Header::decode(&bytes).unwrap_err();

@@ -54,7 +54,8 @@ fn identity_files_have_the_documented_names_and_only_the_owner_can_read_keys() {
 
 #[test]
 fn identity_directory_loads_without_the_rest_of_the_cluster_directory() {
-    let (dir, machine) = (init(1), tempfile::tempdir().unwrap());
+    let dir = init(1);
+    let machine = tempfile::tempdir().unwrap();
     let moved = machine.path().join("identity");
     fs::rename(dir.path().join("w-1"), &moved).unwrap();
     drop(dir);
@@ -134,8 +135,8 @@ fn error_names_the_damaged_identity_file() {
 
 #[test]
 fn identity_with_the_key_or_ca_of_another_cluster_is_rejected() {
-    let (ours, theirs) =
-        (files(&authority(1), Role::Worker, "w"), files(&authority(2), Role::Worker, "w"));
+    let ours = files(&authority(1), Role::Worker, "w");
+    let theirs = files(&authority(2), Role::Worker, "w");
     let now = SystemTime::now();
     let mixed = IdentityFiles { ca_pem: theirs.ca_pem.clone(), ..ours.clone() };
     let error = Identity::verify(&mixed, now).unwrap_err();
@@ -183,7 +184,8 @@ fn certificate_signed_by_a_worker_is_rejected() {
 
 #[tokio::test]
 async fn renewed_certificate_is_presented_at_once() {
-    let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
+    let ca = authority(1);
+    let dir = tempfile::tempdir().unwrap();
     let directory = dir.path().join("coordinator");
     let issue = |role, name| ca.issue(role, name, year(), directory.clone()).unwrap();
     issue(Role::Coordinator, "coordinator-1").save().unwrap();

@@ -49,10 +49,11 @@ fn open_door(ca: &Authority) -> Door {
                 Ok(AcceptedConnection::Joiner(joiner)) => {
                     let response = async |request: allhands_common::net::join::JoinRequest| {
                         let validity = Validity::days(SystemTime::now(), 1);
-                        let (role, name) = (request.role, &request.name);
+                        let role = request.role;
+                        let name = &request.name;
                         let certified = issuing.certify(&request.request, role, name, validity);
-                        let (chain_pem, authority_pem) =
-                            (certified.unwrap().chain_pem, authority_pem.clone());
+                        let chain_pem = certified.unwrap().chain_pem;
+                        let authority_pem = authority_pem.clone();
                         JoinReply::Certified { chain_pem, authority_pem }
                     };
                     // Who says something else is told so, and that is all.
@@ -103,7 +104,8 @@ async fn join_token_cannot_obtain_a_coordinator_or_admin_certificate() {
 
 #[tokio::test]
 async fn join_sends_nothing_to_a_coordinator_of_another_cluster() {
-    let (ours, theirs) = (open_door(&authority(1)), open_door(&authority(2)));
+    let ours = open_door(&authority(1));
+    let theirs = open_door(&authority(2));
     let error = join(&theirs, Role::Worker, ours.token).await.unwrap_err();
     let text = chain(&error);
     assert!(text.contains("this token") && text.contains("another cluster"), "{text}");
@@ -159,9 +161,10 @@ async fn revoked_peer_is_disconnected_until_it_has_a_new_certificate() {
     let mut door = open_door(&ca);
     let address = door.places[0].addresses().await.unwrap()[0];
     let dialled = async |endpoint: &Endpoint| soon(dial(endpoint, address)).await.unwrap();
-    let (alice, bob) =
-        (bind(identity(&ca, Role::Client, "alice")), bind(identity(&ca, Role::Client, "bob")));
-    let (mallory, friend) = (dialled(&alice).await, dialled(&bob).await);
+    let alice = bind(identity(&ca, Role::Client, "alice"));
+    let bob = bind(identity(&ca, Role::Client, "bob"));
+    let mallory = dialled(&alice).await;
+    let friend = dialled(&bob).await;
     for _ in 0..2 {
         soon(door.came.recv()).await.unwrap().unwrap();
     }

@@ -111,7 +111,8 @@ async fn client_without_a_certificate_is_rejected() {
 
 #[tokio::test]
 async fn client_of_another_cluster_is_rejected_even_if_it_trusts_ours() {
-    let (ours, theirs) = (authority(1), authority(2));
+    let ours = authority(1);
+    let theirs = authority(2);
     let mut server = serve_echo(identity(&ours, Role::Coordinator, "c1"));
     let mut mixed = files(&theirs, Role::Client, "mallory");
     mixed.ca_pem = files(&ours, Role::Client, "alice").ca_pem;

@@ -114,8 +114,10 @@ impl HolderUpdates {
     pub fn discard_current(&mut self) {
         let now = Instant::now();
         self.latest.borrow_and_update();
-        (self.stale, self.resend_at) = (true, now + RESEND_INTERVAL);
-        (self.no_holder_for, self.last_response_at) = (None, now);
+        self.stale = true;
+        self.resend_at = now + RESEND_INTERVAL;
+        self.no_holder_for = None;
+        self.last_response_at = now;
     }
 
     /// Waits until a holder is named, or it is time to ask again.
@@ -196,7 +198,8 @@ mod tests {
 
     /// Waits on a leader that first names no holder, then reacts to each repeated request. Returns the end, and its second.
     async fn wait_on(leader: impl Fn(&Inquiry, u64)) -> (Result<NextStep, NoHolder>, u64) {
-        let (inquiry, began) = (Inquiry::default(), Instant::now());
+        let inquiry = Inquiry::default();
+        let began = Instant::now();
         let mut responses = inquiry.subscribe();
         inquiry.publish(Vec::new());
         loop {

@@ -108,7 +108,8 @@ impl Neighbours {
         let listener = UnixListener::bind(directory.join(&socket))?;
         let mut lends = JoinSet::new();
         lends.spawn(serve_neighbours(listener, lender));
-        let (directory, silent) = (directory.to_owned(), Arc::default());
+        let directory = directory.to_owned();
+        let silent = Arc::default();
         let response_timeout = RESPONSE_TIMEOUT;
         Ok(Self {
             store,
@@ -152,7 +153,8 @@ impl Neighbours {
 
     /// Shares the lent file, or copies `bytes` out of it. Returns `None` if some of them are still missing afterwards.
     fn import(&self, lent: &LentBlob, bytes: Range<u64>) -> Option<InUse> {
-        let (manifest, id) = (&*lent.manifest, lent.manifest.id());
+        let manifest = &*lent.manifest;
+        let id = lent.manifest.id();
         let _shared = match lent.stored {
             // If the whole file does not fit, the wanted part still may.
             true => self.store.share(manifest, lent.file.as_fd()).ok().flatten(),
@@ -234,7 +236,9 @@ fn request_blob(
 
 /// Connects with `response_timeout` as the timeout of every operation, including the connect: a stopped process's backlog may be full.
 fn connect(socket: &Path, response_timeout: Duration) -> io::Result<UnixStream> {
-    let (family, kind, flags) = (AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC);
+    let family = AddressFamily::UNIX;
+    let kind = SocketType::STREAM;
+    let flags = SocketFlags::CLOEXEC;
     let lender = rustix::net::socket_with(family, kind, flags, None)?;
     for way in [sockopt::Timeout::Send, sockopt::Timeout::Recv] {
         sockopt::set_socket_timeout(&lender, way, Some(response_timeout))?;

@@ -156,7 +156,8 @@ fn network_threads() -> usize {
 /// The system has no thread or no descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
     // Tokio has one naming hook for both kinds of thread. It names the network threads first, while it builds the runtime.
-    let (named, network) = (AtomicUsize::new(0), network_threads());
+    let named = AtomicUsize::new(0);
+    let network = network_threads();
     let name = move || match named.fetch_add(1, Ordering::Relaxed) < network {
         true => NETWORK_THREAD.into(),
         false => DISK_THREAD.into(),
@@ -203,7 +204,8 @@ impl Transfer {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let (reports, reported) = mpsc::channel(REPORTS_MAX);
         let stop = CancellationToken::new();
-        let (want_ids, counter) = (WantIds::default(), TrafficCounter::default());
+        let want_ids = WantIds::default();
+        let counter = TrafficCounter::default();
         let handles = NodeHandles {
             inputs: inputs.clone(),
             want_ids: want_ids.clone(),

@@ -38,13 +38,15 @@ pub async fn obtain<A: HolderLookup>(
     fetch: &Fetch,
     lookup: &mut A,
 ) -> Result<BlobGuard, A::Error> {
-    let (mut round, mut use_relay) = (1, false);
+    let mut round = 1;
+    let mut use_relay = false;
     loop {
         let holders = wait_for_holders(lookup, use_relay).await?;
         match fetch_from(transfer, fetch, holders, lookup.responses()).await {
             Ok(hold) => return Ok(hold),
             Err(error @ FetchError::BlobLost { is_cut_off, .. }) if round < ROUNDS_MAX => {
-                let (blob, error) = (fetch.blob, chain(&error));
+                let blob = fetch.blob;
+                let error = chain(&error);
                 tracing::debug!(%blob, error, "fetch failed; asking the leader for the blob's locations again");
                 round += 1;
                 use_relay |= is_cut_off;

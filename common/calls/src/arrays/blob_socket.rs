@@ -238,8 +238,8 @@ fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let store = std::env::var_os(STORE_VARIABLE)?;
     let mut file = File::from(rustix::fs::open(store, flags, Mode::RUSR).ok()?);
-    let (bytes, stat) =
-        (pieces.iter().map(|piece| piece.len() as u64).sum(), file.metadata().ok()?);
+    let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
+    let stat = file.metadata().ok()?;
     // Some file systems ignore owners and modes.
     if stat.uid() != geteuid().as_raw() || !stat.permissions().readonly() {
         return None;

@@ -120,7 +120,8 @@ impl Mapping {
         let identity = file.identity();
         let mapped = 0..identity.bytes;
         let map = file.map(mapped.clone()).map_err(Error::data)?;
-        let (content, offers) = (Content::File(identity), Offers::default());
+        let content = Content::File(identity);
+        let offers = Offers::default();
         Ok(register(Self::new(content, mapped, Some(map), Origin::InPlace { file, offers })))
     }
 
@@ -147,8 +148,9 @@ impl Mapping {
     }
 
     fn new(content: Content, mapped: Range<u64>, map: Option<Map>, origin: Origin) -> Self {
-        let (as_blob, last_used, made_here) =
-            (OnceLock::new(), LastUsed::default(), AtomicBool::new(false));
+        let as_blob = OnceLock::new();
+        let last_used = LastUsed::default();
+        let made_here = AtomicBool::new(false);
         let map = map.map_or_else(OnceLock::new, OnceLock::from);
         let replication = Mutex::new(None);
         Self { content, mapped, map, origin, made_here, replication, as_blob, last_used }
@@ -485,7 +487,8 @@ fn borrow_uncached(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, 
 
 /// Maps an array that a task of this process has just stored with its worker. The mapping is not cached.
 pub fn map_new_array(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
-    let (content, all) = (reference.content(), 0..reference.bytes);
+    let content = reference.content();
+    let all = 0..reference.bytes;
     let mapping = match find_live(content, |_| true) {
         Some(mapping) => mapping,
         None => borrow_uncached(content, all)?,

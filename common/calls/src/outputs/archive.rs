@@ -33,7 +33,8 @@ impl ArchivePlan {
     /// # Errors
     /// A path cannot be read, or is neither a file nor a directory.
     pub fn scan<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
-        let (mut entries, mut files) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut files = Vec::new();
         for path in paths {
             let place = under_root(root, path);
             let file = contents(&place).map_err(|error| {
@@ -93,7 +94,8 @@ pub(super) fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {
 
 /// Reads the start of an archive. The bytes of its files follow, in this order.
 pub(super) fn entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
-    let (mut length, mut list) = ([0; 8], Vec::new());
+    let mut length = [0; 8];
+    let mut list = Vec::new();
     archive.read_exact(&mut length)?;
     archive.take(u64::from_le_bytes(length).min(LIST_BYTES_MAX)).read_to_end(&mut list)?;
     codec::decode_snapshot(&list).map_err(io::Error::other)

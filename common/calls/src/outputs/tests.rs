@@ -19,7 +19,8 @@ struct Program {
 
 impl Program {
     fn new() -> Self {
-        let (directory, mut receiver) = (tempfile::tempdir().unwrap(), OutputReceiver::default());
+        let directory = tempfile::tempdir().unwrap();
+        let mut receiver = OutputReceiver::default();
         receiver.allow([directory.path().join("out")]);
         receiver.open(BatchId([1; 16]));
         Self { directory, receiver, tasks: 0 }
@@ -36,12 +37,14 @@ impl Program {
     /// Receives the outcome of a new task of `batch`, which claims that these files have `length` more bytes than they do.
     fn receive(&mut self, batch: u8, files: &[(&str, &str)], more: u64) -> Result<(), String> {
         let entry = |(name, text): &(&str, &str)| {
-            let (bytes, digest) = (text.len() as u64 + more, path_key(text.as_ref()));
+            let bytes = text.len() as u64 + more;
+            let digest = path_key(text.as_ref());
             let file = Some(Contents { bytes, digest, is_executable: false });
             let path = self.path(name).into_os_string().into_encoded_bytes();
             Entry { path, file }
         };
-        let (mut list, mut names) = (Vec::new(), Vec::new());
+        let mut list = Vec::new();
+        let mut names = Vec::new();
         codec::encode(&files.iter().map(entry).collect::<Vec<_>>(), &mut list).unwrap();
         let texts: String = files.iter().map(|(_, text)| *text).collect();
         let archive = [&(list.len() as u64).to_le_bytes(), &list[..], texts.as_bytes()].concat();

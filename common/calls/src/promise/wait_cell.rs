@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn once_cell_keeps_its_first_value_and_notifies_each_waiter_exactly_once() {
-        let (once, told) = (WaitCell::default(), Arc::new(AtomicU32::new(0)));
+        let once = WaitCell::default();
+        let told = Arc::new(AtomicU32::new(0));
         let waiter = || {
             let told = Arc::clone(&told);
             Waiter::Run(Box::new(move || _ = told.fetch_add(1, Ordering::Relaxed)))
@@ -106,7 +107,8 @@ mod tests {
 
     #[test]
     fn same_waker_is_registered_once() {
-        let (once, waker) = (WaitCell::<u8>::default(), Waker::noop());
+        let once = WaitCell::<u8>::default();
+        let waker = Waker::noop();
         once.add_waiter(Waiter::Wake(waker.clone()));
         once.add_waiter(Waiter::Wake(waker.clone()));
         assert_eq!(once.waiters().len(), 1);

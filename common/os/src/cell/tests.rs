@@ -102,7 +102,8 @@ fn each_task_is_either_run_or_withdrawn_exactly_once_under_contention() {
     worker.arm(1, TASKS);
     std::thread::scope(|scope| {
         for lane in 0..4 {
-            let (executor, seen) = (&executor, &seen);
+            let executor = &executor;
+            let seen = &seen;
             scope.spawn(move || {
                 while let Some(index) = executor.take(1, lane, false) {
                     seen[index as usize].fetch_add(1, Ordering::Relaxed);

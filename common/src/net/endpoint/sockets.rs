@@ -37,7 +37,8 @@ impl Sockets {
         let bound = first.local_addr()?.as_socket().unwrap_or(address);
         let mut any_port = address;
         any_port.set_port(0);
-        let (mut accepting, mut dialling) = (Vec::new(), Vec::new());
+        let mut accepting = Vec::new();
+        let mut dialling = Vec::new();
         if count > 1 {
             first.set_reuse_port(true)?;
             accepting = (1..count).map(|_| udp_socket(bound, true)).collect::<io::Result<_>>()?;

@@ -42,7 +42,8 @@ pub(super) struct Listing {
 impl Listing {
     /// Runs the command.
     pub(super) fn new(command: &str) -> Result<Arc<Self>, HostPortError> {
-        let (command, last_run) = (command.to_owned(), Instant::now());
+        let command = command.to_owned();
+        let last_run = Instant::now();
         let addresses = Mutex::new(run(&command)?);
         Ok(Arc::new(Self { command, addresses, last_run: Mutex::new(last_run) }))
     }

@@ -148,7 +148,8 @@ impl FrameReader {
                     Stage::Bulk(header, head.ok_or_else(|| self.truncated())?)
                 }
                 Stage::Bulk(header, head) => {
-                    let (header, head) = (*header, head.clone());
+                    let header = *header;
+                    let head = head.clone();
                     let bulk = if self.scattered.is_some() {
                         self.scatter(header.bulk_bytes()).await?;
                         Bytes::new()

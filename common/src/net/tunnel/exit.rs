@@ -47,16 +47,16 @@ impl Port {
         let socket = TokioRuntime.wrap_udp_socket(socket.into())?;
         let mut _receiving = JoinSet::new();
         _receiving.spawn(receive(Arc::clone(&socket), outbox.clone(), Arc::clone(unanswered)));
-        let (writable, has_ipv6) =
-            (Arc::clone(&socket).create_io_poller(), socket.local_addr()?.is_ipv6());
+        let writable = Arc::clone(&socket).create_io_poller();
+        let has_ipv6 = socket.local_addr()?.is_ipv6();
         Ok(Self { socket, writable, has_ipv6, _receiving })
     }
 }
 
 /// Records that a datagram is sent to `peer`. Returns whether the peer has been silent for so long that another port should be tried.
 fn is_stuck(unanswered: &Unanswered, peer: SocketAddr) -> bool {
-    let (mut unanswered, now) =
-        (unanswered.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+    let mut unanswered = unanswered.lock().unwrap_or_else(PoisonError::into_inner);
+    let now = Instant::now();
     let since = unanswered.entry(to_ipv6_mapped(peer)).or_insert(now);
     (now - *since > UNANSWERED_MAX).then(|| *since = now).is_some()
 }
@@ -80,7 +80,8 @@ pub async fn serve(
 
 async fn send(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<()> {
     let unanswered = Unanswered::default();
-    let (mut usual, mut fresh) = (Port::open(outbox, &unanswered)?, BTreeMap::new());
+    let mut usual = Port::open(outbox, &unanswered)?;
+    let mut fresh = BTreeMap::new();
     loop {
         let Datagrams { peer, stride, bytes } = match stream::read(&mut input, SILENCE_MAX).await? {
             Frame::Datagrams(datagrams) => datagrams,
@@ -120,7 +121,8 @@ async fn look_up(name: String, outbox: Outbox) {
 
 /// Forwards the socket's datagrams into the tunnel. If the socket fails, its peers seem silent, and are moved to other ports.
 async fn receive(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, unanswered: Unanswered) {
-    let (mut buffer, mut metas) = (vec![0; DATAGRAMS_BYTES_MAX], [RecvMeta::default()]);
+    let mut buffer = vec![0; DATAGRAMS_BYTES_MAX];
+    let mut metas = [RecvMeta::default()];
     loop {
         let mut buffers = [IoSliceMut::new(&mut buffer)];
         if poll_fn(|context| socket.poll_recv(context, &mut buffers, &mut metas)).await.is_err() {

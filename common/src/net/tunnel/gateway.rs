@@ -101,7 +101,9 @@ fn read(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway> {
 
 /// As in a shell, a comment begins with a `#` that is outside of quotes and begins a word.
 fn without_comment(line: &str) -> &str {
-    let (mut letters, mut quote, mut begins_word) = (line.char_indices(), None, true);
+    let mut letters = line.char_indices();
+    let mut quote = None;
+    let mut begins_word = true;
     while let Some((at, letter)) = letters.next() {
         match (letter, quote) {
             ('#', None) if begins_word => return &line[..at],
@@ -121,7 +123,8 @@ mod tests {
 
     /// The gateways of a file with these bytes, and the warnings.
     fn lines(bytes: &[u8]) -> (Vec<String>, String) {
-        let (file, mut said) = (tempfile::NamedTempFile::new().unwrap(), String::new());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut said = String::new();
         fs::write(&file, bytes).unwrap();
         let gateways = read(file.path(), |warning| said += &warning);
         (gateways.iter().map(Gateway::to_string).collect(), said)
@@ -151,7 +154,8 @@ mod tests {
     fn unreadable_ssh_gateway_file_is_reported_and_a_missing_one_is_not() {
         let (gateways, said) = lines(b"\xff\xfea\0\r\0\n\0");
         assert!(gateways.is_empty() && said.contains("save the file as UTF-8"), "{said}");
-        let (directory, mut said) = (tempfile::tempdir().unwrap(), Vec::new());
+        let directory = tempfile::tempdir().unwrap();
+        let mut said = Vec::new();
         for file in [directory.path().join("missing"), directory.path().into()] {
             read(&file, |warning| said.push(warning));
         }

@@ -65,7 +65,9 @@ impl Login {
             ours.set_nonblocking(true)?;
             io::Result::Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
         };
-        let ((input, stdin), (output, stdout), (errors, stderr)) = (pair()?, pair()?, pair()?);
+        let (input, stdin) = pair()?;
+        let (output, stdout) = pair()?;
+        let (errors, stderr) = pair()?;
         let mut command = gateway.run("tunnel");
         command.stdin(stdin).stdout(stdout).stderr(stderr);
         // Ctrl-C must not end it: the program still has to cancel its job.
@@ -76,7 +78,8 @@ impl Login {
 
     /// Reads past what the login shell prints. Returns whether the exit's greeting came.
     async fn skip_banner(&mut self) -> bool {
-        let (mut output, mut line) = ((&mut self.output).take(TEXT_BYTES_MAX), Vec::new());
+        let mut output = (&mut self.output).take(TEXT_BYTES_MAX);
+        let mut line = Vec::new();
         while matches!(output.read_until(b'\n', &mut line).await, Ok(1..)) {
             if line.ends_with(GREETING) {
                 return true;
@@ -87,7 +90,8 @@ impl Login {
 }
 
 async fn last_line(errors: UnixStream) -> Option<String> {
-    let (mut errors, mut last) = (BufReader::new(errors), None);
+    let mut errors = BufReader::new(errors);
+    let mut last = None;
     loop {
         let mut line = Vec::new();
         let Ok(1..) = (&mut errors).take(TEXT_BYTES_MAX).read_until(b'\n', &mut line).await else {

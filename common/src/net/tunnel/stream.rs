@@ -134,14 +134,16 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn datagrams(bytes: &'static [u8]) -> Frame {
-        let (peer, bytes) = (([127, 0, 0, 1], 7).into(), Bytes::from_static(bytes));
+        let peer = ([127, 0, 0, 1], 7).into();
+        let bytes = Bytes::from_static(bytes);
         Frame::Datagrams(Datagrams { peer, stride: 2, bytes })
     }
 
     #[tokio::test]
     async fn tunnel_drops_datagrams_that_were_queued_too_long_but_keeps_control_frames() {
         let (outbox, mut queued) = queue();
-        let (old, new) = (Instant::now() - QUEUE_DELAY_MAX, Instant::now() + TIMEOUT);
+        let old = Instant::now() - QUEUE_DELAY_MAX;
+        let new = Instant::now() + TIMEOUT;
         let lookup = || Frame::Lookup("a:1".into());
         for one in [(old, datagrams(b"old")), (old, lookup()), (new, datagrams(b"new"))] {
             outbox.0.try_send(one).unwrap();

@@ -175,7 +175,8 @@ impl Blob {
 
     /// Checks that `range` is within the blob, and returns its length.
     fn check_range(&self, range: &Range<u64>) -> Result<u64, ReadError> {
-        let (id, bytes) = (self.id(), self.manifest().bytes());
+        let id = self.id();
+        let bytes = self.manifest().bytes();
         let at = range.start.max(range.end);
         if at > bytes {
             return Err(ReadError::OutOfRange { id, bytes, at });

@@ -107,8 +107,11 @@ impl Body {
             in_use: Vec::new(),
         });
         let checksums = Checksums::unknown(manifest.chunks().len());
-        let (manifest, is_external, io_finished) = (Arc::new(manifest), false, Condvar::new());
-        let (writing, allocating) = (Mutex::new(()), Mutex::new(()));
+        let manifest = Arc::new(manifest);
+        let is_external = false;
+        let io_finished = Condvar::new();
+        let writing = Mutex::new(());
+        let allocating = Mutex::new(());
         Self {
             id,
             manifest,
@@ -486,7 +489,8 @@ impl Body {
         let open = |path: &Path| {
             self.disk.open(path, Access::Read).map_err(|error| (path.to_owned(), error))
         };
-        let (bytes, entry) = (open(&self.paths.bytes)?, open(&self.paths.entry)?);
+        let bytes = open(&self.paths.bytes)?;
+        let entry = open(&self.paths.entry)?;
         drop(state);
         bytes.sync().map_err(|error| (self.paths.bytes.clone(), error))?;
         entry.sync().map_err(|error| (self.paths.entry.clone(), error))

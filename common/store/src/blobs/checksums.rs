@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn chunk_is_verified_by_hash_the_first_time_and_by_a_cheaper_checksum_afterwards() {
-        let (checksums, bytes) = (Checksums::unknown(2), vec![7; 5000]);
+        let checksums = Checksums::unknown(2);
+        let bytes = vec![7; 5000];
         let mut spoilt = bytes.clone();
         spoilt[4321] ^= 1;
         let id = ChunkId::of(&bytes);

@@ -49,7 +49,8 @@ impl Store {
             _ = fs::remove_file(path);
             return self.get(&id).filter(Blob::is_complete);
         }
-        let (renewed, entry) = (path.with_extension("renewed"), PathBuf::new());
+        let renewed = path.with_extension("renewed");
+        let entry = PathBuf::new();
         let paths = Paths { bytes: path, entry, renewed };
         let chunks = vec![ChunkState::Proven; manifest.chunks().len()];
         let body = Body::new(Arc::clone(&self.shared.disk), paths, id, manifest, chunks);

@@ -311,8 +311,8 @@ impl Index {
         let bytes = |of: fn(&IndexedBlob) -> bool| -> u64 {
             self.blobs.values().filter(|held| of(held)).map(|held| held.disk_bytes).sum()
         };
-        let (free, cached) =
-            (bytes(IndexedBlob::is_unreferenced), bytes(IndexedBlob::is_cached_only));
+        let free = bytes(IndexedBlob::is_unreferenced);
+        let cached = bytes(IndexedBlob::is_cached_only);
         Usage {
             quota_bytes: self.quota_bytes,
             held_bytes: self.held_bytes + self.incoming_bytes + self.freeing_bytes,

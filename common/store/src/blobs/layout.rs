@@ -102,8 +102,9 @@ mod tests {
 
     #[test]
     fn file_names_round_trip() {
-        let (layout, id, owner) =
-            (Layout::new(Path::new("/s")), BlobId([7; 32]), Owner::Job(JobId(3)));
+        let layout = Layout::new(Path::new("/s"));
+        let id = BlobId([7; 32]);
+        let owner = Owner::Job(JobId(3));
         let name = |path: &Path| path.file_name().unwrap().to_str().unwrap().to_owned();
         let paths = layout.blob(&id);
         assert_eq!(parse_blob(&name(&paths.bytes)), Some(BlobFile::Bytes(id)));

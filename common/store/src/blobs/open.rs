@@ -85,7 +85,8 @@ fn check_or_write_stamp(
     layout: &Layout,
     cluster: ClusterId,
 ) -> Result<(), OpenStoreError> {
-    let (dir, path) = (layout.root.clone(), layout.stamp());
+    let dir = layout.root.clone();
+    let path = layout.stamp();
     let io = |source| OpenStoreError::Io {
         dir: dir.clone(),
         what: "reading the store's marker file",
@@ -121,7 +122,8 @@ fn check_or_write_stamp(
 
 /// Returns the valid entries, and removes the store's other files from `blobs/`.
 fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>> {
-    let (mut bytes, mut entries) = (BTreeSet::new(), BTreeSet::new());
+    let mut bytes = BTreeSet::new();
+    let mut entries = BTreeSet::new();
     for name in disk.list(&layout.blobs)? {
         match layout::parse_blob(&name) {
             Some(BlobFile::Bytes(id)) => _ = bytes.insert(id),

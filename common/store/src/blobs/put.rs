@@ -88,7 +88,8 @@ impl Store {
         self.check_external(&manifest.id());
         let blob = self.reserve(manifest).map_err(no_space)?;
         let _in_use = blob.reserve(0..manifest.bytes()).map_err(no_space)?;
-        let (next, chunks) = (AtomicU32::new(0), manifest.chunks().len() as u32);
+        let next = AtomicU32::new(0);
+        let chunks = manifest.chunks().len() as u32;
         threads::run(chunks.div_ceil(2) as usize, || {
             let [mut one, mut two] = [Buffer::take(), Buffer::take()];
             loop {
@@ -162,7 +163,8 @@ pub(super) fn hash_chunks<T: Clone + Send>(
 ) -> Result<(Manifest, Vec<T>), PutError> {
     let chunks = bytes.len().div_ceil(CHUNK_BYTES as usize);
     let unknown = vec![(ChunkId([0; 32]), before_hash(&[])); chunks];
-    let (next, hashed) = (AtomicU32::new(0), Mutex::new(unknown));
+    let next = AtomicU32::new(0);
+    let hashed = Mutex::new(unknown);
     threads::run(chunks, || {
         while let Some((index, chunk)) = next_chunk(bytes, &next) {
             let made = before_hash(chunk);

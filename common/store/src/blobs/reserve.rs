@@ -83,8 +83,8 @@ impl Store {
         chunks: Range<u32>,
         partial: bool,
     ) -> Result<Blob, ReserveError> {
-        let (id, unallocated) =
-            (manifest.id(), vec![ChunkState::Unallocated; manifest.chunks().len()]);
+        let id = manifest.id();
+        let unallocated = vec![ChunkState::Unallocated; manifest.chunks().len()];
         let body = self.new_body(id, manifest.clone(), unallocated);
         let needed_bytes = body.disk_bytes() + body.disk_bytes_of(&body.unallocated(chunks));
         self.retry_with_eviction(id, needed_bytes, || {
@@ -121,7 +121,8 @@ impl Store {
         bytes: u64,
         mut take: impl FnMut() -> Result<T, ReserveError>,
     ) -> Result<T, ReserveError> {
-        let (start, mut pause) = (Instant::now(), RETRY_PAUSES.0);
+        let start = Instant::now();
+        let mut pause = RETRY_PAUSES.0;
         loop {
             let full = match take() {
                 Err(ReserveError::Full(full)) => full,

@@ -20,7 +20,8 @@ impl VerifiedChunk {
 
     /// As [`Self::check`], for bytes in pieces, which it concatenates.
     pub fn join(pieces: &[Bytes], id: &ChunkId) -> Option<Self> {
-        let (mut whole, bytes) = (Buffer::take(), pieces.iter().map(Bytes::len).sum::<usize>());
+        let mut whole = Buffer::take();
+        let bytes = pieces.iter().map(Bytes::len).sum::<usize>();
         let mut rest = whole.resize(bytes as u64);
         for piece in pieces {
             // Fails if the pieces are longer than a chunk.

@@ -69,7 +69,8 @@ impl Copies {
 
 fn write(file: &File, bytes: &[u8]) -> io::Result<()> {
     file.allocate(0..bytes.len() as u64)?;
-    let (pieces, writing) = (Mutex::new(bytes.chunks(PIECE_BYTES).enumerate()), Mutex::new(()));
+    let pieces = Mutex::new(bytes.chunks(PIECE_BYTES).enumerate());
+    let writing = Mutex::new(());
     let next = || pieces.lock().unwrap_or_else(PoisonError::into_inner).next();
     threads::run(bytes.len().div_ceil(PIECE_BYTES), || {
         while let Some((number, piece)) = next() {

@@ -44,7 +44,8 @@ impl Builds {
     /// # Errors
     /// The directory cannot be written.
     pub fn keep(&self, id: ProgramId, program: &File) -> io::Result<()> {
-        let (place, bytes) = (path(&self.0, id), program.metadata()?.len());
+        let place = path(&self.0, id);
+        let bytes = program.metadata()?.len();
         if bytes <= CHUNK_BYTES.into() || fs::metadata(&place).is_ok_and(|it| it.len() == bytes) {
             return Ok(());
         }

@@ -114,7 +114,8 @@ mod tests {
 
     /// The compressed bytes of all chunks, which must decompress to the program.
     fn sent(program: &[u8], base: Option<&[u8]>) -> usize {
-        let (file, base) = (file_of(program), base.map(file_of));
+        let file = file_of(program);
+        let base = base.map(file_of);
         let sizes = (0..).zip(program.chunks(CHUNK)).map(|(chunk, plain)| {
             let compressed = compress(&file, chunk, base.as_ref()).unwrap();
             let back = decompress(&compressed, chunk, program.len() as u64, base.as_ref());

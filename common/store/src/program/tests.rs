@@ -57,8 +57,10 @@ fn valid_chunks_are_reused_after_a_crash() {
 #[test]
 fn program_download_rejects_a_wrong_manifest_or_chunk() {
     let directory = tempfile::tempdir().unwrap();
-    let (bytes, other) = (build(2), build(1));
-    let (manifest, others) = (Manifest::of(&bytes).unwrap(), Manifest::of(&other).unwrap());
+    let bytes = build(2);
+    let other = build(1);
+    let manifest = Manifest::of(&bytes).unwrap();
+    let others = Manifest::of(&other).unwrap();
     let mut list = Vec::new();
     codec::encode(&others, &mut list).unwrap();
     let id = id_of(&manifest);

@@ -44,7 +44,8 @@ pub fn encode_files(entries: &[Entry]) -> io::Result<impl Read + Send> {
     let (changing, fixed): (Vec<&Entry>, Vec<&Entry>) =
         entries.iter().partition(|one| one.may_change && one.file.bytes <= MUTABLE_FILE_BYTES_MAX);
     // A pack starts with the lengths of its files, so files that may change are read in advance.
-    let (mut files, mut ahead) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut ahead = Vec::new();
     for Entry { file, .. } in changing {
         match File::open(&file.path).and_then(|mut open| open.read_to_end(&mut ahead)) {
             Ok(bytes) => files.push(PackedFile { bytes: bytes as u64, ..file.clone() }),
@@ -121,7 +122,8 @@ fn encode_head<T: Serialize>(value: &T) -> Cursor<Vec<u8>> {
 }
 
 fn read_head<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
-    let (mut length, mut bytes) = ([0; 8], Vec::new());
+    let mut length = [0; 8];
+    let mut bytes = Vec::new();
     stream.read_exact(&mut length)?;
     stream.take(u64::from_le_bytes(length).min(HEAD_BYTES_MAX)).read_to_end(&mut bytes)?;
     codec::decode_snapshot(&bytes).map_err(damaged)

@@ -179,7 +179,9 @@ impl Walk {
 
     /// Resolves a path, and notes the links and directories on its way, so that it resolves alike in the tree.
     fn resolve(&mut self, path: &Path) -> io::Result<PathBuf> {
-        let (mut done, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
+        let mut done = PathBuf::from("/");
+        let mut rest = path.to_owned();
+        let mut links = 0;
         loop {
             let mut components = rest.components();
             let Some(first) = components.next() else { return Ok(done) };
@@ -307,7 +309,8 @@ impl Walk {
 
     /// Adds the libraries that the files need, and those that these need. The first root is the interpreter.
     fn add_libraries(&mut self, mut loader: Loader) -> io::Result<()> {
-        let (mut is_first, mut heirs) = (true, BTreeSet::new());
+        let mut is_first = true;
+        let mut heirs = BTreeSet::new();
         while let Some((path, inherited)) = self.pending_binaries.pop_front() {
             let Some(needs) = libraries::needs_of(&path) else { continue };
             if std::mem::take(&mut is_first) {
@@ -348,7 +351,8 @@ impl Walk {
     }
 
     fn finish(self, selection: &Selection) -> Scan {
-        let (mut listing, mut packs) = (self.listing, BTreeMap::new());
+        let mut listing = self.listing;
+        let mut packs = BTreeMap::new();
         for group in self.groups.into_values() {
             let mut bytes = 0;
             let go_together = |one: &Entry, next: &Entry| {

@@ -86,7 +86,8 @@ impl Shelf {
     pub fn open(directory: &Path, store: &Store) -> io::Result<Arc<Self>> {
         make_directory(directory, 0o711)?;
         let directory = directory.canonicalize()?;
-        let (mut state, mut found) = (State::default(), Vec::new());
+        let mut state = State::default();
+        let mut found = Vec::new();
         for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
             let number = path.file_name().and_then(|name| name.to_str()?.parse::<u64>().ok());
@@ -242,7 +243,8 @@ impl State {
     }
 
     fn add(&mut self, item: impl Into<Arc<Item>>) -> Arc<Item> {
-        let (item, now) = (item.into(), self.tick());
+        let item = item.into();
+        let now = self.tick();
         self.intact.insert(item.seal.key, now);
         self.items.insert(now, Arc::clone(&item));
         item

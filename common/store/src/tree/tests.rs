@@ -210,7 +210,8 @@ fn unpacking_a_truncated_archive_is_an_error() {
     let rig = Rig::new(1 << 30);
     rig.write("table", "0123456789".repeat(20));
     let scan = rig.scan(&["table"], Kind::Own);
-    let (listed, mut blob) = (scan.listing.packs[0], Vec::new());
+    let listed = scan.listing.packs[0];
+    let mut blob = Vec::new();
     pack::encode_files(&scan.packs[&listed.id]).unwrap().read_to_end(&mut blob).unwrap();
     for length in 0..blob.len() {
         let room = rig.store.claim(listed.bytes).unwrap();

@@ -178,7 +178,8 @@ impl Fetcher {
     /// Records a complete answer from `peer`.
     fn record_response(&mut self, peer: Peer, now: Instant) {
         if let Some(load) = self.loads.get_mut(&peer) {
-            (load.last_bytes_at, load.last_response_at) = (now, now);
+            load.last_bytes_at = now;
+            load.last_response_at = now;
         }
     }
 

@@ -27,7 +27,9 @@ impl Exchange {
 
     /// Handles an event. `now` never goes backwards. Actions are appended to `out` and must be carried out in that order.
     pub fn handle(&mut self, now: Instant, event: Event, out: &mut Vec<Action>) {
-        let (config, fetcher, server) = (&self.config, &mut self.fetcher, &mut self.server);
+        let config = &self.config;
+        let fetcher = &mut self.fetcher;
+        let server = &mut self.server;
         match event {
             Event::Tick => {}
             Event::Want { want, wanted } => fetcher.add_want(config, want, wanted, out),

@@ -79,7 +79,9 @@ impl Server {
 
     pub(super) fn on_connected(&mut self, peer: Peer, reachable: bool) {
         self.on_disconnected(peer);
-        let (queue, sending, parked) = (VecDeque::new(), BTreeMap::new(), BTreeMap::new());
+        let queue = VecDeque::new();
+        let sending = BTreeMap::new();
+        let parked = BTreeMap::new();
         self.requesters.insert(peer, Requester { reachable, queue, sending, parked });
     }
 

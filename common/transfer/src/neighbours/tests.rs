@@ -27,8 +27,8 @@ fn start(
     quota_bytes: u64,
     lender: impl FnOnce(&Store) -> Arc<dyn Lender>,
 ) -> Process {
-    let (directory, own) =
-        (Directory::within(machine.path()).unwrap(), tempfile::tempdir().unwrap());
+    let directory = Directory::within(machine.path()).unwrap();
+    let own = tempfile::tempdir().unwrap();
     let store = Store::open(own.path(), CLUSTER, quota_bytes).unwrap();
     let lender = lender(&store);
     let started = Neighbours::start(cluster, directory.path(), store.clone(), lender).unwrap();
@@ -58,8 +58,10 @@ impl Lender for InPlace {
 async fn store_gets_a_blob_from_another_store_on_the_same_machine() {
     let machine = tempfile::tempdir().unwrap();
     let start = |cluster, quota| start(&machine, cluster, quota, of_store);
-    let (lender, requester) = (start(CLUSTER, 1 << 30), start(CLUSTER, 1 << 30));
-    let (small, stranger) = (start(CLUSTER, 2 * CHUNK), start(ClusterId([8; 16]), 1 << 30));
+    let lender = start(CLUSTER, 1 << 30);
+    let requester = start(CLUSTER, 1 << 30);
+    let small = start(CLUSTER, 2 * CHUNK);
+    let stranger = start(ClusterId([8; 16]), 1 << 30);
     let blob = BlobRef { id: lender.store.put_bytes(&content()).unwrap().id(), bytes: BYTES };
     assert!(stranger.neighbours.fetch(blob, 0..BYTES).await.is_none());
     let longer = BlobRef { bytes: BYTES + 1, ..blob };

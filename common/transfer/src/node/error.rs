@@ -66,7 +66,8 @@ struct Lost<'a> {
 impl core::fmt::Display for Lost<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let Self { blob, holders, unreached, closed } = self;
-        let (asked, absent) = (NodeList(holders), AbsentClients(unreached));
+        let asked = NodeList(holders);
+        let absent = AbsentClients(unreached);
         match closed {
             [] if unreached.is_empty() => write!(
                 f,

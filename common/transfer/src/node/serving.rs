@@ -75,7 +75,8 @@ pub(super) async fn serve_connection(
                     );
                     continue;
                 }
-                let (counter, inputs) = (counter.clone(), inputs.clone());
+                let counter = counter.clone();
+                let inputs = inputs.clone();
                 links.spawn(async move {
                     if let Err(error) = serve_link(peer, applicant, &counter, &inputs).await {
                         tracing::debug!(

@@ -173,12 +173,14 @@ mod tests {
 
     #[test]
     fn partly_downloaded_executable_is_served_and_does_not_count_toward_the_store_quota() {
-        let (programs, blobs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let programs = tempfile::tempdir().unwrap();
+        let blobs = tempfile::tempdir().unwrap();
         let data = Store::open(blobs.path(), ClusterId([1; 16]), 1 << 20).unwrap();
         let store = ProgramOverlay::new(Some(programs.path().into()), Arc::new(data.clone()));
         let chunks = [Bytes::from(vec![1; CHUNK_BYTES as usize]), Bytes::from("the end")];
         let manifest = Manifest::of(&chunks.concat()).unwrap();
-        let (blob, list) = (manifest.id(), program::encode_manifest(&manifest).unwrap());
+        let blob = manifest.id();
+        let list = program::encode_manifest(&manifest).unwrap();
         let assembly = Assembly::begin(programs.path(), ProgramId(blob.0), &list, u64::MAX);
         let assembly = Arc::new(assembly.unwrap());
         let write = |chunk: usize| {

@@ -105,7 +105,8 @@ fn assert_told(attack: &Attack, cause: &Cause) {
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_requests_do_not_affect_other_peers() {
     let cluster = Cluster::new();
-    let (from, to) = (cluster.node("source"), cluster.node("sink"));
+    let from = cluster.node("source");
+    let to = cluster.node("sink");
     let put = from.put(&content(3 << 20));
     let mallory = cluster.endpoint(Role::Client, "mallory");
     for attack in hostile_asks() {
@@ -128,7 +129,8 @@ fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
     let runtime = allhands_transfer::node::runtime().unwrap();
     runtime.block_on(async {
         let cluster = Cluster::new();
-        let (from, to) = (cluster.node("source"), cluster.node("sink"));
+        let from = cluster.node("source");
+        let to = cluster.node("sink");
         let put = from.put(&content(3 << 20));
         let mallory = cluster.endpoint(Role::Client, "mallory");
         for _ in 0..40 {
@@ -137,7 +139,8 @@ fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
             let here = encoded(&DataRequest::Hello { addresses: Vec::new() });
             let mut asks = frame(Kind::ChunkRequest, &here, 0);
             for request in 0..8 {
-                let (blob, chunk) = (put.blob(), request as u32 % 3);
+                let blob = put.blob();
+                let chunk = request as u32 % 3;
                 let ask = DataRequest::Chunk { request, blob, chunk, failed: Vec::new() };
                 asks.extend(frame(Kind::ChunkRequest, &encoded(&ask), 0));
             }
@@ -155,7 +158,8 @@ fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
 #[ignore = "slow"]
 async fn fetch_switches_away_from_sources_that_send_malformed_responses() {
     let cluster = Cluster::new();
-    let (from, to) = (cluster.node("source"), cluster.node("sink"));
+    let from = cluster.node("source");
+    let to = cluster.node("sink");
     for (number, attack) in (0_u8..).zip(hostile_responses()) {
         let name = format!("mallory-{number}");
         let endpoint = cluster.endpoint(Role::Worker, &name);

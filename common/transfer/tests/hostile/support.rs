@@ -97,7 +97,9 @@ impl Cluster {
         let endpoint = self.endpoint(Role::Worker, name);
         let addresses = vec![endpoint.local_address().unwrap()];
         let ms = Duration::from_millis;
-        let (silence_timeout, grace, backoff) = (DEADLINE, ms(50), ms(10));
+        let silence_timeout = DEADLINE;
+        let grace = ms(50);
+        let backoff = ms(10);
         let config =
             Config { silence_timeout, grace, backoff, redials_max: 0, ..Config::default() };
         let options = Options { addresses: addresses.clone(), config };

@@ -25,8 +25,10 @@ const MIB: usize = 1 << 20;
 #[tokio::test(flavor = "multi_thread")]
 async fn blob_is_transferred_between_nodes() {
     let cluster = Cluster::new();
-    let (source, sink) = (TestStore::new(), TestStore::new());
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
+    let source = TestStore::new();
+    let sink = TestStore::new();
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &sink);
     for bytes in [0, 1, MIB, 20 * MIB + 7] {
         let content = content(bytes);
         let blob = source.put(&content);
@@ -43,8 +45,10 @@ async fn blob_is_transferred_between_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_chunks_of_the_requested_byte_range_are_transferred() {
     let cluster = Cluster::new();
-    let (source, sink) = (TestStore::new(), TestStore::new());
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
+    let source = TestStore::new();
+    let sink = TestStore::new();
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &sink);
     let blob = source.put(&content(10 * MIB));
     let fetch = |bytes| Fetch { bytes: Some(bytes), ..blob.fetch(&[&from]) };
     to.transfer.fetch(fetch(3 * MIB as u64 + 1..5 * MIB as u64)).await.unwrap();
@@ -58,8 +62,10 @@ async fn only_the_chunks_of_the_requested_byte_range_are_transferred() {
 #[ignore = "slow"]
 async fn workers_close_their_idle_connections_and_dial_again_for_the_next_blob() {
     let cluster = Cluster::new();
-    let (source, sink) = (TestStore::new(), TestStore::new());
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
+    let source = TestStore::new();
+    let sink = TestStore::new();
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &sink);
     let connection = to.transfer.dial(&to.endpoint, &from.holder).await.unwrap();
     to.transfer.fetch_pipelined(source.put(&content(MIB)).fetch(&[&from])).await.unwrap();
     from.fetch(sink.put(&content(7)), &[&to]).await.unwrap();
@@ -97,9 +103,11 @@ async fn nodes_that_fetch_the_same_blob_pass_chunks_to_each_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_rejects_corrupt_data_and_reports_the_peer_that_sent_it() {
     let cluster = Cluster::new();
-    let (honest, sink) = (TestStore::new(), TestStore::new());
+    let honest = TestStore::new();
+    let sink = TestStore::new();
     let liar = TestStore::with(Fault { lies: true, ..Fault::default() });
-    let (good, bad) = (cluster.worker("good", &honest), cluster.worker("bad", &liar));
+    let good = cluster.worker("good", &honest);
+    let bad = cluster.worker("bad", &liar);
     let mut to = cluster.worker("sink", &sink);
     let content = content(24 * MIB);
     let blob = honest.put(&content);
@@ -134,10 +142,12 @@ async fn fetch_fails_when_the_only_source_sends_wrong_bytes() {
 #[test]
 fn fetch_switches_source_when_one_is_killed_in_mid_transfer() {
     let runtime = || tokio::runtime::Runtime::new().unwrap();
-    let (victim_runtime, runtime) = (runtime(), runtime());
+    let victim_runtime = runtime();
+    let runtime = runtime();
     let cluster = Cluster::new();
     let dying = TestStore::with(Fault { hangs_after: Some(5), ..Fault::default() });
-    let (living, sink) = (TestStore::new(), TestStore::new());
+    let living = TestStore::new();
+    let sink = TestStore::new();
     let content = content(32 * MIB);
     let blob = living.put(&content);
     dying.put(&content);
@@ -149,7 +159,8 @@ fn fetch_switches_source_when_one_is_killed_in_mid_transfer() {
     });
     let (from, to) = runtime
         .block_on(async { (cluster.worker("source", &living), cluster.worker("sink", &sink)) });
-    let (transfer, fetch) = (to.transfer.clone(), blob.fetch(&[&victim]));
+    let transfer = to.transfer.clone();
+    let fetch = blob.fetch(&[&victim]);
     let fetching = runtime.spawn(async move { transfer.fetch(fetch).await });
     runtime.block_on(async {
         // The sixth read hangs, so the victim has an outstanding request when it dies.
@@ -171,11 +182,13 @@ fn fetch_switches_source_when_one_is_killed_in_mid_transfer() {
 async fn fetch_switches_source_when_one_stops_responding() {
     let cluster = Cluster::new();
     let stalled = TestStore::with(Fault { hangs_after: Some(2), ..Fault::default() });
-    let (living, sink) = (TestStore::new(), TestStore::new());
+    let living = TestStore::new();
+    let sink = TestStore::new();
     let content = content(16 * MIB);
     let blob = living.put(&content);
     stalled.put(&content);
-    let (bad, good) = (cluster.worker("stalled", &stalled), cluster.worker("good", &living));
+    let bad = cluster.worker("stalled", &stalled);
+    let good = cluster.worker("good", &living);
     // The other one may be as silent for a while: it is asked again.
     let config = Config { silence_timeout: Duration::from_millis(300), ..patient() };
     let to = cluster.node(Role::Worker, "sink", &sink, config);
@@ -191,7 +204,8 @@ async fn client_may_not_fetch_from_a_client() {
     let serving = cluster.node(Role::Client, "bob", &store, Config::default());
     let asking = cluster.endpoint(Role::Client, "alice");
     let expected = ExpectedPeer { role: Role::Client, name: Some("bob") };
-    let (address, shortly) = (serving.holder.addresses[0], Duration::from_millis(300));
+    let address = serving.holder.addresses[0];
+    let shortly = Duration::from_millis(300);
     let refused = asking.connect(address, expected, shortly).await;
     assert!(refused.is_err(), "nobody is let in by who is nowhere");
 
@@ -270,7 +284,8 @@ async fn blob_without_a_reachable_source_is_reported_lost() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_serves_blobs_over_the_connection_that_it_opened() {
     let cluster = Cluster::new();
-    let (source, sink) = (TestStore::new(), TestStore::new());
+    let source = TestStore::new();
+    let sink = TestStore::new();
     let client = cluster.node(Role::Client, "alice", &source, Config::default());
     let to = cluster.worker("sink", &sink);
     let content = content(5 * MIB);
@@ -302,7 +317,8 @@ async fn fetch_waits_for_a_client_that_connects_late() {
     let to = cluster.worker("sink", &sink);
     let node = Node { role: Role::Client, name: "alice".to_owned() };
     let holder = Holder { node, addresses: Vec::new() };
-    let (transfer, fetch) = (to.transfer.clone(), blob.fetch(&[]));
+    let transfer = to.transfer.clone();
+    let fetch = blob.fetch(&[]);
     let fetch = Fetch { holders: vec![(holder, true)], ..fetch };
     let fetching = tokio::spawn(async move { transfer.fetch(fetch).await });
     let expected = ExpectedPeer { role: Role::Worker, name: Some("sink") };
@@ -346,7 +362,8 @@ async fn dropping_a_fetch_cancels_it() {
     let cluster = Cluster::new();
     let slow = TestStore::with(Fault { hangs_after: Some(1), ..Fault::default() });
     let sink = TestStore::new();
-    let (from, to) = (cluster.worker("source", &slow), cluster.worker("sink", &sink));
+    let from = cluster.worker("source", &slow);
+    let to = cluster.worker("sink", &sink);
     let blob = slow.put(&content(40 * MIB));
     let fetching = to.spawn_fetch(blob, &[&from]);
     eventually_async("a chunk is written", async || sink.writes.load(Ordering::SeqCst) >= 1).await;

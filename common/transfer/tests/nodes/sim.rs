@@ -45,7 +45,8 @@ fn one_dies() -> Faults {
 /// Everybody has it, from a source that has sent about one copy, and has received it once.
 fn assert_about_once(world: &World, but: &[usize]) {
     assert_all_done(world, but);
-    let (sent, seed) = (ratio(world.sent(0)), world.seed());
+    let sent = ratio(world.sent(0));
+    let seed = world.seed();
     assert!(sent <= 1.25, "the source sent {sent:.3} copies, seed {seed}");
     for worker in (1..=WORKERS).filter(|worker| !but.contains(worker)) {
         let received = ratio(world.received(worker));
@@ -204,7 +205,8 @@ fn original_source_sends_a_broadcast_blob_only_about_once_even_over_slow_links()
 /// copy.
 #[test]
 fn overlapping_fetches_on_one_node_download_each_chunk_once() {
-    let (faults, config) = (Faults::default(), Config::default());
+    let faults = Faults::default();
+    let config = Config::default();
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, Some(0..10 * CHUNK), &[0]);
     world.want(1, Some(5 * CHUNK..16 * CHUNK), &[0]);
@@ -216,7 +218,8 @@ fn overlapping_fetches_on_one_node_download_each_chunk_once() {
 
 #[test]
 fn fetch_over_a_slow_link_does_not_time_out() {
-    let (faults, config) = (Faults { slow: true, ..Faults::default() }, Config::default());
+    let faults = Faults { slow: true, ..Faults::default() };
+    let config = Config::default();
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, None, &[0]);
     world.run();
@@ -237,7 +240,8 @@ fn fetch_with_slow_disks_does_not_time_out() {
 
 #[test]
 fn fetch_fails_at_its_deadline() {
-    let (faults, config) = (Faults { stalls: vec![0], ..Faults::default() }, Config::default());
+    let faults = Faults { stalls: vec![0], ..Faults::default() };
+    let config = Config::default();
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want_within(1, None, &[0], Duration::from_millis(700));
     world.run();
@@ -246,7 +250,8 @@ fn fetch_fails_at_its_deadline() {
 
 #[test]
 fn fetch_fails_if_its_source_never_answers() {
-    let (faults, config) = (Faults { stalls: vec![0], ..Faults::default() }, Config::default());
+    let faults = Faults { stalls: vec![0], ..Faults::default() };
+    let config = Config::default();
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, None, &[0]);
     world.run();
@@ -269,7 +274,8 @@ fn pipelined_broadcast_is_much_faster_than_a_single_source() {
             ours.steps(),
             ratio(ours.sent(0))
         );
-        let (ours, naive) = (ours.now().as_secs_f64(), naive.now().as_secs_f64());
+        let ours = ours.now().as_secs_f64();
+        let naive = naive.now().as_secs_f64();
         println!("seed {seed}: {ours:.2} s, from the source alone {naive:.2} s");
         assert!(ours * 3.0 < naive, "{ours} s, from the source alone {naive} s, seed {seed}");
     }

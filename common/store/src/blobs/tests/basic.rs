@@ -36,7 +36,8 @@ fn an_empty_blob_is_complete_at_once() {
 fn chunk_with_wrong_bytes_is_rejected_and_stays_missing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let (right, wrong) = (content(1, CHUNK + 9), content(2, CHUNK));
+    let right = content(1, CHUNK + 9);
+    let wrong = content(2, CHUNK);
     let blob = store.reserve(&manifest(&right)).unwrap();
     for bytes in [&wrong[..], &right[..CHUNK - 1], &[]] {
         let refused = blob.write_chunk(0, bytes);
@@ -56,7 +57,8 @@ fn missing_chunks_cannot_be_read() {
     let content = content(1, 3 * CHUNK);
     let blob = store.reserve(&manifest(&content)).unwrap();
     write(&blob, &content, [1]);
-    let (chunk, end) = (CHUNK as u64, 3 * CHUNK as u64);
+    let chunk = CHUNK as u64;
+    let end = 3 * CHUNK as u64;
     assert_eq!(*blob.map(chunk..2 * chunk).unwrap(), content[CHUNK..2 * CHUNK]);
     assert_eq!(*blob.map(chunk + 3..chunk + 5).unwrap(), content[CHUNK + 3..CHUNK + 5]);
     for (range, missing) in [(chunk - 1..2 * chunk, 0), (chunk..2 * chunk + 1, 2), (0..end, 0)] {
@@ -86,7 +88,8 @@ fn file_descriptor_handed_out_for_a_blob_is_read_only() {
 #[test]
 fn partial_and_complete_blobs_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (full, part) = (content(1, 2 * CHUNK + 1), content(2, 20 * CHUNK));
+    let full = content(1, 2 * CHUNK + 1);
+    let part = content(2, 20 * CHUNK);
     {
         let store = open(dir.path());
         stored(&store, &full);
@@ -156,7 +159,8 @@ fn restart_of_a_store_unpins_all_blobs_except_those_pinned_by_jobs() {
 fn releasing_all_blob_pins_of_one_job_leaves_those_of_another() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let (one, two) = (Owner::Job(JobId(1)), Owner::Job(JobId(2)));
+    let one = Owner::Job(JobId(1));
+    let two = Owner::Job(JobId(2));
     for seed in 0..3 {
         let blob = stored(&store, &content(seed, 10));
         store.pin(&blob.id(), one).unwrap();
@@ -224,7 +228,8 @@ fn opening_a_store_removes_its_orphaned_files_but_not_unrelated_ones() {
     fs::write(dir.path().join(format!("pins/job-1.{lost}")), b"").unwrap();
 
     let store = open(dir.path());
-    let (entry, bytes) = (format!("{}.entry", id(&content)), format!("{}.bytes", id(&content)));
+    let entry = format!("{}.entry", id(&content));
+    let bytes = format!("{}.bytes", id(&content));
     let mut left = vec![entry, bytes, "README".to_owned()];
     left.sort();
     assert_eq!(names(dir.path(), "blobs"), left);
@@ -255,7 +260,8 @@ fn store_can_be_set_to_delete_a_blob_as_soon_as_it_has_no_handle_or_pin() {
     let store = Store::open(dir.path(), ClusterId([1; 16]), 1 << 30).unwrap();
     store.enable_eager_removal();
     let one = store.put_bytes(b"some bytes").unwrap();
-    let (id, again) = (one.id(), store.put(&b"some bytes"[..]).unwrap());
+    let id = one.id();
+    let again = store.put(&b"some bytes"[..]).unwrap();
     let map = one.map(0..10).unwrap();
     drop(one);
     assert!(store.get(&id).is_some(), "another handle is there");

@@ -157,7 +157,8 @@ impl Platter {
             }
             Step::Write { file, offset, bytes } => {
                 let content = self.files.entry(*file).or_default();
-                let (start, end) = (*offset as usize, *offset as usize + bytes.len());
+                let start = *offset as usize;
+                let end = *offset as usize + bytes.len();
                 content.resize(content.len().max(end), 0);
                 content[start..end].copy_from_slice(bytes);
             }
@@ -321,8 +322,10 @@ fn crash_at_any_step_loses_no_durable_data() {
     let contents = contents();
     let original = tempfile::tempdir().unwrap();
     let records = workload(original.path(), &contents);
-    let (mut platter, mut promises) = (Platter::default(), Promises::default());
-    let (mut steps, mut steps_of_starts) = (0, 0);
+    let mut platter = Platter::default();
+    let mut promises = Promises::default();
+    let mut steps = 0;
+    let mut steps_of_starts = 0;
     for record in &records {
         promises.quiet = None;
         match record {

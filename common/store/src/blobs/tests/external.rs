@@ -7,8 +7,10 @@ use crate::blobs::*;
 
 #[test]
 fn blob_saved_to_a_file_is_imported_by_another_store_without_a_copy() {
-    let (dir, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (saved, lent) = (cache.path().join("saved"), cache.path().join("lent"));
+    let dir = tempfile::tempdir().unwrap();
+    let cache = tempfile::tempdir().unwrap();
+    let saved = cache.path().join("saved");
+    let lent = cache.path().join("lent");
     let content = content(1, 2 * CHUNK + 5);
     let store = open(&dir.path().join("first"));
     let blob = stored(&store, &content);
@@ -69,7 +71,8 @@ fn storing_a_blob_again_replaces_its_corrupt_imported_file() {
 fn truncated_file_is_not_imported_as_a_blob() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir.path().join("store"));
-    let (content, path) = (content(1, CHUNK), dir.path().join("cut"));
+    let content = content(1, CHUNK);
+    let path = dir.path().join("cut");
     fs::write(&path, &content[1..]).unwrap();
     assert!(store.adopt(manifest(&content), path.clone()).is_none());
     assert!(store.adopt(manifest(&content), path).is_none(), "there is nothing any more");

@@ -291,7 +291,8 @@ fn write_to_a_full_disk_succeeds_once_unmapping_deleted_files_has_freed_their_sp
     let mapped = Arc::new(AtomicBool::new(false));
     let disk = Arc::new(SpyDisk::new(Arc::new(Crowded(Arc::clone(&mapped)))));
     let store = Store::open_on(disk, dir.path(), CLUSTER, AMPLE).unwrap();
-    let (keeps, content) = (Arc::clone(&mapped), content(1, CHUNK + 5));
+    let keeps = Arc::clone(&mapped);
+    let content = content(1, CHUNK + 5);
     store.set_full_callback(move || keeps.store(false, Ordering::SeqCst));
     let puts: [&dyn Fn() -> Result<Blob, PutError>; 2] =
         [&|| store.put_bytes(&content), &|| store.put(&content[..])];

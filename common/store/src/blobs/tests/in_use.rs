@@ -59,10 +59,12 @@ fn fetch(blob: &Blob, content: &[u8], chunks: Range<u32>) -> Map {
 fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
-    let (one, two) = (content(1, CHUNK), content(2, CHUNK));
+    let one = content(1, CHUNK);
+    let two = content(2, CHUNK);
     let kept = Arc::new(Mutex::new(Some(stored(&store, &one).map(0..CHUNK_U64).unwrap())));
     let used = Arc::new(stored(&store, &one).map(7..9).unwrap());
-    let (replica, user) = (Arc::clone(&kept), Arc::downgrade(&used));
+    let replica = Arc::clone(&kept);
+    let user = Arc::downgrade(&used);
     store.set_full_callback(move || {
         let kept = replica.lock().unwrap().take();
         if let Some(kept) = kept {
@@ -86,7 +88,8 @@ fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
 fn write_to_a_full_store_waits_for_blob_handles_that_will_soon_be_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(CHUNK)).unwrap();
-    let (one, two) = (content(1, CHUNK), content(2, CHUNK));
+    let one = content(1, CHUNK);
+    let two = content(2, CHUNK);
     let held = Mutex::new(Some(stored(&store, &one)));
     assert!(matches!(store.put_bytes(&two), Err(PutError::Full(_))), "it may stay for ever");
     store.set_wait_callback(move || held.lock().unwrap().take().is_some());
@@ -134,7 +137,8 @@ fn space_reserved_for_an_abandoned_download_is_released() {
 fn eviction_spares_the_mapped_chunks_of_a_complete_blob() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, taken(6 * CHUNK)).unwrap();
-    let (one, two) = (content(1, 6 * CHUNK), content(2, 4 * CHUNK));
+    let one = content(1, 6 * CHUNK);
+    let two = content(2, 4 * CHUNK);
     let map = stored(&store, &one).map(2 * CHUNK_U64..3 * CHUNK_U64).unwrap();
     stored(&store, &two);
     assert_eq!(store.get(&id(&one)).unwrap().present(), run(2, 3));
@@ -159,7 +163,9 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     });
     thread::scope(|scope| {
         for (thread, kept) in kept.iter().enumerate() {
-            let (store, contents, dir) = (store.clone(), &contents, dir.path());
+            let store = store.clone();
+            let contents = &contents;
+            let dir = dir.path();
             scope.spawn(move || {
                 for step in 0..60 {
                     let seed = (thread * 7919 + step * 104_729) as u32;

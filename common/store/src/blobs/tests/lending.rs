@@ -18,9 +18,11 @@ fn inode(dir: &Path, id: &BlobId) -> u64 {
 #[test]
 fn blob_hard_linked_into_a_second_store_survives_removal_from_the_first() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
+    let ours = dir.path().join("ours");
+    let theirs = dir.path().join("theirs");
     let content = content(1, SIZE);
-    let (lender, store) = (open(&ours), open(&theirs));
+    let lender = open(&ours);
+    let store = open(&theirs);
     let lent = stored(&lender, &content).lend().unwrap().unwrap();
     let shared = store.share(&manifest(&content), lent.as_fd()).unwrap().unwrap();
     drop(lent);
@@ -39,7 +41,8 @@ fn blob_hard_linked_into_a_second_store_survives_removal_from_the_first() {
 #[test]
 fn blob_made_from_a_file_is_not_evicted_while_a_handle_is_open() {
     let dir = tempfile::tempdir().unwrap();
-    let (first, second) = (content(1, SIZE), content(2, SIZE));
+    let first = content(1, SIZE);
+    let second = content(2, SIZE);
     let store = Store::open(&dir.path().join("store"), CLUSTER, taken(SIZE) + taken(5)).unwrap();
     let path = dir.path().join("result");
     std::fs::write(&path, &first).unwrap();
@@ -53,9 +56,11 @@ fn blob_made_from_a_file_is_not_evicted_while_a_handle_is_open() {
 #[test]
 fn recovery_from_damaged_metadata_leaves_a_file_shared_with_another_store_unchanged() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
+    let ours = dir.path().join("ours");
+    let theirs = dir.path().join("theirs");
     let content = content(1, SIZE);
-    let (lender, store) = (open(&ours), open(&theirs));
+    let lender = open(&ours);
+    let store = open(&theirs);
     let blob = stored(&lender, &content);
     let map = blob.map(0..SIZE as u64).unwrap();
     let lent = blob.lend().unwrap().unwrap();
@@ -72,8 +77,10 @@ fn recovery_from_damaged_metadata_leaves_a_file_shared_with_another_store_unchan
 #[test]
 fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
-    let (large, other) = (content(1, SIZE), content(2, SIZE));
+    let ours = dir.path().join("ours");
+    let theirs = dir.path().join("theirs");
+    let large = content(1, SIZE);
+    let other = content(2, SIZE);
     let (tell, full) = mpsc::channel();
     let lender = Store::open(&ours, CLUSTER, taken(SIZE) + taken(CHUNK)).unwrap();
     lender.set_full_callback(move || _ = tell.send(()));
@@ -108,9 +115,11 @@ fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_stor
 #[test]
 fn store_repairs_a_corrupt_hard_linked_blob_in_a_copy_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
+    let ours = dir.path().join("ours");
+    let theirs = dir.path().join("theirs");
     let content = content(1, SIZE);
-    let (lender, store) = (open(&ours), open(&theirs));
+    let lender = open(&ours);
+    let store = open(&theirs);
     let lent = stored(&lender, &content).lend().unwrap().unwrap();
     flip(&ours, &id(&content), CHUNK as u64 + 7);
     let shared = store.share(&manifest(&content), lent.as_fd()).unwrap().unwrap();
@@ -124,7 +133,8 @@ fn store_repairs_a_corrupt_hard_linked_blob_in_a_copy_of_its_own() {
 #[test]
 fn store_too_small_for_a_blob_copies_only_the_needed_chunks_from_another_store() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
+    let ours = dir.path().join("ours");
+    let theirs = dir.path().join("theirs");
     let mut content = content(1, SIZE);
     let manifest = manifest(&content);
     let lender = open(&ours);

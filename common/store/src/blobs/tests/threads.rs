@@ -16,7 +16,9 @@ fn threads_that_fill_the_same_blob_write_each_chunk_only_once() {
     let written = AtomicU32::new(0);
     thread::scope(|scope| {
         for start in 0..THREADS {
-            let (store, content, written) = (store.clone(), &content, &written);
+            let store = store.clone();
+            let content = &content;
+            let written = &written;
             scope.spawn(move || {
                 let blob = store.reserve(&manifest(content)).unwrap();
                 for step in 0..chunks {
@@ -50,7 +52,8 @@ fn concurrent_put_read_and_evict_never_corrupt_data() {
     let store = Store::open(dir.path(), CLUSTER, quota).unwrap();
     thread::scope(|scope| {
         for thread in 0..4 {
-            let (store, contents) = (store.clone(), &contents);
+            let store = store.clone();
+            let contents = &contents;
             scope.spawn(move || {
                 for step in 0..25 {
                     let content = &contents[(thread + step * (thread + 1)) % contents.len()];

@@ -27,7 +27,8 @@ pub(super) fn link(
     let is_relocated = style == PathStyle::Relocated;
     for pack in packs {
         for (number, file) in pack::read_index(pack)?.into_iter().enumerate() {
-            let (from, to) = (pack.join(number.to_string()), directories.prepare(&file.path)?);
+            let from = pack.join(number.to_string());
+            let to = directories.prepare(&file.path)?;
             let has_paths = || is_path_config(&to) || file.is_executable && is_script(&from, &to);
             if is_relocated && listing.selection.library_path.is_some() && has_paths() {
                 with_paths.push((
@@ -187,7 +188,8 @@ fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
 
 /// Reads a string as Python's `repr` writes it, up to its closing `quote`. Returns its value, and its length in `text`.
 fn parse_python_string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
-    let (mut value, mut rest) = (Vec::new(), text.iter().copied());
+    let mut value = Vec::new();
+    let mut rest = text.iter().copied();
     loop {
         match rest.next()? {
             byte if byte == quote => return Some((value, text.len() - rest.len() - 1)),

@@ -51,7 +51,8 @@ impl RetryState {
         if self.redirected_to == Some(peer) {
             self.redirected_to = None;
         }
-        (self.hops, self.busy_count) = (0, 0);
+        self.hops = 0;
+        self.busy_count = 0;
     }
 }
 

@@ -219,7 +219,8 @@ impl Fetcher {
         let load = self.loads.entry(peer).or_insert_with(load);
         if load.requests == load.storing {
             // No response from the peer was outstanding until now, so its timeouts start here.
-            (load.last_bytes_at, load.last_response_at) = (now, now);
+            load.last_bytes_at = now;
+            load.last_response_at = now;
         }
         load.requests += 1;
         if let Some(blob) = self.blobs.get_mut(&id) {

@@ -83,7 +83,8 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         let Some(InFlight { blob: id, peer, .. }) = self.requests.get(&request) else { return };
-        let (id, peer) = (*id, *peer);
+        let id = *id;
+        let peer = *peer;
         self.record_response(peer, now);
         out.push(Action::ReportCorruption { peer, blob: id });
         if let Some(blob) = self.blobs.get_mut(&id) {

@@ -24,7 +24,8 @@ impl Wants {
     fn chunks(chunks: u64) -> Self {
         let mut wants = Self(Exchange::new(Config::default()));
         let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
-        let (holders, deadline) = (vec![(SECONDARY, false)], Instant(u64::MAX));
+        let holders = vec![(SECONDARY, false)];
+        let deadline = Instant(u64::MAX);
         let wanted = WantSpec {
             blob: BLOB,
             bytes: None,
@@ -53,7 +54,8 @@ impl Wants {
     }
 
     fn secondary_has(&mut self, now_ms: u64, chunks: u32) -> Vec<(Peer, Option<FetchRequestId>)> {
-        let (chunks, others) = (vec![ChunkRange::new(0, chunks)], Vec::new());
+        let chunks = vec![ChunkRange::new(0, chunks)];
+        let others = Vec::new();
         self.hears(now_ms, Event::Have { peer: SECONDARY, blob: BLOB, chunks, others })
     }
 }
@@ -129,7 +131,8 @@ impl Asks {
     fn want(&mut self, want: u64, blob: BlobId, chunks: u32, of: u32) {
         let local = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
         let bytes = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
-        let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
+        let holders = vec![(SOURCE, true)];
+        let deadline = Instant(u64::MAX);
         let wanted =
             WantSpec { blob, bytes, holders, local, deadline, repair: false, is_pipelined: false };
         self.hear(Event::Want { want: WantId(want), wanted });
@@ -201,7 +204,8 @@ fn manifest_requests_count_toward_the_request_limit() {
     let mut wants = Wants(Exchange::new(Config::default()));
     let mut asked = Vec::new();
     for n in 0..100u8 {
-        let (blob, holders) = (BlobId([n; 32]), vec![(Peer(n.into()), true)]);
+        let blob = BlobId([n; 32]);
+        let holders = vec![(Peer(n.into()), true)];
         let deadline = Instant(u64::MAX);
         let wanted = WantSpec {
             blob,
@@ -222,7 +226,8 @@ fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_o
     let exchange = Exchange::new(Config { seed: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });
-    let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
+    let holders = vec![(SOURCE, true)];
+    let deadline = Instant(u64::MAX);
     let wanted = WantSpec {
         blob: BLOB,
         bytes: None,
@@ -259,7 +264,8 @@ fn blob_of_any_length_is_lost_soon_if_its_only_source_lacks_it() {
     {
         let mut exchange = Exchange::new(Config::default());
         let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
-        let (holders, deadline) = (vec![(SOURCE, true)], Instant(0) + Duration::from_secs(20));
+        let holders = vec![(SOURCE, true)];
+        let deadline = Instant(0) + Duration::from_secs(20);
         let wanted = WantSpec {
             blob: BLOB,
             bytes: None,
@@ -269,7 +275,8 @@ fn blob_of_any_length_is_lost_soon_if_its_only_source_lacks_it() {
             repair: false,
             is_pipelined,
         };
-        let (mut now, mut out) = (Instant(0), Vec::new());
+        let mut now = Instant(0);
+        let mut out = Vec::new();
         exchange.handle(now, Event::Want { want: WantId(0), wanted }, &mut out);
         let result = loop {
             let event = match out.pop() {

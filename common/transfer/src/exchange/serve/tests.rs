@@ -45,7 +45,8 @@ impl Asked {
     /// It wants the blob itself.
     fn wants(&mut self) {
         let deadline = Instant(u64::MAX);
-        let (blob, holders) = (BLOB, vec![(Peer(9), true)]);
+        let blob = BLOB;
+        let holders = vec![(Peer(9), true)];
         let wanted = WantSpec {
             blob,
             bytes: None,

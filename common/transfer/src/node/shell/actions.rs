@@ -78,7 +78,8 @@ impl Shell {
                 // The exchange is about to learn that the requester is gone.
                 let Some(link) = self.requesters.get(&ticket.peer) else { return };
                 let link = link.downgrade();
-                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
+                let store = Arc::clone(&self.serve_from.0);
+                let inputs = self.inputs.clone();
                 self.tasks.spawn(async move {
                     let found = store_io::read_chunk(store, blob, chunk).await;
                     // Fails only if the loop has ended.
@@ -111,7 +112,8 @@ impl Shell {
                 {
                     return;
                 }
-                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
+                let store = Arc::clone(&self.serve_from.0);
+                let inputs = self.inputs.clone();
                 self.tasks.spawn(async move {
                     let chunks = store_io::present_chunks(store, blob).await;
                     // Fails only if the loop has ended.
@@ -135,7 +137,8 @@ impl Shell {
         });
         // The waiter left in this very step.
         let Some((blob, manifest, bytes)) = found else { return };
-        let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
+        let store = Arc::clone(&self.store.0);
+        let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             let reserved = store_io::reserve(store, manifest, bytes).await;
             // Fails only if the loop has ended.
@@ -165,16 +168,19 @@ impl Shell {
             let (requests, queue) = mpsc::channel(QUEUED_REQUESTS_MAX);
             self.last_link_id += 1;
             let link = self.last_link_id;
-            let (endpoint, counter) = (self.endpoint.clone(), self.counter.clone());
+            let endpoint = self.endpoint.clone();
+            let counter = self.counter.clone();
             let route = Route { endpoint, node, addresses, connection, counter };
-            let (here, inputs) = (self.options.addresses.clone(), self.inputs.clone());
+            let here = self.options.addresses.clone();
+            let inputs = self.inputs.clone();
             let task = self.tasks.spawn(holder_link::run(peer, link, route, here, queue, inputs));
             self.holder_links.insert(peer, HolderLink { link, requests, task });
         }
         let Some(holder_link) = self.holder_links.get(&peer) else { return false };
         if let Err(mpsc::error::TrySendError::Full(_)) = holder_link.requests.try_send(message) {
             // The queue is full: end the link, and report that like any other lost link.
-            let (link, inputs) = (holder_link.link, self.inputs.clone());
+            let link = holder_link.link;
+            let inputs = self.inputs.clone();
             holder_link.task.abort();
             self.tasks.spawn(async move {
                 let why = holder_link::HolderLinkError::Ended;
@@ -198,7 +204,8 @@ impl Shell {
         if responses.try_send(outgoing).is_err() {
             // The requester does not read. Dropping its queue ends the link, and the exchange forgets it.
             self.requesters.remove(&peer);
-            let (inputs, event) = (self.inputs.clone(), Event::RequesterGone { peer });
+            let inputs = self.inputs.clone();
+            let event = Event::RequesterGone { peer };
             self.tasks.spawn(async move {
                 // Fails only if the loop has ended.
                 let _ = inputs.send(Input::ExchangeEvent(event)).await;
@@ -212,7 +219,8 @@ impl Shell {
         let Some((blob, awaited)) = found else { return };
         let blob = *blob;
         let Some(waiter) = awaited.waiters.remove(&want) else { return };
-        let (fetched, failure) = (awaited.fetched.clone(), awaited.failure.clone());
+        let fetched = awaited.fetched.clone();
+        let failure = awaited.failure.clone();
         let expected = core::mem::take(&mut awaited.expected);
         let other_length =
             awaited.mismatched_lengths.first_key_value().map(|(peer, bytes)| (*peer, *bytes));

@@ -47,7 +47,8 @@ impl Shell {
             Input::Connected(connection) => {
                 let peer = self.peers.register_connection(&connection);
                 self.sweeper.add(self.endpoint.identity().own().role, peer, &connection);
-                let (counter, inputs) = (self.counter.clone(), self.inputs.clone());
+                let counter = self.counter.clone();
+                let inputs = self.inputs.clone();
                 self.tasks.spawn(serving::serve_connection(peer, connection, counter, inputs));
                 self.failed_dials.remove(&peer);
                 self.add_expected_holder(peer);
@@ -245,7 +246,8 @@ impl Shell {
     fn repair(&mut self, blob: BlobId, chunk: u32, requester: Peer) {
         let Some(holder) = self.peers.as_holder(requester) else { return };
         if self.repairs.begin(blob, chunk) {
-            let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
+            let store = Arc::clone(&self.store.0);
+            let inputs = self.inputs.clone();
             let want_ids = self.want_ids.clone();
             self.tasks.spawn(repair::run(blob, chunk, holder, store, want_ids, inputs));
         }
@@ -290,7 +292,8 @@ impl Shell {
             return self.handle_event(Event::VerificationFailed { request });
         };
         self.handle_event(Event::ResponseReceived { request });
-        let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
+        let store = Arc::clone(&self.store.0);
+        let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             let result = store_io::store_chunk(store, blob, chunk, id, pieces).await;
             // Fails only if the loop has ended.
@@ -321,7 +324,8 @@ impl Shell {
                         tracing::warn!(%node, %blob, bytes, "a peer reports a different length for a blob");
                         self.report(Report::LengthMismatch { node, blob, bytes });
                     }
-                    let (request, reason) = (FetchRequestId(request), RefusalReason::NotHere);
+                    let request = FetchRequestId(request);
+                    let reason = RefusalReason::NotHere;
                     return self.handle_event(Event::Refused { request, reason });
                 }
                 match pages.add(bytes, first, &ids.bytes) {
@@ -337,7 +341,8 @@ impl Shell {
                         self.handle_event(Event::ResponseReceived {
                             request: FetchRequestId(request),
                         });
-                        let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
+                        let store = Arc::clone(&self.store.0);
+                        let inputs = self.inputs.clone();
                         self.tasks.spawn(async move {
                             let result = store_io::store_manifest(store, blob, bytes, ids).await;
                             let request = FetchRequestId(request);
@@ -408,8 +413,10 @@ impl Shell {
                     return self.respond(peer, OutgoingResponse { response, completes: None });
                 }
                 self.manifest_reads += 1;
-                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
-                let (ticket, link) = (Ticket { peer, request }, responses.downgrade());
+                let store = Arc::clone(&self.serve_from.0);
+                let inputs = self.inputs.clone();
+                let ticket = Ticket { peer, request };
+                let link = responses.downgrade();
                 self.tasks.spawn(async move {
                     let page = store_io::manifest_page(store, blob, first).await;
                     // Fails only if the loop has ended.

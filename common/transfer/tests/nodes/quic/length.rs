@@ -23,8 +23,10 @@ fn endless() -> Arc<Manifest> {
 async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
     let cluster = Cluster::new();
     let liar = TestStore::with(Fault { other_manifest: Some(endless()), ..Fault::default() });
-    let (honest, sink) = (TestStore::new(), TestStore::new());
-    let (bad, good) = (cluster.worker("bad", &liar), cluster.worker("good", &honest));
+    let honest = TestStore::new();
+    let sink = TestStore::new();
+    let bad = cluster.worker("bad", &liar);
+    let good = cluster.worker("good", &honest);
     let config = Config { grace: Duration::from_millis(50), ..Config::default() };
     let mut to = cluster.node(Role::Worker, "sink", &sink, config);
     let content = content(3 * MIB + 1);
@@ -36,10 +38,12 @@ async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
     };
     assert_eq!((node, *expected, *bytes), (&bad.holder.node, put.length, 64 << 30));
     assert!(!error.retry_can_help());
-    let (page, asked) = (32 << 15, 1 + u64::from(Config::default().rounds_max));
+    let page = 32 << 15;
+    let asked = 1 + u64::from(Config::default().rounds_max);
     let received = to.transfer.traffic().received_bytes;
     assert!(received <= asked * page, "{received} bytes: only first pages, once a round");
-    let (node, blob) = (bad.holder.node.clone(), put.blob);
+    let node = bad.holder.node.clone();
+    let blob = put.blob;
     let report = Report::LengthMismatch { node, blob, bytes: 64 << 30 };
     assert_eq!(to.report().await, report);
 
@@ -50,8 +54,10 @@ async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_of_a_blob_with_the_wrong_expected_length_fails() {
     let cluster = Cluster::new();
-    let (source, sink) = (TestStore::new(), TestStore::new());
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
+    let source = TestStore::new();
+    let sink = TestStore::new();
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &sink);
     let put = source.put(&content(2 * MIB));
     to.fetch(put, &[&from]).await.unwrap();
     let wrong = Put { length: put.length - 1, ..put };
@@ -64,8 +70,10 @@ async fn fetch_of_a_blob_with_the_wrong_expected_length_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_succeeds_while_another_fetch_expects_the_wrong_length_of_the_same_blob() {
     let cluster = Cluster::new();
-    let (source, sink) = (TestStore::new(), TestStore::new());
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
+    let source = TestStore::new();
+    let sink = TestStore::new();
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &sink);
     let content = content(2 * MIB);
     let put = source.put(&content);
     let wrong = Put { length: put.length + 1, ..put };

@@ -15,14 +15,16 @@ fn threads(count: usize) -> Runtime {
 
 #[test]
 fn nodes_with_different_numbers_of_sockets_can_exchange_blobs() {
-    let (cluster, runtimes) = (Cluster::new(), [1, 2, 4].map(threads));
+    let cluster = Cluster::new();
+    let runtimes = [1, 2, 4].map(threads);
     let store = TestStore::new();
     let large = runtimes[2].block_on(async { cluster.worker("large", &store) });
     let served = content(3 * MIB);
     let put = store.put(&served);
     let others: Vec<_> = (0..12)
         .map(|number| {
-            let (store, own) = (TestStore::new(), content(MIB + number));
+            let store = TestStore::new();
+            let own = content(MIB + number);
             let _inside = runtimes[number % 2].enter();
             (cluster.worker(&format!("w{number}"), &store), store.put(&own), own, store)
         })
@@ -53,7 +55,8 @@ fn outgoing_connections_are_spread_over_as_many_sockets_as_there_are_threads() {
         threads(count).block_on(async {
             let cluster = Cluster::new();
             let [from, to] = ["from", "to"].map(|name| cluster.endpoint(Role::Worker, name));
-            let (address, mut ports) = (to.local_address().unwrap(), BTreeSet::new());
+            let address = to.local_address().unwrap();
+            let mut ports = BTreeSet::new();
             for _ in 0..8 {
                 let expected = ExpectedPeer { role: Role::Worker, name: Some("to") };
                 let accept = async { to.accept().await.unwrap().establish().await.unwrap() };

@@ -26,7 +26,8 @@ const MIB: usize = 1 << 20;
 #[tokio::test(flavor = "multi_thread")]
 async fn chunk_corrupted_on_disk_is_never_served_and_is_repaired_from_a_peer() {
     let cluster = Cluster::new();
-    let (damaged, whole) = (TestStore::new(), TestStore::new());
+    let damaged = TestStore::new();
+    let whole = TestStore::new();
     let mut bad = cluster.worker("damaged", &damaged);
     let good = cluster.worker("whole", &whole);
     let content = content(16 * MIB);
@@ -61,7 +62,8 @@ async fn chunk_corrupted_on_disk_is_never_served_and_is_repaired_from_a_peer() {
 async fn chunk_damaged_on_disk_during_a_download_is_downloaded_again() {
     let cluster = Cluster::new();
     let slow = TestStore::with(Fault { hangs_after: Some(4), ..Fault::default() });
-    let (half, sink) = (TestStore::new(), TestStore::new());
+    let half = TestStore::new();
+    let sink = TestStore::new();
     let source = cluster.worker("source", &slow);
     let middle = cluster.worker("middle", &half);
     let end = cluster.worker("end", &sink);
@@ -87,8 +89,10 @@ async fn chunk_damaged_on_disk_during_a_download_is_downloaded_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_fetch_of_a_blob_gets_the_error_when_the_store_is_full() {
     let cluster = Cluster::new();
-    let (source, full) = (TestStore::new(), TestStore::small(8 * MIB as u64));
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &full));
+    let source = TestStore::new();
+    let full = TestStore::small(8 * MIB as u64);
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &full);
     let put = source.put(&content(16 * MIB));
     let holders = [&from];
     let (one, two) = tokio::join!(to.fetch(put, &holders), to.fetch(put, &holders));
@@ -115,9 +119,12 @@ async fn every_fetch_of_a_blob_gets_the_error_when_the_store_is_full() {
 #[ignore = "slow"]
 async fn fetched_blob_is_not_evicted_until_its_handle_is_dropped() {
     let cluster = Cluster::new();
-    let (source, small) = (TestStore::new(), TestStore::small(20 * MIB as u64));
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &small));
-    let (one, two) = (source.put(&content(12 * MIB)), source.put(&content(12 * MIB + 1)));
+    let source = TestStore::new();
+    let small = TestStore::small(20 * MIB as u64);
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &small);
+    let one = source.put(&content(12 * MIB));
+    let two = source.put(&content(12 * MIB + 1));
     let held = to.fetch(one, &[&from]).await.unwrap();
     let error = to.fetch(two, &[&from]).await.unwrap_err();
     assert!(matches!(error, FetchError::Store { .. }), "{error}");
@@ -129,13 +136,16 @@ async fn fetched_blob_is_not_evicted_until_its_handle_is_dropped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_present_in_another_blob_are_not_transferred() {
     let cluster = Cluster::new();
-    let (source, sink) = (TestStore::new(), TestStore::new());
-    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
+    let source = TestStore::new();
+    let sink = TestStore::new();
+    let from = cluster.worker("source", &source);
+    let to = cluster.worker("sink", &sink);
     let old = content(20 * MIB);
     let mut new = old.to_vec();
     new[7 * MIB + 3] ^= 1;
     let new = Bytes::from(new);
-    let (before, after) = (source.put(&old), source.put(&new));
+    let before = source.put(&old);
+    let after = source.put(&new);
     to.fetch(before, &[&from]).await.unwrap();
     let so_far = to.transfer.traffic().received_bytes;
     to.fetch(after, &[&from]).await.unwrap();
@@ -155,7 +165,8 @@ fn helper_process_for_the_killed_receiver_test() {
     let Ok(words) = std::env::var(RECEIVE) else { return };
     let words: Vec<&str> = words.split(' ').collect();
     let [dir, address, blob, length] = words[..] else { panic!("{words:?}") };
-    let (dir, address): (&Path, SocketAddr) = (Path::new(dir), address.parse().unwrap());
+    let dir: &Path = Path::new(dir);
+    let address: SocketAddr = address.parse().unwrap();
     let say = |what: &str| {
         let mut out = std::io::stdout();
         writeln!(out, "says {what}").and_then(|()| out.flush()).unwrap();
@@ -176,7 +187,8 @@ fn helper_process_for_the_killed_receiver_test() {
         say("open");
         let node = Node { role: Role::Worker, name: "source".to_owned() };
         let holders = vec![(Holder { node, addresses: vec![address] }, true)];
-        let (blob, length) = (blob.parse().unwrap(), length.parse().unwrap());
+        let blob = blob.parse().unwrap();
+        let length = length.parse().unwrap();
         let fetch = Fetch { blob, length, bytes: None, holders, timeout: DEADLINE };
         transfer.fetch(fetch).await.unwrap();
         say("done");
@@ -230,7 +242,8 @@ impl Drop for Receiver {
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_download_resumes_without_fetching_its_stored_chunks_again() {
     const CHUNKS: usize = 24;
-    let (cluster, dir) = (Cluster::new(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new();
+    let dir = tempfile::tempdir().unwrap();
     cluster.save(&dir.path().join("authority"));
     // After ten chunks it gives none, so that the receiver is surely killed in the middle.
     let source = TestStore::with(Fault { hangs_after: Some(10), ..Fault::default() });

@@ -85,8 +85,10 @@ impl TestStore {
     fn of(fault: Fault, quota_bytes: u64) -> Arc<Self> {
         let dir = tempfile::tempdir().unwrap();
         let disk = Store::open(dir.path(), CLUSTER, quota_bytes).unwrap();
-        let (reads, writes) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let (released, release) = (Mutex::new(false), Condvar::new());
+        let reads = AtomicUsize::new(0);
+        let writes = AtomicUsize::new(0);
+        let released = Mutex::new(false);
+        let release = Condvar::new();
         Arc::new(Self { disk, dir, fault, reads, writes, released, release })
     }
 
@@ -277,7 +279,8 @@ impl TestNode {
         put: Put,
         holders: &[&Self],
     ) -> tokio::task::JoinHandle<Result<CompletedFetch, FetchError>> {
-        let (transfer, fetch) = (self.transfer.clone(), put.fetch(holders));
+        let transfer = self.transfer.clone();
+        let fetch = put.fetch(holders);
         tokio::spawn(async move { transfer.fetch(fetch).await })
     }
 }
