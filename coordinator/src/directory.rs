@@ -83,7 +83,8 @@ pub(crate) struct Directory {
 impl Directory {
     /// Opens `dir` if the marker file in the directory `identity` names it, or if there is no marker file. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
-        let (path, marker_path) = (dir.join(INCARNATION_FILE), identity.join(MARKER_FILE));
+        let path = dir.join(INCARNATION_FILE);
+        let marker_path = identity.join(MARKER_FILE);
         let recorded = read(&path)?.and_then(|text| parse(&text));
         let (incarnation, log_status) = match recorded {
             Some(recorded) => recorded,
@@ -101,7 +102,8 @@ impl Directory {
         if let Some(marked) = read(&marker_path)? {
             let (latest, last) = marked.split_once('\n').unwrap_or((&marked, "another directory"));
             if latest != incarnation {
-                let (dir, last) = (dir.to_owned(), last.to_owned());
+                let dir = dir.to_owned();
+                let last = last.to_owned();
                 match log_status {
                     LogStatus::New if is_lost => {
                         tracing::warn!(%last, "abandoning the previous data directory (--data-lost)")

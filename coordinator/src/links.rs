@@ -56,8 +56,8 @@ impl Acceptor {
         issuing: Option<Arc<IntermediateAuthority>>,
         programs_max: u32,
     ) -> Self {
-        let (refusals, programs) =
-            (Arc::default(), Arc::new(Semaphore::new(programs_max as usize)));
+        let refusals = Arc::default();
+        let programs = Arc::new(Semaphore::new(programs_max as usize));
         Self { server, peer_service, changer, issuing, refusals, programs, programs_max }
     }
 

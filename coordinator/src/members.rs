@@ -90,7 +90,8 @@ fn next_step(
     membership: &Membership,
     reachable: &BTreeSet<NodeId>,
 ) -> Result<Step, Refusal> {
-    let (add, remove) = (change.add.as_ref(), change.remove.map(|id| id.0));
+    let add = change.add.as_ref();
+    let remove = change.remove.map(|id| id.0);
     let newcomer = add.map(|(id, _)| id.0);
     let mut configs = membership.get_joint_config().iter();
     let voters = configs.next_back().cloned().unwrap_or_default();

@@ -55,7 +55,8 @@ pub struct RaftStatus {
 impl Observer {
     /// This coordinator's raft status.
     pub fn raft_status(&self) -> RaftStatus {
-        let (leadership, progress) = (*self.node.leader().borrow(), self.node.progress());
+        let leadership = *self.node.leader().borrow();
+        let progress = self.node.progress();
         RaftStatus {
             term: leadership.leader.map_or(0, |leader| leader.term),
             leader: leadership.leader.map(|leader| leader.id),

@@ -286,7 +286,9 @@ impl QuicPeers {
 
     /// Dials in a task that outlives the call: name resolution or a distant peer may take longer than a heartbeat's timeout.
     fn dial(&self, node: NodeId) -> PeerConnection {
-        let (endpoint, place, listen) = (self.endpoint.clone(), self.place(node), self.listen);
+        let endpoint = self.endpoint.clone();
+        let place = self.place(node);
+        let listen = self.listen;
         let dialling = async move {
             let place = place.ok_or("no address is known for that coordinator")?;
             let text = |error: &dyn std::error::Error| Arc::from(chain(error));
@@ -405,7 +407,8 @@ impl QuicPeers {
         let unreachable =
             move |cause: &str| PeerError::Unreachable { node, cause: cause.to_owned() };
         let (dialling, idle) = self.peer_connection(node, class);
-        let (connections, protocols) = (Arc::clone(&self.connections), Arc::clone(&self.protocols));
+        let connections = Arc::clone(&self.connections);
+        let protocols = Arc::clone(&self.protocols);
         let exchange = async move {
             let connection = dialling.await.map_err(|cause| unreachable(&cause))?;
             let link = match idle {

@@ -93,7 +93,8 @@ impl Survivor {
         let Some(id) = parse_certificate_name(&name) else {
             return Err(RecoveryError::Identity { name });
         };
-        let (raft, empty) = (dir.join("raft"), || RecoveryError::Empty { dir: dir.to_owned() });
+        let raft = dir.join("raft");
+        let empty = || RecoveryError::Empty { dir: dir.to_owned() };
         if !raft.join("log").exists() {
             return Err(empty());
         }

@@ -27,7 +27,8 @@ impl Secrets {
     /// A new secret for `holder`; `None` if the system has no random bytes.
     pub fn issue(&self, holder: Requester, life: Duration) -> Option<String> {
         let secret = TokenSecret(random::bytes().ok()?).to_string();
-        let (hash, expires_at) = (blake3::hash(secret.as_bytes()), Instant::now() + life);
+        let hash = blake3::hash(secret.as_bytes());
+        let expires_at = Instant::now() + life;
         let mut valid = self.lock_unexpired();
         valid.push_front(IssuedSecret { hash, holder, expires_at });
         valid.truncate(SECRETS_MAX);
@@ -42,14 +43,15 @@ impl Secrets {
 
     /// Like [`Self::holder`], and invalidates the secret.
     pub fn redeem(&self, secret: &str) -> Option<Requester> {
-        let (hash, mut valid) = (blake3::hash(secret.as_bytes()), self.lock_unexpired());
+        let hash = blake3::hash(secret.as_bytes());
+        let mut valid = self.lock_unexpired();
         let place = valid.iter().position(|one| one.hash == hash)?;
         valid.remove(place).map(|one| one.holder)
     }
 
     fn lock_unexpired(&self) -> MutexGuard<'_, VecDeque<IssuedSecret>> {
-        let (mut all, now) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
         all.retain(|one| now < one.expires_at);
         all
     }
@@ -64,7 +66,8 @@ mod tests {
         let secrets = Secrets::default();
         let ann = || Requester::Owner("ann".into());
         let issue = |hours| secrets.issue(ann(), Duration::from_hours(hours)).unwrap();
-        let (old, good) = (issue(0), issue(1));
+        let old = issue(0);
+        let good = issue(1);
         let redeemed = [&old, "another", &good, &good].map(|secret| secrets.redeem(secret));
         assert_eq!(redeemed, [None, None, Some(ann()), None]);
     }

@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn peer_that_answers_late_is_not_logged_as_unreachable() {
-        let (start, mut silence) = (Instant::now(), SilenceTracker::default());
+        let start = Instant::now();
+        let mut silence = SilenceTracker::default();
         for second in 0..100 {
             for ms in [0, 100, 900] {
                 assert!(!silence.record_failure(
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn silent_peer_is_logged_periodically_and_on_recovery() {
-        let (start, mut silence) = (Instant::now(), SilenceTracker::default());
+        let start = Instant::now();
+        let mut silence = SilenceTracker::default();
         let every = |silence: &mut SilenceTracker, from: u64, to: u64| -> Vec<u64> {
             let calls = (from..to).step_by(100);
             calls
@@ -116,7 +118,8 @@ mod tests {
 
     #[test]
     fn replication_failures_are_logged_even_if_the_peer_answers_heartbeats() {
-        let (start, mut silence) = (Instant::now(), SilenceTracker::default());
+        let start = Instant::now();
+        let mut silence = SilenceTracker::default();
         let mut reports = Vec::new();
         for ms in (0..3000).step_by(100) {
             assert!(!silence.record_success(1, TrafficClass::Heartbeat, after(start, ms)));

@@ -217,14 +217,15 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let raising = tokio::spawn(raising);
     let acceptor = Acceptor::new(entrance, peer_service, changer, issuing, config.programs_max);
     let accepting = tokio::spawn(acceptor.serve(endpoint.clone(), threads.clone()));
-    let (others, members) = (Arc::clone(&peers), node.members());
+    let others = Arc::clone(&peers);
+    let members = node.members();
     let following = tokio::spawn(async move { others.follow_members(members).await });
     let removal = Arc::clone(&peers);
     let admission_task = AdmissionTask { node: node.clone(), peers, places, directory };
     let admission_task = Mutex::new(tokio::spawn(async move { admission_task.run(&told).await }));
     let renewing = tokio::spawn(renewal::keep_renewed(config.identity, Vec::new()));
-    let (tasks, dir) =
-        (vec![core_loop, accepting, following, raising, renewing, copying], config.dir);
+    let tasks = vec![core_loop, accepting, following, raising, renewing, copying];
+    let dir = config.dir;
     Ok(Coordinator {
         endpoint,
         node,

@@ -66,7 +66,8 @@ mod tests {
 
     /// Opens a connection. Returns whether it runs on this thread, and a receiver whose drop ends it.
     async fn connect(threads: &Threads) -> (bool, oneshot::Receiver<()>) {
-        let ((tell, told), (mut open, close)) = (oneshot::channel(), oneshot::channel());
+        let (tell, told) = oneshot::channel();
+        let (mut open, close) = oneshot::channel();
         threads.serve(async move {
             tell.send(thread::current().id()).unwrap();
             open.closed().await;

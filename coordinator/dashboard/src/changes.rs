@@ -25,7 +25,8 @@ pub(crate) async fn stream(
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let others = other_dashboards(&site).await;
     Sse::new(stream::iter(0..EVENTS_MAX).then(move |number| {
-        let (site, others) = (Arc::clone(&site), others.clone());
+        let site = Arc::clone(&site);
+        let others = others.clone();
         async move {
             sleep(EVENT_INTERVAL * number.min(1)).await;
             let (applied, trouble) = match site.observer() {

@@ -53,9 +53,12 @@ impl ConcurrentJobs {
         let is_wanted =
             move |other: &Summary| overlap(&own, other) && !running.contains(&other.job);
         all.extend(history.finished_jobs(FINISHED_MAX, is_wanted).await.jobs);
-        let (mut found, mut lives, mut room) = (Vec::new(), lives.into_iter(), BYTES_MAX);
+        let mut found = Vec::new();
+        let mut lives = lives.into_iter();
+        let mut room = BYTES_MAX;
         for (place, other) in all.into_iter().enumerate() {
-            let (stored, live) = (history.locate_job(other.job).await, lives.next().flatten());
+            let stored = history.locate_job(other.job).await;
+            let live = lives.next().flatten();
             let is_read = stored.bytes() <= room && !unasked.contains(&place);
             room -= if is_read { stored.bytes() } else { 0 };
             found.push((other, is_read.then_some((stored, live))));

@@ -99,7 +99,8 @@ pub async fn serve_programs(
     announce: impl FnOnce(String),
 ) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let (address, tickets) = (listener.local_addr()?, Secrets::default());
+    let address = listener.local_addr()?;
+    let tickets = Secrets::default();
     let ticket = tickets.issue(Requester::Operator(String::new()), TICKET_LIFETIME);
     let ticket =
         ticket.ok_or_else(|| io::Error::other("cannot get random bytes from the system"))?;

@@ -189,8 +189,10 @@ mod tests {
     #[tokio::test]
     async fn connection_over_the_limit_replaces_the_oldest() {
         let address = start(Limits { connections_max: 2, ..NO_LIMITS }).await;
-        let (begun, rest) = ("GET / HTTP/1.1\r\n", "Connection: close\r\n\r\n");
-        let (oldest, mut second) = (send(address, begun).await, send(address, begun).await);
+        let begun = "GET / HTTP/1.1\r\n";
+        let rest = "Connection: close\r\n\r\n";
+        let oldest = send(address, begun).await;
+        let mut second = send(address, begun).await;
         let third = send(address, &format!("{begun}{rest}")).await;
         assert!(until_closed(third).await.ends_with("fine"));
         assert_eq!(until_closed(oldest).await, "");

@@ -54,7 +54,8 @@ pub fn breakdown(
         changes.extend([(during.start, cause, 1), (during.end, cause, -1)]);
     }
     for (during, slots) in neighbours.iter().flat_map(|other| &other.busy) {
-        let (cause, slots) = (Cause::OtherJobs, i64::from(*slots));
+        let cause = Cause::OtherJobs;
+        let slots = i64::from(*slots);
         changes.extend([(during.start, cause, slots), (during.end, cause, -slots)]);
     }
     let is_short = mean_attempt_us(run).is_some_and(|us| us < SHORT_ATTEMPT_US);
@@ -62,14 +63,16 @@ pub fn breakdown(
     let worked: u32 = run.workers.values().map(|worker| worker.slots).sum();
     // A cluster that has lost a worker may never have been seen with all its slots.
     let slots = i64::from(run.slots.max(run.worker_losses().next().map_or(1, |_| worked)));
-    let (mut now, mut sums) = (BTreeMap::<Cause, i64>::new(), BTreeMap::<Cause, f64>::new());
+    let mut now = BTreeMap::<Cause, i64>::new();
+    let mut sums = BTreeMap::<Cause, f64>::new();
     let mut since = 0;
     for (at, cause, change) in changes {
         if at > since {
             let mut add = |cause, slots: i64| {
                 *sums.entry(cause).or_default() += slots as f64 * (at - since) as f64;
             };
-            let (mut idle, mut reason) = (slots, Cause::NothingSubmitted);
+            let mut idle = slots;
+            let mut reason = Cause::NothingSubmitted;
             for (&cause, &count) in now.iter().filter(|(_, count)| **count > 0) {
                 if cause <= Cause::LostWorker {
                     add(cause, count);
@@ -260,7 +263,8 @@ impl Cause {
                 let longest =
                     each.map(|(worker, during)| (during.end - during.start, worker)).max();
                 let (us, worker) = longest.unwrap_or_default();
-                let (worker, time) = (run.worker_name(worker), duration(us));
+                let worker = run.worker_name(worker);
+                let time = duration(us);
                 return format!("{worker} took {time} to start its first tasks.");
             }
             Self::ShortTasks => {
@@ -274,7 +278,8 @@ impl Cause {
                 let held = tracks.waits.get(&Phase::Assigned).into_iter().flatten();
                 let Some(longest) = held.max_by_key(|bar| us(bar)) else { return String::new() };
                 let worker = longest.span.stretch.attempt.unwrap_or_default().1;
-                let (worker, title) = (run.worker_name(worker), run.title(longest.span));
+                let worker = run.worker_name(worker);
+                let title = run.title(longest.span);
                 return format!(
                     "The task that waited longest to start is {title}: {} on {worker}.",
                     duration(us(longest))
@@ -307,7 +312,8 @@ impl Cause {
                 let others =
                     if waited.len() > 1 { " Other workers fetched arrays too." } else { "" };
                 let (worker, us) = waited.into_iter().max_by_key(|(_, us)| *us).unwrap_or_default();
-                let (worker, time) = (run.worker_name(worker), duration(us));
+                let worker = run.worker_name(worker);
+                let time = duration(us);
                 return format!(
                     "{worker} spent {time} fetching the arrays that its tasks read.{others} Give \
                      a task only the slice that it reads."
@@ -315,7 +321,8 @@ impl Cause {
             }
             Self::LostWorker => {
                 let (at, worker) = run.worker_losses().next().unwrap_or_default();
-                let (worker, at) = (run.worker_name(worker), duration(at));
+                let worker = run.worker_name(worker);
+                let at = duration(at);
                 return format!(
                     "{worker} was declared lost {at} into the job. Its tasks were interrupted, and the \
                      job had fewer slots. Its log may say why."
@@ -323,7 +330,8 @@ impl Cause {
             }
             Self::Tail => {
                 let Some(longest) = bars().max_by_key(|bar| us(bar)) else { return String::new() };
-                let (title, time) = (run.title(longest.span), duration(us(longest)));
+                let title = run.title(longest.span);
+                let time = duration(us(longest));
                 return format!(
                     "The longest task is {title}, with {time}. Split long tasks, or start them first."
                 );
@@ -366,7 +374,8 @@ mod tests {
     #[test]
     fn time_breakdown_identifies_cores_used_by_another_job() {
         let (mut run, mut other) = (late(), run(details(vec![ran(0, 1, 0..9), ran(1, 2, 0..9)])));
-        (run.summary.started_ms, other.summary.name) = (2000, "sweep".into());
+        run.summary.started_ms = 2000;
+        other.summary.name = "sweep".into();
         let neighbours = [ConcurrentJob::of(&other, &run)];
         let found = percent_of(&run, &neighbours);
         assert_eq!(found, [(Cause::OtherJobs, 70), (Cause::Work, 20), (Cause::Starting, 10)]);
@@ -398,7 +407,8 @@ mod tests {
 
     #[test]
     fn time_breakdown_identifies_waits_for_dependencies() {
-        let (first, mut next) = (ran(0, 1, 0..9), ran(1, 2, 9..10));
+        let first = ran(0, 1, 0..9);
+        let mut next = ran(1, 2, 9..10);
         next.stretch.edges.push(Dependency {
             index: 1,
             on: first.stretch.first(),
@@ -426,7 +436,8 @@ mod tests {
     #[test]
     fn time_breakdown_identifies_waits_for_data_transfer() {
         let late = ran(1, 2, 0..10);
-        let (attempt, what) = (late.stretch.attempt.unwrap().0, Observation::Fetch { us: at(8).0 });
+        let attempt = late.stretch.attempt.unwrap().0;
+        let what = Observation::Fetch { us: at(8).0 };
         let fetch = (at(8), Event::Observed { attempt, what });
         assert_eq!(percent(vec![ran(0, 1, 0..2), late], vec![fetch])[0], (Cause::FetchingData, 70));
     }

@@ -28,7 +28,8 @@ pub struct Edge {
 /// The edges of a run. A task counts once, however often it was tried.
 pub fn edges(run: &Run) -> Vec<Edge> {
     let edge = |from, to, relation| Edge { from, to, tasks: 1, relation, is_handle: false };
-    let (mut edges, mut counted) = (Vec::new(), None);
+    let mut edges = Vec::new();
+    let mut counted = None;
     for Span { stretch, parent, .. } in run.spans_by_task().filter(|span| span.stretch.is_try()) {
         let task = |index| TaskId { batch: stretch.batch, index };
         let first = counted.unwrap_or_else(|| stretch.first()).max(stretch.first());
@@ -57,7 +58,9 @@ mod tests {
 
     #[test]
     fn retry_adds_no_edge_to_the_task_graph() {
-        let (caller, mut range, mut retry) = (ran(9, 1, 0..4), ran(0, 2, 1..2), ran(5, 2, 2..3));
+        let caller = ran(9, 1, 0..4);
+        let mut range = ran(0, 2, 1..2);
+        let mut retry = ran(5, 2, 2..3);
         let on = caller.stretch.first();
         range.stretch.range.end = 8;
         for span in [&mut range, &mut retry] {

@@ -121,7 +121,8 @@ impl History {
         if let Some(failed) = self.finished_jobs(1, has_error).await.jobs.pop() {
             return Some((failed.job, failed.first_error?.task.batch));
         }
-        let (mut job, begun) = (JobId(u64::MAX), Instant::now());
+        let mut job = JobId(u64::MAX);
+        let begun = Instant::now();
         while begun.elapsed() < SEARCH_TIMEOUT {
             job = self.with_journal(move |journal| journal.job_before(job)).await?;
             let stored = self.locate_job(job).await;

@@ -129,7 +129,8 @@ pub(crate) struct Journal {
 
 impl Journal {
     pub(crate) fn new(dir: PathBuf, own: CoordinatorId, retention: Retention) -> Self {
-        let (files, jobs) = (BTreeMap::new(), BTreeMap::new());
+        let files = BTreeMap::new();
+        let jobs = BTreeMap::new();
         Self { dir, own, retention, files, jobs, writing: None, evicted_ms: 0, now_ms: 0 }
     }
 
@@ -143,7 +144,8 @@ impl Journal {
         });
         for file in files {
             // An unreadable file counts as empty.
-            let (path, offset) = (self.path(file), self.files.get(&file).map_or(0, |it| it.bytes));
+            let path = self.path(file);
+            let offset = self.files.get(&file).map_or(0, |it| it.bytes);
             let bytes = fs::metadata(&path).map_or(0, |it| it.len()).saturating_sub(offset);
             self.index(file, &Extent { path, offset, bytes }.read().unwrap_or_default());
         }
@@ -221,7 +223,8 @@ impl Journal {
     }
 
     pub(crate) fn add_details(&mut self, mut details: Details) -> io::Result<()> {
-        let (job, room) = (details.job, JOB_BYTES_MAX.min(self.retention.bytes / 4));
+        let job = details.job;
+        let room = JOB_BYTES_MAX.min(self.retention.bytes / 4);
         let taken = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.bytes);
         if taken(self) >= room || !self.is_within_retention(self.now_ms) {
             return Ok(());
@@ -335,7 +338,8 @@ impl Journal {
     fn index(&mut self, file: FileId, frames: &[u8]) -> &mut FileInfo {
         let listed = self.files.entry(file).or_insert(FileInfo { file, bytes: 0, written_ms: 0 });
         for frame in Frame::read_all(frames) {
-            let (job, bytes) = (self.jobs.entry(frame.job).or_default(), frame.bytes() as u32);
+            let job = self.jobs.entry(frame.job).or_default();
+            let bytes = frame.bytes() as u32;
             job.frames.push(FrameLocation { file, offset: listed.bytes, bytes, kind: frame.kind });
             job.bytes += u64::from(bytes);
             job.apply_frame(&frame);

@@ -91,7 +91,8 @@ impl Bar<'_> {
 pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     let stretch = &span.stretch;
     let end = stretch.finished.map_or(run.end, |at| at.0);
-    let (mut bars, mut at) = (Vec::new(), stretch.submitted.0.min(end));
+    let mut bars = Vec::new();
+    let mut at = stretch.submitted.0.min(end);
     let mut until = |phase, moment: Option<Moment>| {
         let to = moment.map_or(end, |moment| moment.0).clamp(at, end);
         bars.extend((to > at).then_some(Bar { span, phase, during: at..to }));

@@ -72,7 +72,8 @@ impl Run {
         run.spans.reserve(details.iter().map(|details| details.spans.len()).sum());
         let mut terms = BTreeMap::new();
         for details in details {
-            let (term, before) = (details.term, run.spans.len());
+            let term = details.term;
+            let before = run.spans.len();
             run.add(details);
             for Moment(at) in run.spans[before..].iter().filter_map(|span| span.stretch.finished) {
                 terms
@@ -330,7 +331,8 @@ mod tests {
     #[test]
     fn history_of_a_retried_task_has_both_attempts() {
         let mut range = ran(0, 1, 0..2);
-        (range.stretch.range.end, range.stretch.failed) = (100, 2);
+        range.stretch.range.end = 100;
+        range.stretch.failed = 2;
         let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
         let task = |index| TaskId { index, ..run.spans[0].stretch.first() };
         assert_eq!([0, 7, 99, 100].map(|index| run.tries(task(index)).len()), [1, 2, 1, 0]);

@@ -30,7 +30,8 @@ pub fn trace(run: &Run) -> Vec<u8> {
             write(None, Some(Track { uuid, name: run.worker_name(slot.worker), parent: 0 }), None);
             uuid
         });
-        let (uuid, name) = (uuid + 1, format!("slot {}", slot.number));
+        let uuid = uuid + 1;
+        let name = format!("slot {}", slot.number);
         write(None, Some(Track { uuid, name, parent }), None);
         slices.extend(slot.bars.iter().map(|bar| (uuid, bar)));
     }

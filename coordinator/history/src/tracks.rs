@@ -36,7 +36,8 @@ pub struct Tracks<'a> {
 
 impl<'a> Tracks<'a> {
     pub fn of(run: &'a Run) -> Self {
-        let (mut all, mut workers) = (Self::default(), BTreeMap::<_, Vec<_>>::new());
+        let mut all = Self::default();
+        let mut workers = BTreeMap::<_, Vec<_>>::new();
         for bar in run.spans_by_task().flat_map(|span| bars(run, span)) {
             match bar.span.stretch.attempt.filter(|_| bar.phase.occupies_slot()) {
                 Some((_, worker)) => workers.entry(worker).or_default().push(bar),
@@ -63,7 +64,8 @@ impl<'a> Tracks<'a> {
 fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
     let mut tracks: Vec<Vec<Bar<'_>>> = vec![Vec::new(); slots];
     for bar in bars {
-        let (start, stretch) = (bar.during.start, &bar.span.stretch);
+        let start = bar.during.start;
+        let stretch = &bar.span.stretch;
         for _ in 0..(bar.span.slots as usize).clamp(1, slots) {
             // Choose the track that is free first. Among free tracks, prefer the one that this span used last.
             let choices = tracks.iter().enumerate().map(|(place, track)| {

@@ -320,16 +320,21 @@ fn propose_operator_cancel(
             out.push(Action::Propose(Command::Stop { batch: *batch, remaining_failure }));
         }
         AdminRequest::CancelTask(TaskId { batch, index }) if state.batches.contains_key(batch) => {
-            let (batch, range, failed) =
-                (*batch, TaskRange::new(*index, *index + 1), remaining_failure);
+            let batch = *batch;
+            let range = TaskRange::new(*index, *index + 1);
+            let failed = remaining_failure;
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
         AdminRequest::CancelTasks(batch, range) if state.batches.contains_key(batch) => {
-            let (batch, range, failed) = (*batch, *range, remaining_failure);
+            let batch = *batch;
+            let range = *range;
+            let failed = remaining_failure;
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
         AdminRequest::CancelGroup(job, group) => {
-            let (job, group, failed) = (*job, group.clone(), remaining_failure);
+            let job = *job;
+            let group = group.clone();
+            let failed = remaining_failure;
             out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
         }
         AdminRequest::CancelJob(_)

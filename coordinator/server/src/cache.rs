@@ -424,7 +424,8 @@ impl Cache {
         }
         if self.service.is_none() {
             let (requests, receiver) = mpsc::channel();
-            let (config, unpublished) = (self.config.clone(), Arc::clone(&self.unpublished_bytes));
+            let config = self.config.clone();
+            let unpublished = Arc::clone(&self.unpublished_bytes);
             let service = Service::new(config, receiver, self.event_sender.clone(), unpublished);
             let thread = thread::Builder::new().name("allhands-cache".into());
             match thread.spawn(move || service.run()) {
@@ -508,7 +509,8 @@ pub fn query_directory(
 ) -> Result<CacheResponse, OpenError> {
     // Kept open, so that the service shares this handle.
     let _table = Table::open(directory)?;
-    let (bytes_max, namespace_bytes_max) = (u64::MAX, u64::MAX);
+    let bytes_max = u64::MAX;
+    let namespace_bytes_max = u64::MAX;
     let local_store = Some(LocalStore::new(|| None));
     let directory = directory.to_owned();
     let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, local_store });
@@ -520,7 +522,8 @@ pub fn query_directory(
             cache.send(Request::Statistics { owner: None, now_ms, responder })
         }
         CacheRequest::Reduce { selection, limits } => {
-            let (since, responder) = (SegmentId(0), Some(responder));
+            let since = SegmentId(0);
+            let responder = Some(responder);
             cache.send(Request::Reduce {
                 owner: None,
                 selection,

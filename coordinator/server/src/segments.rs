@@ -94,7 +94,8 @@ impl Segments {
         ram_bytes: usize,
         file_bytes: u64,
     ) -> Result<Self, OpenSegmentsError> {
-        let (disk, half) = (Arc::new(RealDisk), ram_bytes / 2);
+        let disk = Arc::new(RealDisk);
+        let half = ram_bytes / 2;
         let segments = Self::open_on(disk, dir, Durability::Process, half, file_bytes)?;
         if let Some(mut state) = segments.lock() {
             state.unwritten = UnwrittenSegments::new(half);
@@ -113,7 +114,8 @@ impl Segments {
         std::fs::create_dir_all(dir)
             .map_err(|source| OpenSegmentsError::Io { dir: dir.to_owned(), source })?;
         let index = Index::scan(&*disk, dir)?;
-        let (cache, unwritten) = (Cache::new(cache_bytes), UnwrittenSegments::new(0));
+        let cache = Cache::new(cache_bytes);
+        let unwritten = UnwrittenSegments::new(0);
         let state = State {
             index,
             cache,

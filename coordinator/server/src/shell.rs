@@ -307,7 +307,8 @@ impl Shell {
                 },
             }
         };
-        let (leadership, mut members) = (log.leadership(), log.members());
+        let leadership = log.leadership();
+        let mut members = log.members();
         self.leadership = *leadership.borrow();
         let current = members.borrow_and_update().clone();
         self.on_members_changed(current);
@@ -445,7 +446,8 @@ impl Shell {
     /// Tells all peers who leads, and takes the lead or steps down.
     fn on_leadership_changed(&mut self) {
         if let Some(leader) = self.leadership.leader {
-            let (term, leader) = (term_of(leader), leader.id);
+            let term = term_of(leader);
+            let leader = leader.id;
             for link in self.links.clients.values() {
                 let _ = link.out.send(ToClient::Leader { term, leader });
             }
@@ -554,7 +556,8 @@ impl Shell {
         entry: allhands_scheduler::Entry,
         extent_of: &dyn Fn(&[u8]) -> Option<Extent>,
     ) -> Result<Vec<Effect>, AppendError> {
-        let (mut effects, protocol) = (Vec::new(), self.state.protocol);
+        let mut effects = Vec::new();
+        let protocol = self.state.protocol;
         self.state.apply(index, entry, &mut effects);
         if self.state.protocol != protocol {
             self.enable_peer_features();

@@ -16,7 +16,8 @@ use super::*;
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 fn bind(authority: &Authority, node: NodeId) -> Endpoint {
     let now = SystemTime::now();
-    let (name, valid) = (certificate_name(CoordinatorId(node)), Validity::days(now, 1));
+    let name = certificate_name(CoordinatorId(node));
+    let valid = Validity::days(now, 1);
     let files = authority.issue(Role::Coordinator, &name, valid, PathBuf::new()).unwrap();
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     Endpoint::bind(Identity::verify(&files, now).unwrap(), address).unwrap()
@@ -44,9 +45,11 @@ async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicU
 #[tokio::test]
 async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_out() {
     let authority = Authority::create(ClusterId([1; 16])).unwrap();
-    let (one, two) = (bind(&authority, 1), bind(&authority, 2));
+    let one = bind(&authority, 1);
+    let two = bind(&authority, 2);
     let place = HostPort::new(&two.local_address().unwrap().to_string()).unwrap();
-    let (permits, links) = (Arc::new(Semaphore::new(1)), Arc::<AtomicUsize>::default());
+    let permits = Arc::new(Semaphore::new(1));
+    let links = Arc::<AtomicUsize>::default();
     tokio::spawn(respond(two, Arc::clone(&permits), Arc::clone(&links)));
     let peers = QuicPeers::new(one, Ipv4Addr::LOCALHOST.into(), BTreeMap::from([(2, place)]));
     let call = |ttl| {

@@ -36,7 +36,8 @@ impl Compactor {
         let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The last requested snapshot and purge, so that each is requested only once.
-        let (mut requested_snapshot, mut purged) = (None, None);
+        let mut requested_snapshot = None;
+        let mut purged = None;
         // A file that cannot be rewritten stays as it is until the next start.
         let mut rewriting = true;
         loop {

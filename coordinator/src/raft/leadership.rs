@@ -43,7 +43,8 @@ fn elected_leader(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
 /// Keeps `leadership` up to date until openraft stops.
 pub(crate) async fn publish_changes(raft: Raft, leadership: watch::Sender<Leadership>) {
     // Not `metrics`: openraft publishes those at each turn of its loop, changed or not.
-    let (mut server, mut data) = (raft.server_metrics(), raft.data_metrics());
+    let mut server = raft.server_metrics();
+    let mut data = raft.data_metrics();
     while raft.metrics().borrow_watched().running_state.is_ok() {
         let (leader, lease) = elected_leader(&raft);
         let rest = lease.filter(|rest| !rest.is_zero());
@@ -63,12 +64,16 @@ pub(crate) async fn publish_changes(raft: Raft, leadership: watch::Sender<Leader
 
 /// Sends heartbeats whenever this node leads, until openraft stops. Heartbeats do not touch the disk, so they would let a leader with a hung disk keep its lease. A leader that cannot commit therefore stops sending them.
 pub(crate) async fn send_heartbeats(raft: Raft) {
-    let (mut awaited, mut since, mut is_silent) = (None, Instant::now(), false);
+    let mut awaited = None;
+    let mut since = Instant::now();
+    let mut is_silent = false;
     while is_silent || raft.trigger().heartbeat().await.is_ok() {
         sleep(Duration::from_millis(HEARTBEAT_MS)).await;
         let next = awaited_commit(&raft);
         if next.is_none() || next != awaited {
-            (awaited, since, is_silent) = (next, Instant::now(), false);
+            awaited = next;
+            since = Instant::now();
+            is_silent = false;
         } else if !is_silent && since.elapsed() > STALL_MAX {
             is_silent = true;
             tracing::warn!(

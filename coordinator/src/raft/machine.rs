@@ -61,7 +61,8 @@ impl Machine {
         snapshots: Snapshots,
         extents: Extents,
     ) -> Self {
-        let (membership, members_sender) = (StoredMembership::default(), watch::Sender::default());
+        let membership = StoredMembership::default();
+        let members_sender = watch::Sender::default();
         Self { core, segments, snapshots, extents, applied: None, membership, members_sender }
     }
 
@@ -189,8 +190,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
         snapshot: SnapshotHandle,
     ) -> io::Result<()> {
         let is_from_leader = !self.snapshots.owns(&snapshot);
-        let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
-        let (stored, extents) = (meta.clone(), self.extents.clone());
+        let segments = self.segments.clone();
+        let snapshots = self.snapshots.clone();
+        let stored = meta.clone();
+        let extents = self.extents.clone();
         let image =
             blocking(move || import(&segments, &snapshots, &extents, &stored, &snapshot)).await?;
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
@@ -233,7 +236,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             io::Error::other("cannot build the same Raft snapshot twice; this is a bug in allhands")
         })?;
         let StagedSnapshot { state, scratch, linked } = staged?;
-        let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
+        let segments = self.segments.clone();
+        let snapshots = self.snapshots.clone();
         let meta = self.meta.clone();
         let snapshot = blocking(move || {
             segments.sync().map_err(io::Error::other)?;

@@ -253,8 +253,10 @@ mod tests {
             bytes
         }
         let leader_id = LeaderId { term: 7, node_id: 2 };
-        let (vote, id) = (Vote { leader_id, committed: true }, LogId { leader_id, index: 9 });
-        let (plain_vote, plain_id) = ((7_u64, 2_u64, true), (7_u64, 2_u64, 9_u64));
+        let vote = Vote { leader_id, committed: true };
+        let id = LogId { leader_id, index: 9 };
+        let plain_vote = (7_u64, 2_u64, true);
+        let plain_id = (7_u64, 2_u64, 9_u64);
         let candidacy = Candidacy { vote, last_log_id: Some(id), is_transfer: true };
         assert_eq!(bytes(candidacy), bytes((plain_vote, Some(plain_id), true)));
         let response = VoteResponse::<TypeConfig>::new(vote, Some(id), false);

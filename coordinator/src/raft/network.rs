@@ -122,7 +122,8 @@ impl<T: PeerTransport> Peer<T> {
         ttl: Duration,
     ) -> impl Future<Output = Result<PeerReply, PeerError>> + Send + use<T> {
         let request = PeerRequest { cluster: self.cluster, from: self.from, to: self.target, call };
-        let (transport, target) = (Arc::clone(&self.transport), self.target);
+        let transport = Arc::clone(&self.transport);
+        let target = self.target;
         async move {
             match tokio::time::timeout(ttl, transport.call(target, class, request, bulk, ttl)).await
             {

@@ -162,7 +162,8 @@ impl Receiver {
         let transfer = active_transfer(&mut current)?;
         let heads = self.heads(transfer).await?;
         let handle = SnapshotHandle { dir: transfer.scratch.clone() };
-        let (segments, read) = (self.segments.clone(), handle.clone());
+        let segments = self.segments.clone();
+        let read = handle.clone();
         let checked = blocking(move || {
             let missing = segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)?;
             Ok((missing.is_empty(), read.read()?.meta))

@@ -31,7 +31,8 @@ impl ReplicatedLog for Node {
     }
 
     fn coordinators(&self) -> Vec<CoordinatorView> {
-        let (progress, followers) = (self.progress(), self.followers());
+        let progress = self.progress();
+        let followers = self.followers();
         let view = |(id, member): (&NodeId, &Member)| {
             let follower = followers.get(id).filter(|_| *id != self.id());
             let addresses: Vec<_> = member.addresses.iter().map(ToString::to_string).collect();

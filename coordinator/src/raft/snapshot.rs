@@ -81,7 +81,8 @@ impl Snapshots {
         published.sort();
         let next =
             published.iter().map(|((_, sequence), _)| sequence + 1).max().unwrap_or_default();
-        let (mut newest, mut previous_index) = (None, None);
+        let mut newest = None;
+        let mut previous_index = None;
         while let Some(((_, sequence), dir)) = published.pop() {
             let handle = SnapshotHandle { dir };
             match handle.read() {

@@ -104,7 +104,8 @@ async fn a_restart_from_a_snapshot_brings_back_state_and_segments() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_brings_back_no_segment_that_was_discarded() {
     let mut cluster = Cluster::start_with(1, SHORT_LOG).await;
-    let (kept, gone) = (cluster.write("+kept").await, cluster.write("+gone").await);
+    let kept = cluster.write("+kept").await;
+    let gone = cluster.write("+gone").await;
     let discarded = cluster.write(format!("-{gone}")).await;
     for _ in 0..70 {
         cluster.write("filler").await;

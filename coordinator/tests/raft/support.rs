@@ -67,7 +67,8 @@ impl Book {
         let Some(line) = proposal else { return };
         match line.split_first() {
             Some((b'+', _)) => {
-                let (id, text) = (SegmentId(index), line.slice(1..));
+                let id = SegmentId(index);
+                let text = line.slice(1..);
                 match extent.and_then(|extent| extent.part(&line, &text)) {
                     Some(extent) => segments.adopt(SegmentHead::of(id, &text), extent).unwrap(),
                     None => segments.append(id, &text).unwrap(),

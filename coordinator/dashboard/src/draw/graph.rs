@@ -112,7 +112,8 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
 }
 
 fn draw_node(node: &Node, lines: &[String], place: &NodeLabel) -> Markup {
-    let (x, top) = (place.x.unwrap_or_default(), place.y.unwrap_or_default() - place.height / 2.0);
+    let x = place.x.unwrap_or_default();
+    let top = place.y.unwrap_or_default() - place.height / 2.0;
     let card = |shift: f64| {
         html! {
             rect x=(x - place.width / 2.0 + shift) y=(top + shift) width=(place.width) height=(place.height) rx="6" {}

@@ -73,7 +73,8 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
     let phases = all().map(|shape| shape.first.phase).filter(|phase| *phase != Phase::Running);
     let functions =
         all().filter_map(|shape| shape.function(run)).map(|name| (Colour::of(run, name), name));
-    let (ticks, losses) = (ticks(window), run.worker_losses().collect::<Vec<_>>());
+    let ticks = ticks(window);
+    let losses = run.worker_losses().collect::<Vec<_>>();
     html! {
         div.timeline data-zoom={ "/jobs/" (run.summary.job) "/timeline" } data-from=(window.start) data-to=(window.end) {
             svg.axis {
@@ -113,7 +114,8 @@ impl Shape<'_, '_> {
     }
 
     fn draw(&self, run: &Run, x: &str, width: u64, is_track: bool) -> Markup {
-        let (Bar { span, phase, .. }, us) = (self.first, self.during.end - self.during.start);
+        let Bar { span, phase, .. } = self.first;
+        let us = self.during.end - self.during.start;
         let (who, what) = match self.is_single_bar {
             true => (run.title(span), self.first.text(run)),
             false if is_track => (format!("{} tasks", count(self.tasks)), phase.text().into()),
@@ -159,7 +161,8 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
         bars.iter().filter(|bar| bar.during.end > window.start && bar.during.start < window.end)
     {
         let during = bar.during.start.max(window.start)..bar.during.end.min(window.end);
-        let (tasks, failed) = (bar.span.stretch.range.len().into(), bar.span.stretch.failed.into());
+        let tasks = bar.span.stretch.range.len().into();
+        let failed = bar.span.stretch.failed.into();
         let busy = during.end - during.start;
         let is_narrow = |during: &Range<u64>| during.end - during.start < narrow;
         let last = shapes.iter_mut().rfind(|shape| shape.first.phase == bar.phase).filter(|last| {
@@ -173,8 +176,9 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
                 last.during.end = last.during.end.max(during.end);
                 last.busy += busy;
                 *last.functions.entry(bar.span.function).or_default() += busy;
-                (last.tasks, last.failed, last.is_single_bar) =
-                    (last.tasks + tasks, last.failed + failed, false);
+                last.tasks = last.tasks + tasks;
+                last.failed = last.failed + failed;
+                last.is_single_bar = false;
             }
             None => {
                 let functions = BTreeMap::from([(bar.span.function, busy)]);

@@ -62,7 +62,8 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         })
         .collect();
     if let Some(Some(last)) = nodes.last_mut().filter(|_| job.functions.len() > FUNCTIONS_MAX) {
-        (last.title, last.text) = ("other functions".into(), String::new());
+        last.title = "other functions".into();
+        last.text = String::new();
     }
     let place = |name: &String| functions.iter().position(|(other, _)| other == name);
     let places: Vec<_> =
@@ -87,7 +88,8 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         });
     }
     nodes.extend(opened.iter().map(|span| {
-        let (title, link) = (run.title(span), task_link(job.job, span.stretch.first()));
+        let title = run.title(span);
+        let link = task_link(job.job, span.stretch.first());
         Some(Node {
             title,
             text: state(span),

@@ -39,7 +39,8 @@ pub(super) fn tab<Q: DeserializeOwned + Send + 'static>(
 }
 
 pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Page {
-    let (job, counts) = (&run.summary, run.summary.counts);
+    let job = &run.summary;
+    let counts = run.summary.counts;
     let path = format!("/jobs/{}", job.job);
     let others = [
         (counts.failed, "failed"),

@@ -44,7 +44,8 @@ pub(super) async fn page(
 }
 
 fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Markup {
-    let (job, tracks) = (&run.summary, Tracks::of(run));
+    let job = &run.summary;
+    let tracks = Tracks::of(run);
     let rows = track_rows(run, &tracks);
     // For calls that the program has not sent yet, only the total is known, not the function.
     let total_of = |tasks| {

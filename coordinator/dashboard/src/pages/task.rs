@@ -52,7 +52,8 @@ pub(super) async fn page(
 }
 
 fn details(run: &Run, task: TaskId) -> Markup {
-    let (job, tries) = (run.summary.job, run.tries(task));
+    let job = run.summary.job;
+    let tries = run.tries(task);
     let Some(last) = tries.last() else { return html! {} };
     let link = |task| html! { a href=(task_link(job, task)) { (run.task_title(task)) } };
     let rows = tries[tries.len().saturating_sub(LISTED_MAX)..].iter().map(|span| {

@@ -80,7 +80,8 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
 }
 
 fn zoom_buttons(run: &Run, window: &Range<u64>, params: &Params) -> Markup {
-    let (start, width) = (window.start, window.end - window.start);
+    let start = window.start;
+    let width = window.end - window.start;
     let moves = [
         ("Earlier", "[", start.saturating_sub(width / 2), width),
         ("Later", "]", start + width / 2, width),
@@ -158,7 +159,8 @@ impl<'a> Tree<'a> {
     }
 
     fn children(&self, span: &Span) -> impl Iterator<Item = &'a Span> {
-        let (first, end) = (span.stretch.first(), span.stretch.range.end);
+        let first = span.stretch.first();
+        let end = span.stretch.range.end;
         let theirs = self.calls.range(Some(first)..Some(TaskId { index: end, ..first }));
         theirs.flat_map(|(_, spans)| spans).copied()
     }

@@ -77,7 +77,8 @@ fn expired_jobs_are_not_restored_by_log_replay() {
 #[test]
 fn coordinator_with_little_space_for_job_history_copies_only_the_newest_jobs() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut large, mut small) = (open(dir.path(), 1, 16_000), open(dir.path(), 2, 2000));
+    let mut large = open(dir.path(), 1, 16_000);
+    let mut small = open(dir.path(), 2, 2000);
     for job in 0..1000 {
         large.add_summary(&summary(job, NOW_MS)).unwrap();
         large.advance(NOW_MS + job);

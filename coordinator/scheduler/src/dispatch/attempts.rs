@@ -289,9 +289,12 @@ impl AttemptHandler<'_> {
         if attempt.hold == hold && attempt.need.cpus == slots {
             return;
         }
-        let (occupied_before, before) = (attempt.occupies_slots(), attempt.held_resources());
-        (attempt.hold, attempt.need.cpus) = (hold, slots);
-        let (occupies_now, after) = (attempt.occupies_slots(), attempt.held_resources());
+        let occupied_before = attempt.occupies_slots();
+        let before = attempt.held_resources();
+        attempt.hold = hold;
+        attempt.need.cpus = slots;
+        let occupies_now = attempt.occupies_slots();
+        let after = attempt.held_resources();
         let Attempt { batch, job, worker, width, .. } = **attempt;
         let long_ranges_delta = attempt.long_range_count().cast_signed()
             * (i32::from(occupies_now) - i32::from(occupied_before));

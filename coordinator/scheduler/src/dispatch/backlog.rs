@@ -636,7 +636,8 @@ fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
 
 /// The queue position of a batch without attempts.
 fn initial_position(batch: &Batch, class: ClassId) -> QueuePosition {
-    let (priority, sequence) = (batch.spec.policy.priority, batch.sequence);
+    let priority = batch.spec.policy.priority;
+    let sequence = batch.sequence;
     let depth = Reverse(batch.depth());
     QueuePosition {
         priority,

@@ -405,7 +405,8 @@ impl Dispatcher {
                 let jobs = state.jobs.iter().filter(|(_, job_state)| job_state.session == session);
                 for (job, _) in jobs {
                     let failed = cancelled("the task's group was cancelled".into());
-                    let (job, group) = (*job, group.clone());
+                    let job = *job;
+                    let group = group.clone();
                     out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
                 }
                 return;

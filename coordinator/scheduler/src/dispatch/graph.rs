@@ -405,7 +405,8 @@ impl TaskHandler<'_> {
             let task = TaskId { batch: id, index: *index };
             let needs: SortedSet<&(TaskId, DependencyKind)> =
                 named.iter().filter(|(_, need)| need.waits()).collect();
-            let (mut waits, mut failure) = (0, None);
+            let mut waits = 0;
+            let mut failure = None;
             for (on, need) in needs {
                 match self.graph.check_dependency(self.state, task, *on, *need) {
                     DependencyState::Met => {}
@@ -523,8 +524,8 @@ impl TaskHandler<'_> {
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
         let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
-        let (new, is_in_cycle) =
-            (blocked.is_none(), blocked.is_some_and(|blocked| blocked.is_in_cycle));
+        let new = blocked.is_none();
+        let is_in_cycle = blocked.is_some_and(|blocked| blocked.is_in_cycle);
         if new {
             self.graph.blocked.insert(task, BlockedTask { on, is_in_cycle });
         }

@@ -209,8 +209,8 @@ impl Health {
 
     /// Starts tracking the function of a batch, unless its job already has [`FUNCTIONS_MAX`] tracked functions.
     pub(super) fn track(&mut self, batch: &Batch) -> Option<&mut FunctionHealth> {
-        let (functions, label) =
-            (&mut self.jobs.entry(batch.job).or_default().functions, batch.spec.label());
+        let functions = &mut self.jobs.entry(batch.job).or_default().functions;
+        let label = batch.spec.label();
         if functions.len() < FUNCTIONS_MAX && !functions.contains_key(label) {
             functions.insert(label.into(), FunctionHealth::default());
         }
@@ -243,7 +243,8 @@ impl AttemptHandler<'_> {
         errors: u32,
     ) {
         let Some(function) = self.health.get_mut(batch) else { return };
-        let (mut values, mut struck) = (0, Vec::new());
+        let mut values = 0;
+        let mut struck = Vec::new();
         for range in succeeded {
             values += range.len();
             let tried =
@@ -280,7 +281,8 @@ impl AttemptHandler<'_> {
         streak.failed_tasks += u64::from(tasks);
         streak.last_error = (error, Some(task));
         if attempt >= streak.next_wave_start {
-            (streak.waves, streak.next_wave_start) = (streak.waves + 1, self.attempts.next_id());
+            streak.waves = streak.waves + 1;
+            streak.next_wave_start = self.attempts.next_id();
             streak.next_probe_at = self.now + streak.pause();
             self.timers.set(streak.next_probe_at, Timer::Wake);
         }
@@ -310,7 +312,8 @@ impl AttemptHandler<'_> {
     /// Makes the worker wait for its next probe, and tells the program, once for each worker.
     fn announce_exclusion(&mut self, batch: &Batch, attempt: AttemptId, worker: WorkerId) {
         self.note_probe(batch, worker, Probe::Next);
-        let (label, name) = (batch.spec.label(), self.state.worker_name(worker));
+        let label = batch.spec.label();
+        let name = self.state.worker_name(worker);
         let Some(JobHealth { functions, announced }) = self.health.jobs.get_mut(&batch.job) else {
             return;
         };

@@ -85,7 +85,8 @@ impl Dispatcher {
         let (worker, within, is_new) =
             self.placer(now, state).apply_filters(candidate, first, within)?;
         let worker = self.affinities.pin(now, state, &mut self.workers, candidate, worker)?;
-        let (Candidate { class, batch, .. }, placer) = (candidate, self.placer(now, state));
+        let Candidate { class, batch, .. } = candidate;
+        let placer = self.placer(now, state);
         let assignment = placer.assignment(class, batch, worker).ok_or(Wait(None))?;
 
         let probe = is_new.then(|| placer.probe(candidate, assignment.worker, within)).flatten();
@@ -105,7 +106,8 @@ impl Placer<'_> {
         first: WorkerId,
         within: TaskRange,
     ) -> Result<(WorkerId, TaskRange, bool), Wait> {
-        let (crowd, memory) = (self.crowd_filter(candidate), self.memory_filter(candidate));
+        let crowd = self.crowd_filter(candidate);
+        let memory = self.memory_filter(candidate);
         let mut soonest = None;
         for (tasks, tried) in self.split_by_tries(candidate, within) {
             let filters: [&dyn Filter; _] = match tried {

@@ -288,10 +288,12 @@ impl TaskHandler<'_> {
             return Vec::new();
         };
         let Some(active) = self.backlog.get_mut(&id) else { return Vec::new() };
-        let (step, mut steps) = (batch.spec.cache_step(), Vec::new());
+        let step = batch.spec.cache_step();
+        let mut steps = Vec::new();
         // A delayed task must not make other tasks wait.
         let is_shared = batch.spec.policy.delay_ms.is_none();
-        let (mut free, mut foreign_waiters) = (RangeSet::new(), Vec::new());
+        let mut free = RangeSet::new();
+        let mut foreign_waiters = Vec::new();
         for (index, key) in (range.start..range.end).zip(keys) {
             if hits.contains(index) || batch.has_ended(index) {
                 continue;

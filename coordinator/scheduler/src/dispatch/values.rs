@@ -182,7 +182,8 @@ impl LargeValues {
     }
 
     pub(super) const fn timer_fired(&mut self) {
-        (self.is_due, self.has_timer) = (true, false);
+        self.is_due = true;
+        self.has_timer = false;
     }
 
     /// Ends a step: responds to readers, and asks replicas for the values that must be stored.

@@ -157,7 +157,8 @@ impl Worker {
 
     /// The occupied slots, in thousandths of the worker's total.
     pub(super) fn load(&self) -> u32 {
-        let (held, total) = (u64::from(self.held.cpus), u64::from(self.total.cpus.max(1)));
+        let held = u64::from(self.held.cpus);
+        let total = u64::from(self.total.cpus.max(1));
         u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
     }
 
@@ -319,8 +320,8 @@ impl Workers {
     /// The boot ids of a worker's daemon before `boot`, and whether `boot` differs from the last one.
     fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
-        let (mut earlier_boots, has_restarted) =
-            (worker.earlier_boots.clone(), worker.boot != boot);
+        let mut earlier_boots = worker.earlier_boots.clone();
+        let has_restarted = worker.boot != boot;
         if has_restarted {
             if earlier_boots.len() == EARLIER_BOOTS_MAX {
                 earlier_boots.remove(0);
@@ -390,7 +391,9 @@ impl Workers {
     /// Changes a worker, and updates the slot counts and its entries in the classes.
     fn update(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
-        let (was, old, slots) = (worker.is_usable(), worker.load(), worker.total.cpus);
+        let was = worker.is_usable();
+        let old = worker.load();
+        let slots = worker.total.cpus;
         self.idle_slots -= worker.idle_slots();
         change(worker);
         self.idle_slots += worker.idle_slots();

@@ -90,8 +90,9 @@ impl State {
         self.next_job.0 += 1;
         session_state.replies.insert(request, job);
         let owner = session_state.owner.clone();
-        let (specs, equal_calls, detached) =
-            (Vec::new(), BTreeMap::new(), detached.map(Detached::new));
+        let specs = Vec::new();
+        let equal_calls = BTreeMap::new();
+        let detached = detached.map(Detached::new);
         let cancelled = None;
         let opened =
             Job { session, request, owner, name, program, specs, equal_calls, detached, cancelled };
@@ -215,7 +216,8 @@ impl State {
         dependencies: &[Dependency],
         out: &mut Vec<Effect>,
     ) {
-        let (at, segment) = (self.at, self.next_segment);
+        let at = self.at;
+        let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let Some(end) = first.checked_add(tasks).filter(|_| tasks > 0) else { return };
         if batch_state.tasks != first || batch_state.sealed || batch_state.stopped().is_some() {
@@ -244,7 +246,8 @@ impl State {
             return;
         }
         batch_state.sealed = true;
-        let (stopped, over) = (batch_state.stopped().is_some(), batch_state.is_over());
+        let stopped = batch_state.stopped().is_some();
+        let over = batch_state.is_over();
         out.push(Effect::Sealed { batch });
         if over && !stopped {
             self.end_batch(batch, out);

@@ -145,7 +145,10 @@ impl TryCounts {
     /// Records a successful round, and resets the counts of failures.
     pub(super) const fn end_round(&mut self) {
         self.rounds = self.rounds.saturating_add(self.tries() + 1);
-        (self.failures, self.deaths, self.losses, self.suspect) = (0, 0, 0, false);
+        self.failures = 0;
+        self.deaths = 0;
+        self.losses = 0;
+        self.suspect = false;
     }
 }
 

@@ -28,7 +28,8 @@ pub struct Detached {
 
 impl Detached {
     pub(super) fn new(retention_ms: u64) -> Self {
-        let (ended_at, blobs) = (ClusterTime(0), JobBlobs::default());
+        let ended_at = ClusterTime(0);
+        let blobs = JobBlobs::default();
         Self { retention_ms, open_batches: 0, ended_at, was_attached: false, blobs }
     }
 
@@ -135,7 +136,8 @@ impl State {
             ));
         }
         if let Some(job_state) = self.jobs.get_mut(&job) {
-            (job_state.session, job_state.request) = (session, request);
+            job_state.session = session;
+            job_state.request = request;
             if let Some(detached) = &mut job_state.detached {
                 detached.was_attached = true;
             }

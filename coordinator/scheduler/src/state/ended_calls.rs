@@ -49,7 +49,9 @@ pub(super) struct ShrunkCall {
 
 impl Default for EndedCalls {
     fn default() -> Self {
-        let (unshrunk, shrunk, unpinned) = (VecDeque::new(), BTreeMap::new(), VecDeque::new());
+        let unshrunk = VecDeque::new();
+        let shrunk = BTreeMap::new();
+        let unpinned = VecDeque::new();
         Self { unshrunk_max: UNSHRUNK_CALLS_MAX, unshrunk, shrunk, unpinned }
     }
 }
@@ -72,7 +74,8 @@ impl EndedCalls {
     /// Where the value of a shrunk call is.
     pub(super) fn outcome_of(&self, batch: &BatchId) -> Option<OutcomeSegment> {
         let ShrunkCall { segment, bytes, .. } = *self.get_pinned(batch)?;
-        let (tasks, attempt) = (TaskRange::new(0, 1), AttemptId::default());
+        let tasks = TaskRange::new(0, 1);
+        let attempt = AttemptId::default();
         Some(OutcomeSegment { segment, first: 0, tasks, attempt, bytes, last: true })
     }
 

@@ -72,7 +72,8 @@ impl State {
         else {
             return;
         };
-        let (spec, job) = (batch_state.spec.clone(), batch_state.job);
+        let spec = batch_state.spec.clone();
+        let job = batch_state.job;
         let Some(how) = &spec.policy.equal_calls else { return };
         let Ok(segment) = Segment::parse(arguments) else { return };
         for index in range.start..range.end {

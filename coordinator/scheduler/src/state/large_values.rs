@@ -284,7 +284,8 @@ impl State {
 
     /// Stores a resident value, which then needs no replica.
     pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
-        let (task, segment) = (value.id.task, self.next_segment);
+        let task = value.id.task;
+        let segment = self.next_segment;
         if let Some(large) = self.values.as_mut().and_then(|values| values.by_task.get_mut(&task))
             && matches!(large.place, ValueLocation::Resident(resident) if resident.id == value.id)
             && let Some(bytes) = value.bytes()

@@ -240,7 +240,8 @@ impl State {
         }
         let tasks = TaskRange::new(0, batch_state.tasks);
         let done = batch_state.progress().is_some_and(|progress| progress.has_no_reader);
-        let (job, at) = (batch_state.job, self.at);
+        let job = batch_state.job;
+        let at = self.at;
         if let Some(job_state) = self.jobs.get_mut(&job) {
             job_state.adjust_open_batches(false);
             job_state.restart_retention(at);

@@ -71,7 +71,8 @@ impl State {
             held.filter(|held| self.batches.get(held).is_some_and(Batch::is_done))
         };
         // For each batch, the number of pins that come from within the set.
-        let (mut pins, mut open) = (BTreeMap::from([(batch, 0u32)]), alloc::vec![batch]);
+        let mut pins = BTreeMap::from([(batch, 0u32)]);
+        let mut open = alloc::vec![batch];
         while let Some(next) = open.pop() {
             for held in holds(&next) {
                 *pins.entry(held).or_insert_with(|| {

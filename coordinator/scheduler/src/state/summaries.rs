@@ -117,7 +117,8 @@ impl State {
         for (tag, rows) in outcomes.runs() {
             for part in accepted.intersection(TaskRange::new(first + rows.start, first + rows.end))
             {
-                let (task, row) = (TaskId { batch, index: part.start }, part.start - first);
+                let task = TaskId { batch, index: part.start };
+                let row = part.start - first;
                 let is_cancelled =
                     tag == ERROR && matches!(cause(outcomes, row), Some(Cause::Cancelled { .. }));
                 for counts in [&mut summary.counts, &mut *of_function] {
@@ -147,14 +148,15 @@ impl State {
         else {
             return;
         };
-        let (tasks, cause) = (u64::from(cancelled_count(batch_state)), stop.failure.cause.clone());
+        let tasks = u64::from(cancelled_count(batch_state));
+        let cause = stop.failure.cause.clone();
         if matches!(cause, Cause::Cancelled { .. }) {
             return self.update_counts(batch, |counts| counts.cancelled += tasks);
         }
         self.update_counts(batch, |counts| counts.failed += tasks);
         if let Some((summary, function)) = self.summary_mut(batch) {
-            let (task, call) =
-                (TaskId { batch, index: first.start }, &summary.functions[function].0);
+            let task = TaskId { batch, index: first.start };
+            let call = &summary.functions[function].0;
             let error =
                 || Error { task, call: call.clone(), cause: truncate_text(&cause.to_string()) };
             summary.first_error.get_or_insert_with(error);
@@ -176,7 +178,8 @@ impl State {
         let batch = self.batches.get(&batch)?;
         let (summary, changed_ms) = self.summaries.jobs.get_mut(&batch.job)?;
         *changed_ms = now_ms;
-        let (functions, label) = (&mut summary.functions, batch.spec.label());
+        let functions = &mut summary.functions;
+        let label = batch.spec.label();
         let place = functions.iter().position(|(other, _)| other == label).unwrap_or_else(|| {
             if functions.len() <= FUNCTIONS_MAX {
                 let name = if functions.len() < FUNCTIONS_MAX { label } else { "other functions" };

@@ -159,7 +159,8 @@ pub(super) fn with_last_use(bytes: &[u8], hour: u32) -> Vec<u8> {
 
 /// Decodes a result; `None` if the check fails.
 pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(Head, Outcome<'a>)> {
-    let (head, outcome) = (decode_head(bytes)?, decode_outcome(bytes)?);
+    let head = decode_head(bytes)?;
+    let outcome = decode_outcome(bytes)?;
     (bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES] == checksum(key, bytes, &[]))
         .then_some((head, outcome))
 }

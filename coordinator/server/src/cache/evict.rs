@@ -37,7 +37,8 @@ pub(super) fn make_room(
         let bytes = most / 100 * EVICTION_TARGET_PERCENT;
         CacheLimits { bytes: Some(bytes), ..CacheLimits::default() }
     };
-    let (mut all, mut gone) = (spaces.values().sum::<u64>(), Vec::new());
+    let mut all = spaces.values().sum::<u64>();
+    let mut gone = Vec::new();
     let most = config.namespace_bytes_max;
     for (space, bytes) in spaces.into_iter().filter(|(_, bytes)| *bytes > most) {
         let theirs = |id| {

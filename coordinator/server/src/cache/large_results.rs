@@ -77,8 +77,9 @@ impl LargeResults {
         self.pending().insert(key, result.clone());
         if self.writer.is_none() {
             let (jobs, receiver) = mpsc::channel::<Import>();
-            let (table, config, pending) =
-                (Arc::clone(table), config.clone(), Arc::clone(&self.pending));
+            let table = Arc::clone(table);
+            let config = config.clone();
+            let pending = Arc::clone(&self.pending);
             let work = move || {
                 if let Err(error) = table.remove_orphan_files() {
                     tracing::debug!(target: LOG_TARGET, %error, "cannot clean up leftover files in the result cache");

@@ -46,7 +46,8 @@ pub struct CacheHit {
 impl Lookup {
     /// Looks up results of `owner` in `directory`. Their blobs go to the store `local_store`.
     pub fn new(directory: PathBuf, owner: &str, local_store: LocalStore) -> Self {
-        let (owner, unwritten_hits) = (Owner::from_name(owner), Mutex::default());
+        let owner = Owner::from_name(owner);
+        let unwritten_hits = Mutex::default();
         Self {
             directory,
             owner,
@@ -65,14 +66,16 @@ impl Lookup {
     /// Looks up a result. One that was just computed may not be written yet.
     pub fn find(&self, caching: &Caching, key: &CacheKey) -> Option<CacheHit> {
         let table = self.table();
-        let (key, now_ms) = (self.owner.table_key(key), wall_clock_ms());
+        let key = self.owner.table_key(key);
+        let now_ms = wall_clock_ms();
         if self.last_flush_hour.swap(hour_of(now_ms), Ordering::Relaxed) != hour_of(now_ms) {
             self.flush_hits();
         }
         if self.local_store.unwritten.has(&key) {
             return None;
         }
-        let (reader, mut buffer) = (table.as_ref().ok()?.read().ok()?, Vec::new());
+        let reader = table.as_ref().ok()?.read().ok()?;
+        let mut buffer = Vec::new();
         let (head, outcome) = reader
             .get(&key, &mut buffer)
             .filter(|(head, _)| is_young_enough(caching, head, now_ms))?;

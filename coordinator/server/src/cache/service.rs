@@ -100,7 +100,8 @@ pub(super) fn respond_without_hits(
     range: TaskRange,
     events: &UnboundedSender<ServiceEvent>,
 ) {
-    let (keys, found) = (vec![None; range.len() as usize], HitsBuilder::default());
+    let keys = vec![None; range.len() as usize];
+    let found = HitsBuilder::default();
     _ = events.send(ServiceEvent::LookedUp(found.finish(batch, range, keys)));
 }
 
@@ -412,8 +413,12 @@ impl Service {
         let pending = self.large_results.pending();
         let whose = Owner::from_name(owner);
         let mut keys = vec![None; range.len() as usize];
-        let (mut found, mut used, mut buffer) = (HitsBuilder::default(), Vec::new(), Vec::new());
-        let (mut hits, mut misses, mut saved_us) = (0, 0, 0);
+        let mut found = HitsBuilder::default();
+        let mut used = Vec::new();
+        let mut buffer = Vec::new();
+        let mut hits = 0;
+        let mut misses = 0;
+        let mut saved_us = 0;
         for (index, key) in arguments.iter().flat_map(keys_of) {
             if found.bytes >= HIT_BYTES_MAX {
                 keys.truncate((index - range.start) as usize);
@@ -485,12 +490,14 @@ impl Service {
         count.used_ms = count.used_ms.max(at_ms);
         let codec = outcomes.segment.codec();
         let head = Head { at_ms, function, last_used_hour: hour_of(at_ms), task_us };
-        let (whose, mut needed) = (Owner::from_name(owner), Vec::new());
+        let whose = Owner::from_name(owner);
+        let mut needed = Vec::new();
         let mut strings = [&[][..]; ARITY_MAX];
         for (index, key) in keys_of(arguments) {
             let row = index - outcomes.first + outcomes.rows.start;
             let Some((tag, arity)) = outcomes.segment.row(row, &mut strings) else { continue };
-            let (value, names) = (strings[0], if arity == 2 { strings[1] } else { &[] });
+            let value = strings[0];
+            let names = if arity == 2 { strings[1] } else { &[] };
             let outcome = Outcome { tag, codec, value, names };
             // Cache only values, and none that refer to data that only their program has.
             let Some(needs) = outcome.blobs() else { continue };
@@ -598,7 +605,8 @@ impl Service {
     }
 
     fn flush(&mut self) {
-        (self.oldest_result_at, self.oldest_statistics_at) = (None, None);
+        self.oldest_result_at = None;
+        self.oldest_statistics_at = None;
         if self.buffered.is_empty() {
             return;
         }
@@ -626,7 +634,8 @@ impl Service {
             |key: &CacheKey| reader.as_ref().map_or(true, |reader| reader.head(key).is_some());
         let mut results = std::mem::take(&mut self.buffered.results);
         results.retain(|key, _| is_there(key));
-        (self.buffered, self.buffered_bytes) = (Changes { results, ..Changes::default() }, 0);
+        self.buffered = Changes { results, ..Changes::default() };
+        self.buffered_bytes = 0;
     }
 
     fn clear_buffer(&mut self) {

@@ -12,11 +12,13 @@ pub(super) fn summarize(
     functions: impl Iterator<Item = CachedFunction>,
     now_ms: u64,
 ) -> CacheResponse {
-    let (mut listed, mut spaces) = (Vec::new(), BTreeMap::new());
+    let mut listed = Vec::new();
+    let mut spaces = BTreeMap::new();
     for function in functions {
         let CachedFunction { owner, namespace, .. } = &function;
         let space = spaces.entry((owner.clone(), namespace.clone())).or_insert_with(|| {
-            let (owner, namespace) = (owner.clone(), namespace.clone());
+            let owner = owner.clone();
+            let namespace = namespace.clone();
             CachedNamespace { owner, namespace, ..CachedNamespace::default() }
         });
         space.results += function.results;
@@ -33,7 +35,8 @@ pub(super) fn summarize(
     let mut namespaces: Vec<CachedNamespace> = spaces.into_values().collect();
     listed.sort_by_key(|function| Reverse(function.bytes));
     namespaces.sort_by_key(|space| Reverse(space.bytes));
-    let (more, more_namespaces) = (truncate(&mut listed), truncate(&mut namespaces));
+    let more = truncate(&mut listed);
+    let more_namespaces = truncate(&mut namespaces);
     CacheResponse::Functions { functions: listed, more, namespaces, more_namespaces, now_ms }
 }
 

@@ -327,7 +327,8 @@ impl Table {
         changes: &Changes,
         names: &BTreeMap<u64, CachedFunction>,
     ) -> Result<Vec<BlobId>, heed::Error> {
-        let (mut counts, mut needs) = (changes.counts.clone(), RefCountDeltas::new());
+        let mut counts = changes.counts.clone();
+        let mut needs = RefCountDeltas::new();
         // Write in key order: neighbours share a page.
         let mut results: Vec<_> = changes.results.iter().collect();
         results.sort_unstable_by_key(|(key, _)| **key);
@@ -478,7 +479,8 @@ impl Table {
         now_ms: u64,
         between: &mut dyn FnMut(),
     ) -> Result<Removal, heed::Error> {
-        let (mut hours, mut from) = (UsageByHour::default(), Bound::Unbounded);
+        let mut hours = UsageByHour::default();
+        let mut from = Bound::Unbounded;
         loop {
             let mut seen = 0;
             let last = self.scan(from, |_, head, bytes| {
@@ -493,9 +495,11 @@ impl Table {
             between();
         }
         let mut plan = hours.plan(limits, now_ms);
-        let (mut from, mut gone) = (Bound::Unbounded, Removal::default());
+        let mut from = Bound::Unbounded;
+        let mut gone = Removal::default();
         loop {
-            let (mut evicted, mut seen) = (Vec::new(), 0);
+            let mut evicted = Vec::new();
+            let mut seen = 0;
             let last = self.scan(from, |key, head, bytes| {
                 if is_selected(head.function) && !plan.keeps(&head, bytes) {
                     evicted.push(key);
@@ -540,7 +544,9 @@ impl Table {
             return Ok(Removal::default());
         }
         let mut txn = self.write_txn()?;
-        let (mut counts, mut needs, mut results) = (BTreeMap::new(), RefCountDeltas::new(), 0);
+        let mut counts = BTreeMap::new();
+        let mut needs = RefCountDeltas::new();
+        let mut results = 0;
         for key in keys {
             self.subtract(&mut txn, &mut counts, &mut needs, key)?;
             results += u64::from(self.results.delete(&mut txn, &key.0)?);

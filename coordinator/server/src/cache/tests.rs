@@ -65,8 +65,11 @@ fn rows(builder: &mut SegmentBuilder) -> Rows {
 fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms: u64) {
     let mut builder = SegmentBuilder::new(1);
     numbers.iter().for_each(|n| builder.push(DONE, [&vec![*n as u8; bytes][..]].into_iter()));
-    let (arguments, outcomes) = (arguments(numbers), rows(&mut builder));
-    let (owner, caching, task_us) = (owner.to_owned(), caching("f"), 1000);
+    let arguments = arguments(numbers);
+    let outcomes = rows(&mut builder);
+    let owner = owner.to_owned();
+    let caching = caching("f");
+    let task_us = 1000;
     let held = cache.hold_blobs(&outcomes);
     cache.send(Request::Publish {
         extent: None,
@@ -90,8 +93,10 @@ fn look_up(
     caching: Caching,
     now_ms: u64,
 ) -> Vec<(u32, u8)> {
-    let (batch, range) = (BATCH, TaskRange::new(10, 10 + numbers.len() as u32));
-    let (arguments, owner) = (vec![arguments(numbers)], owner.to_owned());
+    let batch = BATCH;
+    let range = TaskRange::new(10, 10 + numbers.len() as u32);
+    let arguments = vec![arguments(numbers)];
+    let owner = owner.to_owned();
     cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
     let response = next(cache);
     assert_eq!((response.batch, response.range), (batch, range));
@@ -158,11 +163,14 @@ fn large_lookup_is_answered_in_parts() {
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     let numbers: Vec<u32> = (0..10).collect();
     publish(&mut cache, "ann", &numbers, 300 << 10, 0);
-    let (mut range, mut found) = (TaskRange::new(10, 20), Vec::new());
+    let mut range = TaskRange::new(10, 20);
+    let mut found = Vec::new();
     while !range.is_empty() {
         let rest = numbers[(range.start - 10) as usize..].to_vec();
         let arguments = vec![Rows { first: range.start, ..arguments(&rest) }];
-        let (batch, owner, caching) = (BATCH, "ann".to_owned(), caching("f"));
+        let batch = BATCH;
+        let owner = "ann".to_owned();
+        let caching = caching("f");
         cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
         let response = next(&mut cache);
         assert_eq!(response.range, TaskRange::new(range.start, response.rest.start));
@@ -180,7 +188,9 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     publish(&mut cache, "ann", &[1, 2], 1, 0);
     // Of four tasks the first and the third have ended.
     let arguments = [(1, 11), (2, 13)].map(|(n, first)| Rows { first, ..arguments(&[n]) }).to_vec();
-    let (batch, range, owner) = (BATCH, TaskRange::new(10, 14), "ann".to_owned());
+    let batch = BATCH;
+    let range = TaskRange::new(10, 14);
+    let owner = "ann".to_owned();
     let caching = caching("f");
     cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
     let response = next(&mut cache);
@@ -202,8 +212,10 @@ fn only_successful_results_are_cached() {
     let mut builder = SegmentBuilder::new(1);
     builder.push(FAILED, [&b"err"[..]].into_iter());
     builder.push(DONE, [&b"value"[..], b"names arrays"].into_iter());
-    let (arguments, outcomes) = (arguments(&[1, 2]), rows(&mut builder));
-    let (owner, caching_of) = ("ann".to_owned(), caching("f"));
+    let arguments = arguments(&[1, 2]);
+    let outcomes = rows(&mut builder);
+    let owner = "ann".to_owned();
+    let caching_of = caching("f");
     cache.send(Request::Publish {
         extent: None,
         arguments,
@@ -232,7 +244,8 @@ fn large(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
 /// What workers are told to keep, and what not any more.
 fn needed(cache: &mut Cache) -> (Vec<u8>, Vec<u8>) {
     functions(cache);
-    let (mut all, mut none) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut none = Vec::new();
     while let Ok(response) = cache.events.try_recv() {
         if let ServiceEvent::BlobsChanged { blobs, released } = response {
             all.extend(blobs.iter().map(|blob| blob.id.0[0]));
@@ -250,8 +263,11 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
         let (_, strings) = large(blob, 300 << 20);
         let mut builder = SegmentBuilder::new(1);
         builder.push(STORED, strings.iter().map(Vec::as_slice));
-        let (arguments, outcomes) = (arguments(&[key]), rows(&mut builder));
-        let (held, owner, caching) = (Vec::new(), "ann".to_owned(), caching("f"));
+        let arguments = arguments(&[key]);
+        let outcomes = rows(&mut builder);
+        let held = Vec::new();
+        let owner = "ann".to_owned();
+        let caching = caching("f");
         let task_us = 0;
         cache.send(Request::Publish {
             extent: None,
@@ -273,8 +289,10 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     // In place of the first; then there is too much, and the second goes.
     assert_eq!(publish(&mut cache, 1, 2, 2 * HOUR), (vec![2], vec![]));
     assert_eq!(publish(&mut cache, 3, 3, 3 * HOUR), (vec![3], vec![1]));
-    let (batch, range) = (BATCH, TaskRange::new(10, 13));
-    let (arguments, owner) = (vec![arguments(&[1, 2, 3])], "ann".to_owned());
+    let batch = BATCH;
+    let range = TaskRange::new(10, 13);
+    let arguments = vec![arguments(&[1, 2, 3])];
+    let owner = "ann".to_owned();
     let caching = caching("f");
     cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
     let response = next(&mut cache);
@@ -327,7 +345,8 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
             responder: Some(responder),
         }
     };
-    let (namespace, function) = (String::new(), "f".to_owned());
+    let namespace = String::new();
+    let function = "f".to_owned();
     let one = CacheSelection::Call {
         namespace: namespace.clone(),
         function: function.clone(),
@@ -353,8 +372,10 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
 fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
     let mut builder = SegmentBuilder::new(1);
     builder.push(tag, strings.iter().copied());
-    let (arguments, outcomes) = (arguments(&[number]), rows(&mut builder));
-    let (owner, caching) = ("ann".to_owned(), Caching { refresh: true, ..caching("f") });
+    let arguments = arguments(&[number]);
+    let outcomes = rows(&mut builder);
+    let owner = "ann".to_owned();
+    let caching = Caching { refresh: true, ..caching("f") };
     let pending_refresh = cache.note_refresh(&arguments, &owner, &caching);
     cache.send(Request::Publish {
         extent: None,
@@ -459,8 +480,10 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
         let told = told.clone();
         Responder::new(move |response| told.send(response).unwrap())
     };
-    let (selection, limits, since, now_ms) =
-        (CacheSelection::All, CacheLimits::NONE, SegmentId(0), 0);
+    let selection = CacheSelection::All;
+    let limits = CacheLimits::NONE;
+    let since = SegmentId(0);
+    let now_ms = 0;
     cache.send(Request::Reduce {
         owner: None,
         selection,
@@ -469,7 +492,8 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
         since,
         responder: Some(responder()),
     });
-    let (owner, keys) = ("ann".to_owned(), vec![key(1)]);
+    let owner = "ann".to_owned();
+    let keys = vec![key(1)];
     cache.send(Request::Find { owner, keys, now_ms, responder: responder() });
     drop(gate);
     assert!(matches!(tells.recv().unwrap(), CacheResponse::Found(_)));
@@ -501,7 +525,9 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
     assert_eq!((listed, more, namespaces.len()), (FUNCTIONS_SHOWN_MAX, 51, 1));
     let all = &namespaces[0];
     assert_eq!((all.functions, all.results, all.misses), (FUNCTIONS + 1, 2, FUNCTIONS));
-    let (selection, limits, since) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0));
+    let selection = CacheSelection::All;
+    let limits = CacheLimits::NONE;
+    let since = SegmentId(0);
     let clear = |responder| Request::Reduce {
         owner: None,
         selection,
@@ -551,7 +577,8 @@ fn copy(source: &mut Cache, to: &mut Cache, from: Bound<CacheKey>) {
 fn coordinator_copies_the_result_cache_from_another_coordinator_in_pages() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let open = |place: usize| Cache::new(config(dirs[place].path(), u64::MAX));
-    let (mut one, mut other) = (open(0), open(1));
+    let mut one = open(0);
+    let mut other = open(1);
     let numbers: Vec<u32> = (0..10).collect();
     publish(&mut one, "ann", &numbers, 300 << 10, 100);
     // This one came through the log since.
@@ -560,7 +587,8 @@ fn coordinator_copies_the_result_cache_from_another_coordinator_in_pages() {
         cache.send(Request::CatchUp { missed: false });
         lacks(cache)
     };
-    let (mut next, mut pages) = (ask(&mut other), 0);
+    let mut next = ask(&mut other);
+    let mut pages = 0;
     assert_eq!(next, Some(Bound::Unbounded));
     while let Some(from) = next {
         copy(&mut one, &mut other, from);

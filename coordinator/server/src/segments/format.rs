@@ -110,7 +110,9 @@ pub(super) fn header(salt: Salt, offset: u64, head: &SegmentHead) -> [u8; HEADER
 }
 
 pub(super) fn parse_header(salt: Salt, offset: u64, bytes: &[u8]) -> Option<SegmentHead> {
-    let (mut length, mut id, mut digest) = ([0; 4], [0; 8], [0; 32]);
+    let mut length = [0; 4];
+    let mut id = [0; 8];
+    let mut digest = [0; 32];
     length.copy_from_slice(bytes.get(4..8)?);
     id.copy_from_slice(bytes.get(8..16)?);
     digest.copy_from_slice(bytes.get(16..CHECKED_BYTES)?);

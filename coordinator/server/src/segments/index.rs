@@ -162,7 +162,8 @@ impl Index {
             let Some(found) = scan(disk, dir, number)? else {
                 continue;
             };
-            let (salt, length) = (found.salt, found.length);
+            let salt = found.salt;
+            let length = found.length;
             let file = Arc::new(BufferedFile::new(found.file));
             // The previous process may have died before it synced the file.
             let entry = SegmentFile {

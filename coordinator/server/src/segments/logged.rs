@@ -31,7 +31,8 @@ pub(super) struct LoggedSegment {
 impl LoggedSegment {
     /// The bytes, checked.
     pub(super) fn read(&self) -> Result<Bytes, ReadError> {
-        let (id, path) = (self.head.id, self.extent.file.path.clone());
+        let id = self.head.id;
+        let path = self.extent.file.path.clone();
         match self.extent.read(self.head.length as usize) {
             Ok(bytes) if self.head.matches(&bytes) => Ok(bytes.into()),
             Ok(_) => Err(ReadError::Mismatch { id, path, offset: self.extent.offset }),

@@ -42,7 +42,8 @@ impl LinkedFiles {
         let mut places: Vec<_> = self.segments.iter().map(place).collect::<Result<_, _>>()?;
         let mut linked = BTreeSet::new();
         for LoggedSegment { head, extent } in self.logged {
-            let (file, path) = (format::LOG_FILE_BIT | extent.file.number, &extent.file.path);
+            let file = format::LOG_FILE_BIT | extent.file.number;
+            let path = &extent.file.path;
             if linked.insert(file) {
                 std::fs::hard_link(path, format::file_path(&self.dir, file))
                     .map_err(|source| ReadError::Io { id: head.id, path: path.clone(), source })?;
@@ -87,7 +88,8 @@ impl Segments {
     pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<LinkedFiles, MaintainError> {
         let mut state = self.lock_for_write()?;
         state.logged.note_snapshot();
-        let (mut segments, mut logged) = (Vec::with_capacity(ids.len()), Vec::new());
+        let mut segments = Vec::with_capacity(ids.len());
+        let mut logged = Vec::new();
         let mut files = BTreeMap::new();
         for id in ids {
             if let Some(segment) = state.logged.get(*id) {
@@ -190,7 +192,8 @@ impl Segments {
     fn compact_log_files(&self) -> Result<(), MaintainError> {
         let stranded = self.lock_for_write()?.logged.compaction_candidates(self.shared.file_bytes);
         for segment in stranded {
-            let (bytes, mut state) = (segment.read()?, self.lock_for_write()?);
+            let bytes = segment.read()?;
+            let mut state = self.lock_for_write()?;
             if state.logged.get(segment.head.id).is_some() {
                 self.write_copy(&mut state, segment.head, &bytes)?;
                 state.logged.remove(segment.head.id);

@@ -430,7 +430,8 @@ fn adopt(segments: &Segments, log: &TempDir, id: u64, bytes: usize) -> Bytes {
 #[test]
 fn adopted_segment_is_copied_only_if_it_alone_keeps_a_file_after_a_snapshot() {
     let [dir, log, snapshot] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let (segments, ids) = (small(&dir), [1, 2].map(SegmentId));
+    let segments = small(&dir);
+    let ids = [1, 2].map(SegmentId);
     let contents = [adopt(&segments, &log, 1, 10_000), adopt(&segments, &log, 2, 3 << 20)];
     assert!(!segments.needs_compaction());
     let places = segments.link_into(snapshot.path(), &ids).unwrap().finish().unwrap();

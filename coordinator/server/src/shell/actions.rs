@@ -215,7 +215,8 @@ impl Shell {
                         "put large values into files, and return their paths",
                     ),
                 };
-                let (worker, attempt) = (Some(worker), Some(attempt));
+                let worker = Some(worker);
+                let attempt = Some(attempt);
                 let failed = Failed { cause, worker, attempt, tries: 1 };
                 let fail = Command::Fail { batch, range, failed };
                 // This command is small, so it cannot be refused for its size.

@@ -78,8 +78,11 @@ impl Shell {
         // The client's message is not validated yet.
         let Some(end) = first.checked_add(tasks) else { return };
         let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first };
-        let (batch, range) = (*batch, TaskRange::new(first, end));
-        let (owner, now_ms, client) = (owner.to_owned(), wall_clock_ms(), client.clone());
+        let batch = *batch;
+        let range = TaskRange::new(first, end);
+        let owner = owner.to_owned();
+        let now_ms = wall_clock_ms();
+        let client = client.clone();
         if all_hits.load(Ordering::Relaxed) {
             self.cache.expected_hits.insert((batch, first));
         }
@@ -117,7 +120,8 @@ impl Shell {
     fn start_lookup(&mut self, batch: BatchId, range: TaskRange) {
         let Some((owner, caching)) = self.cache_settings_of(batch) else {
             // The batch is gone, but the dispatcher expects a response.
-            let (keys, hits) = (vec![None; range.len() as usize], RangeSet::new());
+            let keys = vec![None; range.len() as usize];
+            let hits = RangeSet::new();
             return self.events.push(Event::CacheResponse { batch, range, keys, hits });
         };
         let batch_state = self.state.batches.get(&batch);
@@ -127,7 +131,8 @@ impl Shell {
             let tasks = argument.tasks.intersection(range);
             self.read_rows(argument.segment, argument.tasks.start, tasks)
         });
-        let (arguments, now_ms) = (arguments.collect(), wall_clock_ms());
+        let arguments = arguments.collect();
+        let now_ms = wall_clock_ms();
         self.cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
     }
 
@@ -237,7 +242,8 @@ impl Shell {
             }
         };
         let needs = self.cache.hold_blobs(&outcome);
-        let (segment, row) = (&outcome.segment, outcome.rows.start);
+        let segment = &outcome.segment;
+        let row = outcome.rows.start;
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings).unwrap_or_default();
         // Do not share a failure with tasks that have retries left, or a timeout with tasks that have a longer one.
@@ -276,7 +282,8 @@ impl Shell {
 
     /// Ends `task` with its first argument as its value.
     pub(crate) fn finish_with_argument(&mut self, task: TaskId, is_cached: bool) {
-        let (batch, range) = (task.batch, TaskRange::new(task.index, task.index + 1));
+        let batch = task.batch;
+        let range = TaskRange::new(task.index, task.index + 1);
         let read = || {
             let (segment, rows) = self.argument_rows(batch, range).pop()?;
             let arguments = Segment::parse(self.segments.read(segment).ok()?).ok()?;
@@ -393,7 +400,8 @@ impl Shell {
         asked: u64,
         since: SegmentId,
     ) {
-        let (now_ms, responder) = (wall_clock_ms(), self.cache.pending_reductions.remove(&asked));
+        let now_ms = wall_clock_ms();
+        let responder = self.cache.pending_reductions.remove(&asked);
         self.cache.send(Request::Reduce { owner, selection, limits, now_ms, since, responder });
     }
 

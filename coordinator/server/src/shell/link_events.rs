@@ -103,8 +103,11 @@ impl Shell {
             link.attach = Some(message);
             return self.attach_client(id);
         }
-        let (session, term, owner) = (link.session, link.term, link.owner.clone());
-        let (out, all_hits) = (link.out.clone(), Arc::clone(&link.all_hits));
+        let session = link.session;
+        let term = link.term;
+        let owner = link.owner.clone();
+        let out = link.out.clone();
+        let all_hits = Arc::clone(&link.all_hits);
         if term.is_some() {
             self.peek_cache(&owner, &message, &out, all_hits);
         }

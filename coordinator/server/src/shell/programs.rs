@@ -273,7 +273,8 @@ impl Shell {
         }
         match (&upload.assembly, piece) {
             (None, Piece::Manifest) => {
-                let (dir, length) = (store.dir().to_owned(), upload.program.bytes);
+                let dir = store.dir().to_owned();
+                let length = upload.program.bytes;
                 self.programs.start(id, move || {
                     let result = Assembly::begin(&dir, id, &bytes, length);
                     WorkDone::ManifestCompared { id, result }
@@ -352,7 +353,8 @@ impl Shell {
     /// Continues after a manifest was compared with the stored programs.
     fn handle_manifest_compared(&mut self, id: ProgramId, result: Result<Assembly, AssemblyError>) {
         let Some(upload) = self.programs.uploads.get(&id) else { return };
-        let (from, is_connected) = (upload.from, self.links.clients.contains_key(&upload.from));
+        let from = upload.from;
+        let is_connected = self.links.clients.contains_key(&upload.from);
         if !is_connected {
             return self.fall_back_on_client(id);
         }
@@ -406,7 +408,8 @@ impl Shell {
         let (Some(store), Some(others)) = (&self.programs.store, &self.programs.others) else {
             return self.fall_back_on_client(id);
         };
-        let (others, dir) = (Arc::clone(others), store.dir().to_owned());
+        let others = Arc::clone(others);
+        let dir = store.dir().to_owned();
         self.programs.busy.insert(id);
         self.programs.work.spawn(async move {
             let result = others.fetch(id, dir, from).await;

@@ -164,7 +164,8 @@ impl Proposals {
 
     /// Takes as many commands as fit into one entry.
     pub(crate) fn take(&mut self, at: ClusterTime) -> Option<Entry> {
-        let (mut commands, mut bytes) = (Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut bytes = 0;
         while let Some((_, more)) = self.waiting.front() {
             let full = bytes + more > ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES
                 || commands.len() >= ENTRY_COMMANDS_MAX;
@@ -177,7 +178,8 @@ impl Proposals {
             commands.push(command);
         }
         if self.waiting.is_empty() {
-            (self.is_awaited, self.due) = (false, None);
+            self.is_awaited = false;
+            self.due = None;
             // Free the capacity that a burst has left.
             self.waiting.shrink_to(ENTRY_COMMANDS_MAX / 4);
         }
@@ -296,7 +298,8 @@ mod tests {
         let entry = Entry { at: ClusterTime(9), commands };
         let bytes = encode(entry.clone()).unwrap();
         let again = decode(bytes.clone()).unwrap();
-        let (mut sent, mut got) = (entry, again);
+        let mut sent = entry;
+        let mut got = again;
         assert_eq!(bulk::gather(&mut sent), bulk::gather(&mut got));
         assert_eq!((got.at, got.commands.len()), (ClusterTime(9), 2));
         assert!(matches!(decode(bytes.slice(..3)), Err(EntryError::Truncated(3))));

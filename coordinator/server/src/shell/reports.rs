@@ -113,7 +113,8 @@ impl Shell {
             };
             let is_away = job.detached.is_none() && !self.links.sessions.contains_key(&job.session);
             let straggler_ms = stragglers.as_ref().and_then(|all| all.get(&summary.job).copied());
-            let (exit, straggler_ms) = (is_away.then_some(Exit::Lost), straggler_ms.unwrap_or(0));
+            let exit = is_away.then_some(Exit::Lost);
+            let straggler_ms = straggler_ms.unwrap_or(0);
             summary.report = Report { total, exit, used: Vec::new(), straggler_ms };
         }
     }

@@ -42,7 +42,8 @@ impl Shell {
             return None;
         }
         let own = self.dialable_address(worker)?;
-        let (registered, dispatcher) = (&self.links.registered, self.dispatcher.as_ref()?);
+        let registered = &self.links.registered;
+        let dispatcher = self.dispatcher.as_ref()?;
         let others = registered.range(worker..).skip(1).chain(registered.range(..worker));
         let mut able = others.filter_map(|(id, link)| {
             let link = self.links.workers.get(link)?;

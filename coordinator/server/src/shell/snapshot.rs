@@ -76,7 +76,8 @@ mod tests {
     fn snapshots_do_not_block_the_raft_thread() {
         let runtime = Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
-            let (mut from, mut to) = (rig(), rig());
+            let mut from = rig();
+            let mut to = rig();
             from.shell.state.applied = LogIndex(7);
             let before = from.shell.state.clone();
             let image = beside_raft(from.shell.snapshot()).await.continue_value().unwrap();

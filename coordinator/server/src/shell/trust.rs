@@ -187,7 +187,8 @@ impl Shell {
 
     /// Handles a request to trade a token for a certificate.
     pub(crate) fn join(&mut self, request: &JoinRequest, responder: oneshot::Sender<JoinReply>) {
-        let (id, at) = (request.token(), now());
+        let id = request.token();
+        let at = now();
         let standing = self.standing_token(request, at);
         let (change, reply) = match self.certify(request, standing.as_ref(), at) {
             Ok(certified) => certified,
@@ -267,8 +268,8 @@ impl Shell {
         if let Some(role) = self.connected_identities().get(&name) {
             return Err(JoinRefusal::Trust(TrustError::NameTaken { name, role: *role }));
         }
-        let (chain_pem, authority_pem) =
-            (certified.chain_pem, credentials.identity.authority_pem().to_vec());
+        let chain_pem = certified.chain_pem;
+        let authority_pem = credentials.identity.authority_pem().to_vec();
         Ok((change, JoinReply::Certified { chain_pem, authority_pem }))
     }
 
@@ -321,13 +322,15 @@ impl Shell {
         let mut all: BTreeMap<&String, IdentityView> = BTreeMap::new();
         for (name, role) in self.connected_identities() {
             let one = all.entry(name).or_insert_with(|| view(name));
-            (one.role, one.is_connected) = (Some(role), true);
+            one.role = Some(role);
+            one.is_connected = true;
         }
         for (name, issued) in
             trust.identities.iter().filter(|(_, issued)| issued.expires_at > now())
         {
             let one = all.entry(name).or_insert_with(|| view(name));
-            (one.role, one.issued) = (Some(issued.role), Some(issued.clone()));
+            one.role = Some(issued.role);
+            one.issued = Some(issued.clone());
         }
         for name in trust.revoked.iter().filter(|(_, good)| good.is_none()).map(|(name, _)| name) {
             all.entry(name).or_insert_with(|| view(name)).is_revoked = true;

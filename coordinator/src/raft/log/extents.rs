@@ -87,7 +87,8 @@ impl Extents {
         id: LogId,
         is_written: watch::Receiver<bool>,
     ) {
-        let (chunk, mut known) = (log.stat().open_chunk, lock(&self.state));
+        let chunk = log.stat().open_chunk;
+        let mut known = lock(&self.state);
         if let Some(file) = known.open.clone().filter(|open| open.number == chunk.chunk_id.offset())
         {
             let extent = Extent { file, offset: chunk.size + PROPOSAL_OFFSET };

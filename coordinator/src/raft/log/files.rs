@@ -52,7 +52,8 @@ impl Files {
         let (deferred, failure) = Default::default();
         let shared = Arc::new(Shared { content, deferred, failure });
         // Unbounded, because Raft's thread must not block. Only a few appends are in flight until one is synced.
-        let ((queue, writes), theirs) = (mpsc::channel(), Arc::clone(&shared));
+        let (queue, writes) = mpsc::channel();
+        let theirs = Arc::clone(&shared);
         let work = move || writes.into_iter().for_each(|write| theirs.write_deferred(write));
         let thread = thread::Builder::new().name("allhands-log".into()).spawn(work)?;
         Ok(Self { shared, thread: Some((queue, thread)) })
@@ -162,7 +163,8 @@ mod tests {
     #[tokio::test]
     async fn stalled_write_delays_later_reads_and_writes_without_blocking_their_thread() {
         let dir = tempfile::tempdir().unwrap();
-        let (files, (sender, written)) = (open(&dir), mpsc::channel());
+        let files = open(&dir);
+        let (sender, written) = mpsc::channel();
         let write = |number| {
             let sender = sender.clone();
             files.write(1, move |_| sender.send(number).map_err(io::Error::other)).unwrap();
@@ -179,7 +181,8 @@ mod tests {
     #[tokio::test]
     async fn failed_deferred_write_fails_all_later_reads_and_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let (files, (sender, written)) = (open(&dir), mpsc::channel());
+        let files = open(&dir);
+        let (sender, written) = mpsc::channel();
         let end = stall(&files);
         files.write(1, move |_| sender.send(()).map_err(io::Error::other)).unwrap();
         end.send(Err(io::ErrorKind::StorageFull.into())).unwrap();

@@ -64,7 +64,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let ((first, end), reader) = (bounds(&range), &*self);
+        let (first, end) = bounds(&range);
+        let reader = &*self;
         // Applied in order, so a part is read only when the part before it has been taken.
         let parts = stream::try_unfold(first, move |start| async move {
             let part = if start < end { reader.read_batch(start, end).await? } else { Vec::new() };

@@ -192,7 +192,8 @@ impl Decode for Body {
         let mut given = [0; BODY_HEAD_BYTES];
         r.read_exact(&mut given)?;
         let mut head = ByteReader(&given);
-        let (kind, length) = (head.u8()?, head.u32()?);
+        let kind = head.u8()?;
+        let length = head.u32()?;
         if given != body_head(kind, length) {
             return Err(invalid("a log entry's header does not match its checksum".to_owned()));
         }

@@ -62,7 +62,8 @@ impl Sizes {
 
     fn range(&self, start: u64, end: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> + '_ {
         let slot = |index: u64| (index.clamp(self.first, self.next()) - self.first) as usize;
-        let (from, to) = (slot(start), slot(end).max(slot(start)));
+        let from = slot(start);
+        let to = slot(end).max(slot(start));
         self.bytes
             .range(from..to)
             .enumerate()

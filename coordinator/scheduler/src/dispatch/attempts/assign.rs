@@ -67,8 +67,8 @@ impl AttemptHandler<'_> {
             return;
         };
         let learned_cost = self.backlog.learned_cost(self.state, batch);
-        let (cost, wanted) =
-            (self.backlog.cost(self.state, id, batch), slots / self.config.ranges_max);
+        let cost = self.backlog.cost(self.state, id, batch);
+        let wanted = slots / self.config.ranges_max;
         let width =
             self.workers.get(&worker).map_or(1, |it| spread::width(batch, cost, it, wanted));
         let maps_blobs = self.blobs.needs.contains(id);
@@ -154,12 +154,10 @@ impl AttemptHandler<'_> {
     /// Sends the range of an attempt, preceded by the batch's shared part if the worker lacks it.
     fn send_run(&mut self, attempt: AttemptId, range: TaskRange) {
         let Some(attempt_state) = self.attempts.get(&attempt) else { return };
-        let (id, to, threads, chained) = (
-            attempt_state.batch,
-            attempt_state.worker,
-            attempt_state.threads,
-            attempt_state.chained,
-        );
+        let id = attempt_state.batch;
+        let to = attempt_state.worker;
+        let threads = attempt_state.threads;
+        let chained = attempt_state.chained;
         let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
         else {
             return;
@@ -305,7 +303,8 @@ fn input_outcomes<'a>(
 
 /// The index at which `range` must end so that its input outcomes stay within [`INPUT_BYTES_MAX`].
 fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32 {
-    let (mut bytes, mut large) = (0, SortedSet::new());
+    let mut bytes = 0;
+    let mut large = SortedSet::new();
     for index in range.start..range.end {
         for of in input_outcomes(state, batch, TaskRange::new(index, index + 1)) {
             // Only large outcomes are worth deduplicating.

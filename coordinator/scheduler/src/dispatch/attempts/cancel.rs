@@ -124,7 +124,8 @@ impl AttemptHandler<'_> {
         let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
             let Some(attempt_state) = self.attempts.get(&attempt) else { continue };
-            let (worker, open) = (attempt_state.worker, attempt_state.open.clone());
+            let worker = attempt_state.worker;
+            let open = attempt_state.open.clone();
             if attempt_state.sent_in_message == UNSENT {
                 open.iter().for_each(|range| self.withdraw(attempt, range, false));
             } else if attempt_state.tasks_on_worker().next().is_some() {

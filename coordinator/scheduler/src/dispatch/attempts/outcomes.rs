@@ -78,7 +78,8 @@ impl AttemptHandler<'_> {
         let (segment, non_retryable) = strip_non_retryable_tags(range, segment);
         let segment = with_corrected_tries(batch_state, range, &segment).unwrap_or(segment);
         self.records.note_outcomes(batch_state, TaskId { batch, index: range.start }, &segment);
-        let (mut failed, mut rounds) = (0, 0);
+        let mut failed = 0;
+        let mut rounds = 0;
         for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
             *(if tag == RUN_AGAIN { &mut rounds } else { &mut failed }) += rows.len();
         }

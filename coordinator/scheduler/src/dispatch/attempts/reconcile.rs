@@ -178,8 +178,8 @@ impl AttemptHandler<'_> {
             };
             let Some(job) = self.state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
-            let (need, class) =
-                (occupied_resources(policy, &total), self.workers.class_of(job, policy));
+            let need = occupied_resources(policy, &total);
+            let class = self.workers.class_of(job, policy);
             let has_room = self
                 .workers
                 .get(&worker)
@@ -205,7 +205,8 @@ impl AttemptHandler<'_> {
                 free.iter().for_each(|part| active.mark_assigned(part));
                 free
             };
-            let (open, unreported) = (take(&held.open), take(&held.unacknowledged));
+            let open = take(&held.open);
+            let unreported = take(&held.unacknowledged);
             if open.is_empty() && unreported.is_empty() {
                 continue;
             }
@@ -257,7 +258,8 @@ impl AttemptHandler<'_> {
             if must_retract {
                 // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
                 // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
-                let (attempt, tasks) = (held.attempt, ALL_TASKS);
+                let attempt = held.attempt;
+                let tasks = ALL_TASKS;
                 self.workers.order(worker, Order::Retract { attempt, tasks });
             }
             self.update_hold(held.attempt);

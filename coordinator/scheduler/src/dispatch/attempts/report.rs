@@ -78,8 +78,9 @@ impl AttemptHandler<'_> {
             attempt_state.worker == worker && attempt_state.batch == batch
         };
         let mine = self.attempts.get(&attempt).filter(is_mine);
-        let (is_known_attempt, mut newly_ended, mut duplicates) =
-            (mine.is_some(), RangeSet::new(), RangeSet::new());
+        let is_known_attempt = mine.is_some();
+        let mut newly_ended = RangeSet::new();
+        let mut duplicates = RangeSet::new();
         if let Some(mine) = mine {
             let here = mine.open.intersection(range).chain(mine.unreported.intersection(range));
             here.for_each(|part| newly_ended.insert(part));
@@ -393,7 +394,8 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Some(job) = self.state.job_of(batch) else { return };
-        let (program, need) = (&job.program, &batch.spec.policy.resources);
+        let program = &job.program;
+        let need = &batch.spec.policy.resources;
         self.workers.note_refusal(self.now, origin.worker, program.id, cause.clone());
         if self.workers.any_can_run(need, program) {
             self.task_handler().return_to_pending(origin.batch, range);
@@ -480,7 +482,8 @@ impl AttemptHandler<'_> {
     pub(in crate::dispatch) fn on_charge_applied(&mut self, batch: BatchId, index: u32) {
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
         let not_before = batch_state.try_counts(index).not_before;
-        let (one, time) = (TaskRange::new(index, index + 1), self.timers.cluster_time(self.now));
+        let one = TaskRange::new(index, index + 1);
+        let time = self.timers.cluster_time(self.now);
         let at = self.timers.instant_of(not_before);
         let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
         if !active.awaiting_commit.contains(index) || batch_state.has_ended(index) {

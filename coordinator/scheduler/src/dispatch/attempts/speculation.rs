@@ -103,8 +103,10 @@ impl Dispatcher {
             return;
         }
         self.usages.mark_warned(job);
-        let (name, call) = (state.worker_name(worker), truncate_name(call));
-        let (age_s, peers_s) = (age_ms / 1000, peers_us as f64 / 1e6);
+        let name = state.worker_name(worker);
+        let call = truncate_name(call);
+        let age_s = age_ms / 1000;
+        let peers_s = peers_us as f64 / 1e6;
         let text = format!(
             "the job waits only for slow calls: {call} has run for {age_s} s on worker {name}, where \
              others took {peers_s:.1} s. `allhands stack {job}` shows what it does. If the machine is \

@@ -133,8 +133,8 @@ impl TaskHandler<'_> {
             active.running_ranges.saturating_sub(1)
         };
         let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };
-        let (call, cap) =
-            (call_of(batch), batch.spec.policy.concurrency_limit(self.workers.slots()));
+        let call = call_of(batch);
+        let cap = batch.spec.policy.concurrency_limit(self.workers.slots());
         let capped =
             self.backlog.capped_calls.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(id) };

@@ -39,7 +39,8 @@ impl Dispatcher {
         for (batch, tasks) in batches().filter(|(batch, _)| cap(batch).is_some()) {
             *used.entry((batch.job, batch.call)).or_default() += tasks.running;
         }
-        let (mut demand, mut parts) = (Demand::default(), 0);
+        let mut demand = Demand::default();
+        let mut parts = 0;
         for (batch, tasks) in batches().filter(|(_, tasks)| tasks.waiting > 0) {
             let need = &batch.spec.policy.resources;
             let class =

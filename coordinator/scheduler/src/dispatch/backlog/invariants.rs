@@ -80,7 +80,8 @@ impl Backlog {
 
     /// Checks the range counts of batches and jobs against the attempts.
     pub(in crate::dispatch) fn check_ranges(&self, attempts: &Attempts) -> Result<(), Violation> {
-        let (mut ranges, mut jobs) = (SortedMap::new(), SortedMap::new());
+        let mut ranges = SortedMap::new();
+        let mut jobs = SortedMap::new();
         for attempt in attempts.all().values().filter(|attempt| attempt.occupies_slots()) {
             *ranges.entry(attempt.batch).or_insert(0) += 1;
             *jobs.entry(attempt.job).or_insert(0) += attempt.width;

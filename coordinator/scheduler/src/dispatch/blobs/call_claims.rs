@@ -50,7 +50,8 @@ impl BlobHandler<'_> {
         new: bool,
         out: &mut Vec<Action>,
     ) {
-        let (mut orders, mut held) = (KeepOrders::default(), Vec::new());
+        let mut orders = KeepOrders::default();
+        let mut held = Vec::new();
         for (BlobRef { id, bytes }, whole) in arrays {
             if new {
                 let is_first =
@@ -101,7 +102,8 @@ impl BlobHandler<'_> {
         arrays: &[BlobId],
         out: &mut Vec<Action>,
     ) {
-        let (mut orders, mut free) = (KeepOrders::default(), Vec::new());
+        let mut orders = KeepOrders::default();
+        let mut free = Vec::new();
         for blob in arrays {
             let Some(kept) = self.blobs.claimed.get_mut(blob) else { continue };
             let Some(claim) = kept.claims.get_mut(&Owner::Calls(holder)) else { continue };

@@ -34,7 +34,10 @@ impl Blobs {
         if !self.stores.keys().eq(workers.iter().map(|(id, _)| id)) {
             return wrong("its workers are others".into());
         }
-        let (mut held, mut wanted, mut offered, mut awaited) = (0, 0, 0, 0);
+        let mut held = 0;
+        let mut wanted = 0;
+        let mut offered = 0;
+        let mut awaited = 0;
         for (blob, entry) in &self.directory {
             if entry.is_empty() {
                 return wrong(format!("nobody has to do with {blob}"));
@@ -112,7 +115,8 @@ impl Blobs {
     /// Checks that the claims by blob, session and worker agree and are bounded.
     fn check_claims(&self, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what: String| violated("what is kept for sessions is of one piece", what);
-        let (mut by, mut at) = (0, 0);
+        let mut by = 0;
+        let mut at = 0;
         for (blob, kept) in &self.claimed {
             if kept.claims.is_empty() {
                 return wrong(format!("{blob} is kept for nobody"));

@@ -156,14 +156,17 @@ impl ChunkLocations {
         if self.last_assigned.len() + 2 > LAST_ASSIGNED_RUNS_MAX {
             return;
         }
-        let (mut start, mut end) = (chunks.start, chunks.end);
+        let mut start = chunks.start;
+        let mut end = chunks.end;
         let before = self.last_assigned.range((blob, 0)..(blob, start)).next_back();
         if let Some(((_, first), (behind, who))) = before
             && *behind >= start
         {
-            let (old_end, old) = (*behind, *who);
+            let old_end = *behind;
+            let old = *who;
             if old == worker {
-                (start, end) = (*first, end.max(old_end));
+                start = *first;
+                end = end.max(old_end);
             } else {
                 self.last_assigned.insert((blob, *first), (start, old));
                 if old_end > end {

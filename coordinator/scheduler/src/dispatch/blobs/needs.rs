@@ -145,7 +145,8 @@ impl ChunkNeeds {
             }
         }
         let gone = before - wanted.runs.len();
-        let (session, is_empty) = (wanted.session, wanted.runs.is_empty());
+        let session = wanted.session;
+        let is_empty = wanted.runs.is_empty();
         if is_empty {
             self.batches.remove(&batch);
         }

@@ -66,8 +66,11 @@ impl KeepOrders {
 impl ClaimedBlob {
     /// An entry without claims.
     pub(super) fn new(bytes: u64) -> Self {
-        let (claims, replicas, refused_by) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
-        let (persistence, announced_owner) = (PersistenceWaiters::default(), NeededBy::Session);
+        let claims = SortedMap::new();
+        let replicas = SortedMap::new();
+        let refused_by = SortedSet::new();
+        let persistence = PersistenceWaiters::default();
+        let announced_owner = NeededBy::Session;
         Self { bytes, claims, persistence, replicas, refused_by, announced_owner }
     }
 
@@ -315,8 +318,8 @@ impl BlobHandler<'_> {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.blobs_kept_by(worker) {
             let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
-            let (bytes, is_here) =
-                (kept.bytes, kept.holders().any(|id| self.workers.is_usable(id)));
+            let bytes = kept.bytes;
+            let is_here = kept.holders().any(|id| self.workers.is_usable(id));
             if !is_here && let Some(other) = self.candidate_with_blob(&blob) {
                 self.blobs.add_replica(other, blob, ReplicaState::Complete);
                 orders.add(other, BlobRef { id: blob, bytes });
@@ -368,7 +371,8 @@ impl BlobHandler<'_> {
     pub(super) fn plan_replicas(&mut self, blob: BlobId, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted_replicas(&blob);
         let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
-        let (bytes, needed_by) = (kept.bytes, kept.needed_by());
+        let bytes = kept.bytes;
+        let needed_by = kept.needed_by();
         if core::mem::replace(&mut kept.announced_owner, needed_by) != needed_by {
             for worker in kept.replicas.keys() {
                 orders.add(*worker, BlobRef { id: blob, bytes });
@@ -422,7 +426,8 @@ impl BlobHandler<'_> {
 
     /// A worker that could become another replica and already has the blob.
     fn candidate_with_blob(&self, blob: &BlobId) -> Option<WorkerId> {
-        let (kept, entry) = (self.blobs.claimed.get(blob)?, self.blobs.directory.get(blob)?);
+        let kept = self.blobs.claimed.get(blob)?;
+        let entry = self.blobs.directory.get(blob)?;
         entry.complete_holders.iter().copied().find(|id| self.may_keep(kept, *id))
     }
 

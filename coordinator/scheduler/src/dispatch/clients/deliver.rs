@@ -57,7 +57,8 @@ impl Clients {
         if !self.is_attached(&session) {
             return;
         }
-        let (over, total) = (batch.is_over(), batch.outcome_segments());
+        let over = batch.is_over();
+        let total = batch.outcome_segments();
         // A batch that is `done` is kept only for its dependants. Its client has received everything, perhaps from an
         // earlier leader.
         let done = batch.progress().is_some_and(|progress| progress.has_no_reader);

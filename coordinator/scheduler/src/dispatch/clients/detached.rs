@@ -79,7 +79,8 @@ impl Clients {
         let mut parts = roots.chunks(BATCHES_PER_MESSAGE).peekable();
         loop {
             let batches = parts.next().into_iter().flatten().map(named).collect();
-            let (name, has_more) = (job_state.name.clone(), parts.peek().is_some());
+            let name = job_state.name.clone();
+            let has_more = parts.peek().is_some();
             self.send(
                 session,
                 ToClient::JobAttached { request, job, name, batches, has_more },

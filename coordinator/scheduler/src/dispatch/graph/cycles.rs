@@ -57,7 +57,8 @@ impl WaitSearch<'_> {
     ) -> SortedMap<TaskId, usize> {
         let mut waits: SortedMap<TaskId, usize> = SortedMap::new();
         let mut waited_for_by: SortedMap<TaskId, Vec<TaskId>> = SortedMap::new();
-        let (mut open, mut free) = (tasks, Vec::new());
+        let mut open = tasks;
+        let mut free = Vec::new();
         while let Some(next) = open.pop() {
             if waits.contains_key(&next) {
                 continue;

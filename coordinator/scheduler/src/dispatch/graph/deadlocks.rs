@@ -94,7 +94,8 @@ impl Dispatcher {
             .iter()
             .map(|id| self.wait_search(state).starved_dependencies(*id, stuck));
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
-        let (mut is_broken, mut given) = (false, false);
+        let mut is_broken = false;
+        let mut given = false;
         for (task, class) in needed {
             let Some(class_state) = self.workers.class(class) else { continue };
             let need = Resources { memory_bytes: 0, ..class_state.need.clone() };
@@ -109,10 +110,8 @@ impl Dispatcher {
             if able.is_empty() {
                 let lacking = workers.clone().find_map(|id| lacking(&id));
                 let Some((name, count)) = lacking else { continue };
-                let (need, holders) = (
-                    format!("{count} {name}"),
-                    self.wait_search(state).describe_holders(name, stuck),
-                );
+                let need = format!("{count} {name}");
+                let holders = self.wait_search(state).describe_holders(name, stuck);
                 let cause = Cause::ResourceDeadlock { need, holders };
                 self.task_handler(state).fail_pending(
                     task.batch,
@@ -126,7 +125,8 @@ impl Dispatcher {
                     self.placer(now, state).overcommit(class, task.batch, &able, &need)
             {
                 self.attempt_handler(now, state).assign(assignment, false, range, out);
-                (is_broken, given) = (true, true);
+                is_broken = true;
+                given = true;
             }
         }
         is_broken
@@ -201,7 +201,8 @@ impl WaitSearch<'_> {
     fn starved_dependencies(&self, id: AttemptId, stuck: &Deadlock) -> Vec<(TaskId, ClassId)> {
         let full = |batch| self.class_in(batch, &stuck.starved_classes);
         let mut open: VecDeque<TaskId> = self.attempts.blocked_tasks(id).collect();
-        let (mut seen, mut needed) = (SortedSet::new(), Vec::new());
+        let mut seen = SortedSet::new();
+        let mut needed = Vec::new();
         while let Some(task) = open.pop_front() {
             let is_stuck = stuck.unmet_waits.get(&task).is_some_and(|left| *left > 0);
             if !is_stuck || !seen.insert(task) {
@@ -223,8 +224,8 @@ impl WaitSearch<'_> {
         let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
         let more = holders.len().saturating_sub(HOLDERS_NAMED_MAX);
         let named = holders.into_iter().take(HOLDERS_NAMED_MAX).filter_map(|id| {
-            let (task, attempt) =
-                (self.attempts.blocked_tasks(*id).next()?, self.attempts.get(id)?);
+            let task = self.attempts.blocked_tasks(*id).next()?;
+            let attempt = self.attempts.get(id)?;
             let spec = &self.state.batches.get(&task.batch)?.spec;
             let function = match spec.functions.as_slice() {
                 [only] => &only.label,

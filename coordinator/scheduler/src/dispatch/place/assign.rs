@@ -17,10 +17,12 @@ impl Dispatcher {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        let (mut full, mut skipped) = (Vec::new(), Vec::new());
+        let mut full = Vec::new();
+        let mut skipped = Vec::new();
         let is_shared = has_several_owners(state);
         loop {
-            let (queues, sharing) = (self.backlog.queues(), &self.backlog.sharing);
+            let queues = self.backlog.queues();
+            let sharing = &self.backlog.sharing;
             let shares = is_shared.then(|| Shares::new(state, queues, &self.workers));
             let rank = shares.as_ref().map(|shares| |job| shares.rank(sharing, job));
             let Some((class, job, batch)) = queues.next(rank, &full, &skipped) else { break };

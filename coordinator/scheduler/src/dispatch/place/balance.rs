@@ -116,10 +116,12 @@ impl Placer<'_> {
             .classes()
             .filter_map(|(class, _)| Some((*class, self.workers.idle_workers(*class).next()?)))
             .collect();
-        let (mut idle_lenders, mut idle_and_warm) = (SortedMap::new(), SortedMap::new());
+        let mut idle_lenders = SortedMap::new();
+        let mut idle_and_warm = SortedMap::new();
         let retractions_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
         let mut retractions: Vec<(AttemptId, u32)> = Vec::new();
-        let (mut move_deferred, mut next) = (Vec::new(), None);
+        let mut move_deferred = Vec::new();
+        let mut next = None;
         let attempts = self.attempts.all().range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
             if retractions.len() >= retractions_max {
@@ -129,7 +131,8 @@ impl Placer<'_> {
                 next = Some(*id);
                 break;
             }
-            let (class, job) = (attempt.class, attempt.job);
+            let class = attempt.class;
+            let job = attempt.job;
             if affinity(self.state, attempt.batch).is_some() {
                 continue;
             }

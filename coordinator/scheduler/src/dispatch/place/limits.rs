@@ -109,7 +109,8 @@ impl AttemptHandler<'_> {
             return Some(self.now + self.config.resume_wait);
         }
         let time = self.timers.cluster_time(self.now);
-        let (mut late, mut next) = (RangeSet::new(), None);
+        let mut late = RangeSet::new();
+        let mut next = None;
         for argument in &batch.arguments {
             let limit = earliest_start(batch, argument).after(limit_ms);
             if limit > time {

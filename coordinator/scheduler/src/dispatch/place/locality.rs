@@ -99,7 +99,8 @@ impl Placer<'_> {
         id: BatchId,
         range: TaskRange,
     ) -> impl Iterator<Item = (TaskRange, InputData<'_>)> {
-        let (active, mut rest) = (self.backlog.get(&id), range);
+        let active = self.backlog.get(&id);
+        let mut rest = range;
         core::iter::from_fn(move || {
             let (mut piece, chunks) = self.blobs.needs.split_by_chunks(id, rest).next()?;
             let consumer = active.and_then(|active| active.consumers.intersection(piece).next());
@@ -128,7 +129,9 @@ impl Placer<'_> {
         let since = active.locality_wait_since;
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
-        let (mut moved, mut late_at, mut scanned_to) = (None, None, None);
+        let mut moved = None;
+        let mut late_at = None;
+        let mut scanned_to = None;
         // A range of fixed length cannot be cut around its consumers.
         let consumers = active.consumers.iter().take_while(|_| fixed.is_none());
         let consumers = consumers.flat_map(|range| active.pending.intersection(range));
@@ -181,7 +184,8 @@ impl Placer<'_> {
 
     /// The worker with most of a task's data. `fallback` wins ties.
     fn best_holder(&self, class: &Class, fallback: WorkerId, data: &InputData<'_>) -> WorkerId {
-        let (mut best, mut lacking) = (fallback, self.missing_bytes(fallback, data));
+        let mut best = fallback;
+        let mut lacking = self.missing_bytes(fallback, data);
         let least_loaded = class.workers_below_load(u32::MAX).take(HOLDERS_EXAMINED_MAX);
         let holders =
             data.values.iter().flat_map(|(task, value)| self.values.holders(*task, value));
@@ -203,7 +207,8 @@ impl Placer<'_> {
                 if lacks < lacking
                     || lacks == lacking && best != fallback && load(worker) < load(best)
                 {
-                    (best, lacking) = (worker, lacks);
+                    best = worker;
+                    lacking = lacks;
                 }
             }
         }

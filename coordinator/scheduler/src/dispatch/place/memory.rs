@@ -60,7 +60,8 @@ impl AttemptHandler<'_> {
         let Some(batch) = self.state.batches.get(&origin.batch) else { return false };
         let Some(job) = self.state.job_of(batch) else { return false };
         let Some(worker) = self.workers.get(&origin.worker) else { return false };
-        let (had, policy) = (worker.total.memory_bytes, &batch.spec.policy);
+        let had = worker.total.memory_bytes;
+        let policy = &batch.spec.policy;
         let larger = policy.resources.clone().memory(had.saturating_add(1));
         let Some(active) = self.backlog.get_mut(&origin.batch) else { return false };
         // An affinity may have placed the task on the same worker again.

@@ -127,7 +127,8 @@ impl Placer<'_> {
         };
         let last = active.pending.iter().next_back().map(|last| last.intersection(within));
         let runs = active.pending.intersection(within).take(RUNS_EXAMINED_MAX).chain(last);
-        let (mut parts, mut fresh) = (SmallVec::new(), None);
+        let mut parts = SmallVec::new();
+        let mut fresh = None;
         for run in runs.filter(|run| !run.is_empty()) {
             let mut tried = active.tries.in_range(run);
             let Some((start, first)) = tried.next() else {

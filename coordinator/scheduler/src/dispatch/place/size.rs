@@ -75,7 +75,8 @@ impl Cost {
                 share.min(short.max(INITIAL_RANGE_TASKS.into()))
             }
             Some(ns) => {
-                let (target, least) = (range_ms(slots) * 1_000_000 / ns, RANGE_NS_MIN / ns);
+                let target = range_ms(slots) * 1_000_000 / ns;
+                let least = RANGE_NS_MIN / ns;
                 share.clamp(least.min(target), target)
             }
         };

@@ -274,8 +274,8 @@ impl Dispatcher {
         let need = &batch.spec.policy.resources;
         let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
         let candidate = Candidate { class, batch: task.batch, job: batch.job, is_short: false };
-        let (placer, one) =
-            (self.placer(now, state), RangeSet::of(TaskRange::new(task.index, task.index + 1)));
+        let placer = self.placer(now, state);
+        let one = RangeSet::of(TaskRange::new(task.index, task.index + 1));
         let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
         let why = |worker| match tried.is_some_and(|tried| tried.workers().any(|it| it == worker)) {
             true => Some("the task was tried there".into()),

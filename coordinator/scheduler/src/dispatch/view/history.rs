@@ -101,7 +101,8 @@ impl Dispatcher {
             };
             there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
         });
-        let (term, slots) = (self.config.term, self.workers.slots());
+        let term = self.config.term;
+        let slots = self.workers.slots();
         Details { term, clock_offset_ms, slots, workers: workers.collect(), ..details }
     }
 }
@@ -134,7 +135,8 @@ impl Records {
         first: TaskId,
         outcomes: &Segment,
     ) {
-        let (now, job) = (self.now, batch.job);
+        let now = self.now;
+        let job = batch.job;
         let Some(observed) = &mut self.history_buffer else { return };
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| {
@@ -194,7 +196,8 @@ impl Records {
     ) {
         let Some(observed) = &mut self.history_buffer else { return };
         let Some(batch_state) = state.batches.get(&batch) else { return };
-        let (task, call) = (TaskId { batch, index: range.start }, batch_state.spec.label().into());
+        let task = TaskId { batch, index: range.start };
+        let call = batch_state.spec.label().into();
         let error = Error { task, call, cause: truncate_text(&cause.to_string()) };
         observed.push_error(batch_state.job, self.now, error, range.len().into());
     }

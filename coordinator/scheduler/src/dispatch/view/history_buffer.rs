@@ -95,7 +95,8 @@ impl HistoryBuffer {
         error: Error,
         count: u64,
     ) {
-        let (observed, kind) = (self.jobs.entry(job).or_default(), error.kind());
+        let observed = self.jobs.entry(job).or_default();
+        let kind = error.kind();
         match observed.last_error_by_kind.get(&kind) {
             Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
             None if observed.errors.len() >= 2 * ERRORS_MAX => observed.current.is_truncated = true,

@@ -69,7 +69,8 @@ impl MessageBudget {
     /// Counts `bytes`, and returns whether they are within the limit.
     fn admit(&mut self, now: Instant, bytes: usize) -> bool {
         if now.since(self.window_start).as_secs() >= 1 {
-            (self.window_start, self.bytes) = (now, 0);
+            self.window_start = now;
+            self.bytes = 0;
         }
         self.bytes += bytes;
         self.bytes <= FORWARDED_BYTES_PER_SECOND_MAX
@@ -210,7 +211,8 @@ impl Dispatcher {
     fn keep_note(&mut self, job: JobId, note: &Note) {
         self.messages.store(self.records.now, job, note);
         if let Note { task, attempt, said: TaskMessage::Line(line) } = note {
-            let (task, attempt) = (*task, *attempt);
+            let task = *task;
+            let attempt = *attempt;
             self.records.push_event(job, || Event::Logged { task, attempt, line: line.clone() });
         }
     }

@@ -143,8 +143,8 @@ impl Records {
         let finished = Some(self.now);
         let stretch = Stretch { ready, finished, end: Some(end), ..stretch };
         if let Some(observed) = &mut self.history_buffer {
-            let (function, placement) =
-                (batch.spec.label(), SpanPlacement { queued_for, slots: 0 });
+            let function = batch.spec.label();
+            let placement = SpanPlacement { queued_for, slots: 0 };
             observed.push_span(batch.job, stretch.clone(), function, batch.parent(), placement);
         }
         self.push(batch, stretch);
@@ -227,7 +227,8 @@ impl Records {
         let now = self.now;
         let mut frees_lane = false;
         self.update_unfinished(attempt, range, |stretch| {
-            let (part, whole) = (stretch.range.len().into(), u64::from(range.len()).max(1));
+            let part = stretch.range.len().into();
+            let whole = u64::from(range.len()).max(1);
             stretch.run_us = run_us.saturating_mul(part) / whole;
             match end {
                 EndReason::Ran if stretch.pauses.is_empty() => {
@@ -247,7 +248,8 @@ impl Records {
             if let Some(last) = stretch.pauses.last_mut() {
                 last.until.get_or_insert(now);
             }
-            (stretch.finished, stretch.end) = (Some(now), Some(end));
+            stretch.finished = Some(now);
+            stretch.end = Some(end);
         });
         // Usually an attempt ends as a whole, so there is no other stretch to update or merge.
         if end != EndReason::Ran
@@ -345,13 +347,15 @@ impl Records {
     ) {
         let Some(live) = self.open_attempts.get_mut(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        let (mut rest, mut moved) = (Vec::new(), 0);
+        let mut rest = Vec::new();
+        let mut moved = 0;
         for number in &live.stretch_numbers {
             let is_counted = *number >= record.first_number;
             let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) else {
                 continue;
             };
-            let (whole, part) = (stretch.range, stretch.range.intersection(range));
+            let whole = stretch.range;
+            let part = stretch.range.intersection(range);
             if part.is_empty() {
                 continue;
             }
@@ -401,7 +405,8 @@ impl Records {
             return;
         };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        let (mut this, mut before) = (None, None);
+        let mut this = None;
+        let mut before = None;
         for number in &live.stretch_numbers {
             let plain = |one: &&mut Stretch| {
                 one.end == Some(EndReason::Ran) && one.pauses.is_empty() && one.edges.is_empty()
@@ -480,7 +485,8 @@ impl Records {
             }
             self.stretches -= before - record.stretches.len();
         }
-        let (mut from, mut stay) = (JobId(0), 0);
+        let mut from = JobId(0);
+        let mut stay = 0;
         while self.stretches > TOTAL_STRETCHES_MAX || self.jobs.len() > JOBS_MAX + stay {
             let Some((&id, oldest)) = self.jobs.range_mut(from..).next() else { return };
             self.stretches -= oldest.stretches.len();

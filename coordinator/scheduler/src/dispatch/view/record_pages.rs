@@ -72,7 +72,9 @@ impl Dispatcher {
             state.batches_of(job).filter(|(_, batch)| !batch.is_over() && batch.spec.policy.record);
         let batches: SortedMap<(u32, BatchId), &Batch> =
             open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
-        let (mut waiting, mut more, mut bytes) = (Vec::new(), 0, 0);
+        let mut waiting = Vec::new();
+        let mut more = 0;
+        let mut bytes = 0;
         for ((_, id), batch) in batches {
             let whole = TaskRange::new(0, batch.tasks);
             let idle: Vec<TaskRange> = match self.backlog.get(&id) {

@@ -61,8 +61,8 @@ impl Usages {
         all: &[(JobId, String, FunctionUsage)],
     ) {
         for (job, function, used) in all.iter().filter(|(job, ..)| state.jobs.contains_key(job)) {
-            let (usages, function) =
-                (self.functions.entry(*job).or_default(), truncate_name(function));
+            let usages = self.functions.entry(*job).or_default();
+            let function = truncate_name(function);
             if usages.len() < FUNCTIONS_PER_JOB_MAX || usages.contains_key(&function) {
                 usages.entry(function).or_default().add(*used);
             }

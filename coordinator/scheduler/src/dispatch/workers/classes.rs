@@ -78,7 +78,8 @@ impl Classes {
 impl Workers {
     /// The class of a batch's tasks. A new one gets every suitable worker.
     pub(in crate::dispatch) fn class_of(&mut self, job: &Job, policy: &Policy) -> ClassId {
-        let (program, need) = (&job.program, &policy.resources);
+        let program = &job.program;
+        let need = &policy.resources;
         if let Some(id) = self.known_class(program, need) {
             return id;
         }

@@ -74,7 +74,8 @@ impl Dispatcher {
         let connected = self.workers.is_present(id);
         // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
-            let (name, resources) = (worker.name.clone(), worker.total.clone());
+            let name = worker.name.clone();
+            let resources = worker.total.clone();
             self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
         }
         self.workers.update(id, |worker| worker.present = false);

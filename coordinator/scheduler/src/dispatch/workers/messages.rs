@@ -129,7 +129,8 @@ impl Dispatcher {
             }
             FromWorker::Submit(children) => {
                 for child in children {
-                    let (batch, refusal) = (child.batch, refusal_reason(&child.spec));
+                    let batch = child.batch;
+                    let refusal = refusal_reason(&child.spec);
                     out.push(Action::Propose(Command::Call { worker: id, child }));
                     // The caller learns of a refusal as an outcome, so the batch is opened and then stopped.
                     if let Some(message) = refusal {

@@ -100,7 +100,8 @@ impl Workers {
                 let rest = orders.split_off(cut - begun);
                 worker.last_message += 1;
                 out.push(Action::Order { worker: id, number: worker.last_message, orders });
-                (orders, begun) = (rest, cut);
+                orders = rest;
+                begun = cut;
             }
             worker.last_message += 1;
             out.push(Action::Order { worker: id, number: worker.last_message, orders });

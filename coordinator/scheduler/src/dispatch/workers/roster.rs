@@ -87,7 +87,8 @@ impl Dispatcher {
             }
             SilenceCheck::TimedOut => {
                 let Some(record) = state.workers.get(&id) else { return };
-                let (name, resources) = (record.name.clone(), record.resources.clone());
+                let name = record.name.clone();
+                let resources = record.resources.clone();
                 self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: false });
                 out.push(Action::Propose(Command::LeaveWorker { worker: id }));
             }

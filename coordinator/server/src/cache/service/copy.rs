@@ -19,7 +19,8 @@ impl Service {
         let Page { results, functions, more, .. } = page;
         functions.into_iter().for_each(|(id, name)| _ = self.functions.entry(id).or_insert(name));
         let last = results.last().map(|(key, _)| *key);
-        let (mut needed, most) = (Vec::new(), evict::result_bytes_max(&self.config));
+        let mut needed = Vec::new();
+        let most = evict::result_bytes_max(&self.config);
         // Local results came through the log, and are newer than the page's.
         self.flush_and_evict();
         let Ok(reader) = table.read() else { return };

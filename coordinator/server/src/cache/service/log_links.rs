@@ -35,13 +35,15 @@ impl LogLinks {
 impl Service {
     /// Keeps the `length` bytes at `extent` by linking their file. If this returns `None`, the caller must copy them.
     pub(super) fn link(&mut self, extent: &Extent, length: usize) -> Option<LogLocation> {
-        let (table, file) = (self.table()?, extent.file.number);
+        let table = self.table()?;
+        let file = extent.file.number;
         if self.links.last_linked.is_none_or(|(last, _)| last != file) {
             let is_possible =
                 *self.links.is_supported.get_or_insert_with(|| table.prepare_links().is_ok());
             self.links.last_linked = Some((file, is_possible && table.link(&extent.file).is_ok()));
         }
-        let (offset, length) = (extent.offset.try_into().ok()?, length.try_into().ok()?);
+        let offset = extent.offset.try_into().ok()?;
+        let length = length.try_into().ok()?;
         (self.links.last_linked == Some((file, true))).then_some(LogLocation {
             file,
             offset,
@@ -70,7 +72,8 @@ impl Service {
             // Further results may have been published during the eviction.
             self.flush();
         }
-        let (begun, mut from) = (Instant::now(), self.links.next_trim.map_or(0, |(_, from)| from));
+        let begun = Instant::now();
+        let mut from = self.links.next_trim.map_or(0, |(_, from)| from);
         self.links.last_linked = None;
         while let Some(number) = table.next_untrimmed(from) {
             if let Err(error) = table.trim(number) {

@@ -45,8 +45,8 @@ impl Service {
             if self.spools.contains_key(&batch) || !spool.is_owned() && wanted != Some(&caching) {
                 continue;
             }
-            let (function, whose) =
-                (self.register_function(&owner, &caching), Owner::from_name(&owner));
+            let function = self.register_function(&owner, &caching);
+            let whose = Owner::from_name(&owner);
             self.flush_and_evict();
             let reader = table.read().ok();
             spool.read(&mut |SpooledResult { key, codec, value, at_ms }| {

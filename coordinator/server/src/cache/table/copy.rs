@@ -39,8 +39,11 @@ impl Table {
     /// The table cannot be read.
     pub(crate) fn page(&self, from: Bound<CacheKey>) -> Result<Page, heed::Error> {
         let txn = self.env.read_txn()?;
-        let (mut results, mut functions) = (Vec::new(), BTreeMap::new());
-        let (mut bytes, mut more, mut buffer) = (0, false, Vec::new());
+        let mut results = Vec::new();
+        let mut functions = BTreeMap::new();
+        let mut bytes = 0;
+        let mut more = false;
+        let mut buffer = Vec::new();
         let behind = from.as_ref().map(|key| &key.0[..]);
         for row in self.results.range(&txn, &(behind, Bound::Unbounded))? {
             let (key, result) = row?;

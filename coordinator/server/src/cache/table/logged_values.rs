@@ -107,7 +107,8 @@ impl Table {
     /// Frees the parts of a file that no written result uses, unless the log or a snapshot still links to the file.
     pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
         self.logged.untrimmed().remove(&number);
-        let (txn, path) = (self.env.read_txn()?, self.logged.path(number));
+        let txn = self.env.read_txn()?;
+        let path = self.logged.path(number);
         let mut rows =
             self.logged.locations.prefix_iter(&txn, &LogLocation::prefix(number))?.peekable();
         if rows.peek().is_none() {
@@ -118,7 +119,8 @@ impl Table {
             self.logged.untrimmed().insert(number);
             return Ok(());
         }
-        let (file, mut used_end) = (File::options().write(true).open(path)?, 0);
+        let file = File::options().write(true).open(path)?;
+        let mut used_end = 0;
         // Only whole pages are freed, because the kernel would write zeros to a partial page.
         let free = |start: u64, end: u64| {
             let pages = start.next_multiple_of(PAGE_BYTES)..end - end % PAGE_BYTES;

@@ -11,7 +11,8 @@ const ALL: [u32; 4] = [1, 2, 3, 4];
 
 /// Publishes [`ALL`] from file 7 of a log in `dir`, and closes the cache.
 fn publish_logged(dir: &Path) {
-    let (mut cache, mut builder) = (Cache::new(config(dir, u64::MAX)), SegmentBuilder::new(1));
+    let mut cache = Cache::new(config(dir, u64::MAX));
+    let mut builder = SegmentBuilder::new(1);
     for number in ALL {
         builder.push(DONE, [&vec![number as u8; BYTES as usize][..]].into_iter());
     }

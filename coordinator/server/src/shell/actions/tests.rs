@@ -90,8 +90,10 @@ fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
 #[test]
 fn former_leader_cannot_lead_again_while_its_earlier_raft_writes_are_pending() {
     let mut rig = rig();
-    let (shell, leader) = (&mut rig.shell, Some(Leader { term: 7, id: CoordinatorId(1) }));
-    (shell.leadership, shell.applied_leader) = (Leadership { leader, am_leader: true }, leader);
+    let shell = &mut rig.shell;
+    let leader = Some(Leader { term: 7, id: CoordinatorId(1) });
+    shell.leadership = Leadership { leader, am_leader: true };
+    shell.applied_leader = leader;
     shell.on_leadership_changed();
     assert!(shell.is_leader());
     shell.in_flight.push(InFlight(Box::pin(std::future::pending())));

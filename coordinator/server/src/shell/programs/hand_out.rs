@@ -57,7 +57,8 @@ impl Shell {
             Piece::Compressed { .. } => return,
         };
         // A strong sender would keep a dismissed link open.
-        let (out, path) = (link.out.downgrade(), store.path(id));
+        let out = link.out.downgrade();
+        let path = store.path(id);
         let permits = Arc::clone(&self.programs.chunk_permits);
         tokio::spawn(async move {
             let _permit = permits.acquire_owned().await.ok()?;

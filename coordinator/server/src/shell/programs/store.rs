@@ -112,7 +112,8 @@ impl Store {
             let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.last_used) else {
                 return;
             };
-            let (id, bytes) = (*id, stored.bytes);
+            let id = *id;
+            let bytes = stored.bytes;
             tracing::info!(program = %id, bytes, "deleting an unused executable from this coordinator's disk to make room");
             self.remove(id);
             total -= bytes;

@@ -89,9 +89,11 @@ fn rig_in(dir: TempDir) -> Rig {
     shell.lead_alone(u64::MAX);
     let (out, client) = unbounded_channel();
     for (link_id, session) in [(FIRST, CLIENT), (OTHER, SessionId([2; 16]))] {
-        let (out, owner) = (out.clone(), String::new());
+        let out = out.clone();
+        let owner = String::new();
         let all_hits = Arc::default();
-        let (attach, term) = (None, None);
+        let attach = None;
+        let term = None;
         let link = ConnectedClient { owner, out, attach, session: Some(session), term, all_hits };
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
@@ -107,8 +109,12 @@ fn holder(worker: WorkerId) -> Holder {
 
 fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let (out, heard) = unbounded_channel();
-    let (node, holder, worker) = (holder(id).node.name, Some(holder(id)), Some(id));
-    let (partial_inventory, register, term) = (Vec::new(), None, None);
+    let node = holder(id).node.name;
+    let holder = Some(holder(id));
+    let worker = Some(id);
+    let partial_inventory = Vec::new();
+    let register = None;
+    let term = None;
     let link = ConnectedWorker { node, out, holder, partial_inventory, register, worker, term };
     shell.links.workers.insert(LinkId(100 + id.0), link);
     shell.links.registered.insert(id, LinkId(100 + id.0));
@@ -232,9 +238,12 @@ async fn program_upload_is_requested_again_when_the_client_reconnects() {
 
 /// A rig whose worker has asked for the program of a job, while the job's client is disconnected.
 fn with_absent_client() -> Rig {
-    let (mut rig, session, request) = (rig(), CLIENT, RequestId(0));
+    let mut rig = rig();
+    let session = CLIENT;
+    let request = RequestId(0);
     rig.apply(Command::OpenSession { session, owner: String::new() });
-    let (program, name) = (program(BYTES), String::new());
+    let program = program(BYTES);
+    let name = String::new();
     rig.apply(Command::OpenJob {
         session,
         request,
@@ -252,7 +261,8 @@ fn with_absent_client() -> Rig {
 #[tokio::test]
 async fn worker_waits_for_a_program_until_its_client_reconnects() {
     for is_fetching in [false, true] {
-        let (mut rig, id) = (with_absent_client(), id_of(BYTES));
+        let mut rig = with_absent_client();
+        let id = id_of(BYTES);
         rig.shell.programs.busy.extend(is_fetching.then_some(id));
         rig.shell.handle_program_offer(FIRST, program(BYTES));
         if is_fetching {
@@ -363,7 +373,8 @@ async fn uploader_is_notified_when_its_program_is_on_disk() {
 
 /// A rig that has stored a program of ten chunks.
 async fn with_large_program() -> (Rig, ProgramId) {
-    let (mut rig, bytes) = (rig(), ten_chunks());
+    let mut rig = rig();
+    let bytes = ten_chunks();
     rig.shell.request_program(FIRST, program(&bytes));
     rig.give(&bytes).await;
     (rig, id_of(&bytes))
@@ -383,7 +394,8 @@ fn noisy_chunks() -> Vec<u8> {
 #[tokio::test]
 async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_damaged() {
     for is_damaged in [false, true] {
-        let (mut rig, mut bytes) = (rig(), noisy_chunks());
+        let mut rig = rig();
+        let mut bytes = noisy_chunks();
         let base = id_of(&bytes);
         rig.shell.request_program(FIRST, program(&bytes));
         rig.give(&bytes).await;
@@ -405,7 +417,8 @@ async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_d
 
 #[tokio::test]
 async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
-    let (mut rig, bytes) = (rig(), ten_chunks());
+    let mut rig = rig();
+    let bytes = ten_chunks();
     rig.shell.request_program(FIRST, program(&bytes));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
     rig.say(FIRST, &bytes, Piece::Manifest);

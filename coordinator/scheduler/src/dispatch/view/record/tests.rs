@@ -11,7 +11,9 @@ const BATCH: BatchId = BatchId([1; 16]);
 
 fn batch(job: u64) -> Batch {
     let policy = Policy::default();
-    let (name, functions, options) = ("call".into(), Vec::new(), Default::default());
+    let name = "call".into();
+    let functions = Vec::new();
+    let options = Default::default();
     Batch {
         job: JobId(job),
         sequence: 0,
@@ -63,7 +65,8 @@ fn recorded_ready_time_is_removed_only_for_the_requested_range_of_tasks() {
     assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), Some(Moment(7)));
     assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), None, "it is given out");
     let at = [0, 3, 4, 10, 21, 22, 29, 30].map(|index| records.ready_at(BATCH, index));
-    let (five, seven) = (Some(Moment(5)), Some(Moment(7)));
+    let five = Some(Moment(5));
+    let seven = Some(Moment(7));
     assert_eq!(at, [five, five, None, None, None, seven, seven, None]);
     records.forget_batch(BATCH);
     assert!(records.ready_times.is_empty());
