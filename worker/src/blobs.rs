@@ -106,7 +106,9 @@ impl Blobs {
     }
 
     fn with_store(store_slot: LazyStore, fetcher: Option<Fetcher>) -> Self {
-        let (results, kept, files) = (Mutex::default(), Mutex::default(), Mutex::default());
+        let results = Mutex::default();
+        let kept = Mutex::default();
+        let files = Mutex::default();
         let store_full = watch::Sender::default();
         let blobs = Self(Arc::new(Inner { store_slot, fetcher, results, kept, files, store_full }));
         if let LazyStore::Open(store) = &blobs.0.store_slot {
@@ -159,7 +161,8 @@ impl Blobs {
 
     /// Makes `file` available for lending while its owner holds it, also under the id `blob` if that is known.
     pub fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
-        let (identity, mut files) = (file.identity(), self.files());
+        let identity = file.identity();
+        let mut files = self.files();
         if !files.open.contains_key(&identity) {
             files.open.retain(|_, held| held.strong_count() > 0);
             let Files { open, by_blob_id } = &mut *files;

@@ -70,7 +70,8 @@ impl DirectLinks {
         tasks.spawn(async move {
             let mut applicants = transfer.direct_links().await;
             drop(transfer);
-            let (mut links, mut number) = (JoinSet::new(), 0);
+            let mut links = JoinSet::new();
+            let mut number = 0;
             while let Some(applicant) = applicants.recv().await {
                 while links.try_join_next().is_some() {}
                 number += 1;

@@ -107,7 +107,8 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
     let (transfer, reports) =
         Transfer::start(endpoint.clone(), Arc::clone(&programs) as _, options);
     let (to_leader, messages) = mpsc::channel(MESSAGES_MAX);
-    let (requests, reporter) = (HolderRequests::new(to_leader.clone()), BlobReporter::default());
+    let requests = HolderRequests::new(to_leader.clone());
+    let reporter = BlobReporter::default();
     let cluster = endpoint.identity().own().cluster;
     let neighbours = scratch.and_then(|scratch| {
         Neighbours::start(cluster, &scratch, store.clone(), Arc::new(store.clone()))
@@ -132,7 +133,8 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
     let mut tasks = JoinSet::new();
     tasks.spawn(reporter.run(store, to_leader));
     tasks.spawn(handle_reports(fetcher.clone(), reports));
-    let (runtime, dialled) = (Handle::current(), Arc::default());
+    let runtime = Handle::current();
+    let dialled = Arc::default();
     (
         fetcher.clone(),
         DataPlane { fetcher, endpoint, runtime, dialled, addresses, messages, _tasks: tasks },
@@ -185,7 +187,8 @@ impl Fetcher {
 
     /// Whether all wanted chunks seem to be in the store.
     async fn is_in_store(&self, fetch: &Fetch) -> bool {
-        let (store, blob) = (self.store.clone(), fetch.blob);
+        let store = self.store.clone();
+        let blob = fetch.blob;
         let chunks = chunks_of(fetch.bytes.clone().unwrap_or(0..fetch.length));
         let here = tokio::task::spawn_blocking(move || {
             let Some(blob) = store.get_part(&blob) else { return false };
@@ -251,7 +254,8 @@ impl DataPlane {
 
     /// The store's part of a registration. The caller fills in `results`.
     pub(crate) fn store_info(&self) -> StoreInfo {
-        let (addresses, blobs) = (self.addresses.clone(), self.fetcher.reporter.register());
+        let addresses = self.addresses.clone();
+        let blobs = self.fetcher.reporter.register();
         // The coordinator knows the name, by the certificate.
         StoreInfo { node: String::new(), addresses, blobs, results: Vec::new() }
     }
@@ -282,7 +286,8 @@ impl DataPlane {
         }
         dialled.insert(by.node.name.clone(), None);
         drop(dialled);
-        let (endpoint, transfer) = (self.endpoint.clone(), self.fetcher.transfer.clone());
+        let endpoint = self.endpoint.clone();
+        let transfer = self.fetcher.transfer.clone();
         let dialled = Arc::clone(&self.dialled);
         self.runtime.spawn(async move {
             let connection = transfer.dial(&endpoint, &by).await;

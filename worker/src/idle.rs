@@ -45,7 +45,8 @@ pub(crate) struct IdleTracker {
 
 impl IdleTracker {
     pub(crate) fn new(timeout: Duration, leaderless_timeout: Duration, now: Instant) -> Self {
-        let (leaderless_timeout, decision) = (leaderless_timeout.max(timeout), IdleDecision::Stay);
+        let leaderless_timeout = leaderless_timeout.max(timeout);
+        let decision = IdleDecision::Stay;
         Self {
             timeout,
             leaderless_timeout,
@@ -91,7 +92,8 @@ mod tests {
 
     /// The changes of the wish, with a timeout of 10 s and 60 s without a leader.
     fn decisions(checks: &[(u64, StayReason)]) -> Vec<(u64, IdleDecision)> {
-        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        let start = Instant::now();
+        let seconds = Duration::from_secs;
         let mut idle = IdleTracker::new(seconds(10), seconds(60), start);
         let check = |(at, reason): &(u64, StayReason)| {
             Some((*at, idle.check(*reason, start + seconds(*at))?))

@@ -110,8 +110,10 @@ impl Pool {
         std::fs::create_dir_all(&config.directory)?;
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let spawner = Spawner::start(&config.launch)?;
-        let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
-        let (config, templates) = (Rc::new(config), Templates::default());
+        let handles = BTreeMap::new();
+        let jobs = JobDirectories::default();
+        let config = Rc::new(config);
+        let templates = Templates::default();
         let pool = Self {
             config,
             spawner,
@@ -279,7 +281,8 @@ impl Pool {
     /// The executors that have a process, for a sample.
     pub(crate) fn sample_targets(&self) -> Vec<meter::SampleTarget> {
         let subjects = self.handles.values().filter_map(|handle| {
-            let (executor, (running, _)) = (handle.executor, postmortem::running(handle));
+            let executor = handle.executor;
+            let (running, _) = postmortem::running(handle);
             let sample = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
             Some((sample, handle.process.get()?))
         });

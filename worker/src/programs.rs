@@ -62,8 +62,10 @@ impl Programs {
         if let Some(directory) = &directory {
             std::fs::create_dir_all(directory)?;
         }
-        let (reachability, downloads) = (Reachability::default(), BTreeMap::new());
-        let (steps, tasks) = (unbounded_channel(), JoinSet::new());
+        let reachability = Reachability::default();
+        let downloads = BTreeMap::new();
+        let steps = unbounded_channel();
+        let tasks = JoinSet::new();
         Ok(Self { directory, platform, fetcher, reachability, downloads, steps, tasks })
     }
 
@@ -85,7 +87,8 @@ impl Programs {
         }
         let (sender, from_leader) = unbounded_channel();
         self.downloads.insert(id, sender);
-        let (steps, reachability) = (self.steps.0.clone(), self.reachability.clone());
+        let steps = self.steps.0.clone();
+        let reachability = self.reachability.clone();
         let fetcher = self.fetcher.clone();
         let download = Download {
             id,

@@ -78,7 +78,8 @@ struct Remotes {
 
 impl Remotes {
     fn spawn_link(&mut self, number: usize, place: HostPort, tasks: &mut JoinSet<()>) {
-        let (endpoint, news) = (self.endpoint.clone(), self.event_sender.clone());
+        let endpoint = self.endpoint.clone();
+        let news = self.event_sender.clone();
         self.link_tasks.push(tasks.spawn(link::maintain(Peer(number), endpoint, place, news)));
     }
 }

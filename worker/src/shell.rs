@@ -165,11 +165,13 @@ pub async fn run(
     let disk =
         data_plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
     let worker: WorkerId = agent.worker;
-    let (shared, meter) = (blobs.clone(), Meter::new(&launch));
+    let shared = blobs.clone();
+    let meter = Meter::new(&launch);
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
     let (mut pool, executors) =
         Pool::new(pool).map_err(|source| RunError::Pool { directory: scratch, source })?;
-    (pool.trees, pool.forwarder) = (trees.clone(), Some(Rc::clone(&forwarder)));
+    pool.trees = trees.clone();
+    pool.forwarder = Some(Rc::clone(&forwarder));
     let shell = Shell {
         trees,
         forwarder,
@@ -328,7 +330,8 @@ impl Shell {
     }
 
     fn drain(&mut self) -> AgentEvent {
-        (self.is_draining, self.idle) = (true, None);
+        self.is_draining = true;
+        self.idle = None;
         AgentEvent::Drain
     }
 

@@ -136,8 +136,10 @@ impl Trees {
     ) -> io::Result<Self> {
         let store = fetcher.store().clone();
         let shelf = Shelf::open(directory, &store)?;
-        let (worker, glibc) = (agent.name.clone(), agent.platform.glibc);
-        let (responses, leases) = (broadcast::Sender::new(RESPONSES_MAX), RefCell::default());
+        let worker = agent.name.clone();
+        let glibc = agent.platform.glibc;
+        let responses = broadcast::Sender::new(RESPONSES_MAX);
+        let leases = RefCell::default();
         Ok(Self {
             shelf,
             store,
@@ -159,7 +161,8 @@ impl Trees {
             _ = self.responses.send((job, message));
             return;
         };
-        let (fetcher, user) = (self.fetcher.clone(), self.users.least_privileged());
+        let fetcher = self.fetcher.clone();
+        let user = self.users.least_privileged();
         tokio::spawn(async move {
             let Some(tree) = stamp::tree_id(&stamp) else { return };
             let is_shared = blocking(move || stamp::is_shared(&stamp, user)).await;
@@ -195,7 +198,8 @@ impl Trees {
             let find = self.locate(spawn, listing, stamp, style, may_be_equal);
             let place = self.locate_once(&lease, (spawn.first_job, tree), find).await;
             provided._leases.push(lease);
-            let (program, worker) = (&spawn.program.name, &self.worker);
+            let program = &spawn.program.name;
+            let worker = &self.worker;
             let say =
                 |cause| format!("cannot bring the {what} of {program} to worker {worker}: {cause}");
             match place {
@@ -220,8 +224,8 @@ impl Trees {
         let variable = |name| spawn.options.variable(name);
         let in_hex = || hex::decode_paths(variable(DIRECTORY_HEX)?).pop();
         let path = variable(DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
-        let (stamp, user) =
-            (variable(DIRECTORY_STAMP)?.to_owned(), self.users.of(&spawn.owner).ok()?);
+        let stamp = variable(DIRECTORY_STAMP)?.to_owned();
+        let user = self.users.of(&spawn.owner).ok()?;
         let check = move || ProgramDirectory {
             is_shared: stamp::is_path_shared(&stamp, &path, user),
             path,
@@ -267,8 +271,8 @@ impl Trees {
         style: PathStyle,
         may_be_equal: bool,
     ) -> Result<TreeLocation, TreeError> {
-        let (user, tree) =
-            (self.users.of(&spawn.owner)?, stamp::tree_id(&stamp).unwrap_or_default());
+        let user = self.users.of(&spawn.owner)?;
+        let tree = stamp::tree_id(&stamp).unwrap_or_default();
         if blocking(move || stamp::is_shared(&stamp, user)).await {
             return Ok(None);
         }
@@ -287,7 +291,8 @@ impl Trees {
             None => {
                 self.check(&listing)?;
                 let packs = download.packs(&listing).await?;
-                let (shelf, store) = (Arc::clone(&self.shelf), self.store.clone());
+                let shelf = Arc::clone(&self.shelf);
+                let store = self.store.clone();
                 let listing = Arc::clone(&listing);
                 blocking(move || shelf.assemble(key, (&listing, style), packs, &store, user))
                     .await?
@@ -313,7 +318,8 @@ impl Trees {
         if let Some((needed, file)) = &listing.glibc
             && Some(*needed) > self.glibc
         {
-            let (file, needed) = (file.display(), number(*needed));
+            let file = file.display();
+            let needed = number(*needed);
             let has = self.glibc.map_or_else(|| "none".into(), number);
             let advice = match listing.selection.library_path {
                 Some(_) => {
@@ -327,9 +333,11 @@ impl Trees {
         }
         // The largest pack takes its space twice while it is unpacked.
         let largest = listing.packs.iter().map(|pack| pack.bytes).max().unwrap_or(0);
-        let (needed, quota) = (listing.bytes().saturating_add(largest), self.store.quota_bytes());
+        let needed = listing.bytes().saturating_add(largest);
+        let quota = self.store.quota_bytes();
         if needed > quota {
-            let (needed, quota) = (needed.div_ceil(1_000_000), quota / 1_000_000);
+            let needed = needed.div_ceil(1_000_000);
+            let quota = quota / 1_000_000;
             return Err(TreeError::Unusable(format!(
                 "the files take {needed} MB, but the worker may store only {quota} MB: raise its \
                  --store-bytes, or send fewer files"

@@ -89,7 +89,8 @@ impl UserIds {
         if let Some(id) = assigned.get(owner) {
             return Ok(*id);
         }
-        let (first, last) = (*self.range.start(), *self.range.end());
+        let first = *self.range.start();
+        let last = *self.range.end();
         let start =
             first + (u128::from_le_bytes(digest(&owner)) % u128::from(last - first + 1)) as u32;
         let is_free =

@@ -114,7 +114,8 @@ impl Workspace {
         let Plan { private, outputs, copies, worker_directories, user, relocates } = plan;
         create_parent(&directory)?;
         self.directory = Some(Directory::make(directory.clone())?);
-        let (root, mut requirements) = (directory.join(WORKSPACE_ROOT), Requirements::default());
+        let root = directory.join(WORKSPACE_ROOT);
+        let mut requirements = Requirements::default();
         let laid_out = || copies.iter().filter(|copied| copied.style == PathStyle::Original);
         laid_out().try_for_each(|copied| requirements.add_tree(copied))?;
         private.iter().try_for_each(|path| requirements.add_private(path))?;

@@ -72,7 +72,8 @@ struct Call {
 
 impl Calls {
     fn insert(&mut self, executor: ExecutorId, child: ChildCall) {
-        let (id, by) = ((child.batch, child.attempt), (child.attempt, child.parent.index));
+        let id = (child.batch, child.attempt);
+        let by = (child.attempt, child.parent.index);
         self.unsent.push(id);
         let number = self.next_number;
         self.next_number += 1;
@@ -144,7 +145,8 @@ impl Agent {
         let later = |id: &CallId| all.get(id).is_some_and(|call| call.number >= made);
         let due = unsent.iter().position(later).unwrap_or(unsent.len());
         let rest = unsent.split_off(due);
-        let (mut children, mut bytes) = (Vec::new(), 0);
+        let mut children = Vec::new();
+        let mut bytes = 0;
         for id in core::mem::replace(unsent, rest) {
             let call = self.calls.all.get_mut(&id).filter(|call| call.sent_at_heartbeat.is_none());
             let Some(call) = call else { continue };
@@ -249,7 +251,8 @@ impl Agent {
             self.heartbeats.require_inventory();
         }
         if let Some(owner) = cancelled_by {
-            let (batch, tasks) = (child.batch, TaskRange::new(0, child.tasks));
+            let batch = child.batch;
+            let tasks = TaskRange::new(0, child.tasks);
             self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out);
         }
         if self.executors.contains_key(&executor) {

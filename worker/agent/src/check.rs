@@ -43,7 +43,8 @@ impl Agent {
             if !executor.suspended.is_consistent() {
                 return violation("who waits for an outcome is listed", format!("{id}"));
             }
-            let (sum, expected) = (executor.recompute_expected_ns(), executor.expected_ns());
+            let sum = executor.recompute_expected_ns();
+            let expected = executor.expected_ns();
             if sum != expected {
                 let what = format!("{id}: {sum} ns, books say {expected}");
                 return violation("an executor's expected time is that of its pieces", what);

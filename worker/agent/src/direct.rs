@@ -235,7 +235,8 @@ impl Agent {
                 self.serve_client(&client, request, out)
             }
             ClientEvent::Up => {
-                (link.is_up, link.dial_deadline) = (true, None);
+                link.is_up = true;
+                link.dial_deadline = None;
                 link.arguments.values_mut().for_each(|asked| *asked = ArgumentRequest::Unsent);
                 link.outcomes.values_mut().for_each(|delivery| delivery.is_sent = false);
             }
@@ -298,7 +299,8 @@ impl Agent {
         for ((attempt, _), delivery) in link.outcomes.iter_mut().filter(|(_, one)| !one.is_sent) {
             delivery.is_sent = true;
             let UnacknowledgedOutcomes { batch, range, ref segment, .. } = delivery.outcomes;
-            let (attempt, segment) = (*attempt, segment.clone().into());
+            let attempt = *attempt;
+            let segment = segment.clone().into();
             send(WorkerToClient::Outcomes { attempt, batch, range, segment });
         }
     }
@@ -352,8 +354,8 @@ impl Agent {
         for ((attempt, _), delivery) in link.outcomes.iter_mut() {
             if !delivery.is_announced && !self.attempts.contains_key(attempt) {
                 delivery.is_announced = true;
-                let (attempt, UnacknowledgedOutcomes { batch, range, .. }) =
-                    (*attempt, &delivery.outcomes);
+                let attempt = *attempt;
+                let UnacknowledgedOutcomes { batch, range, .. } = &delivery.outcomes;
                 let how = RangeEnd::Delivering;
                 self.reports.push(RangeReport { attempt, batch: *batch, range: *range, how });
             }

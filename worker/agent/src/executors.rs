@@ -536,8 +536,8 @@ impl Agent {
             }
             let begun = if waited { range.end } else { begun.unwrap_or(0) };
             let cut = begun.clamp(range.start, range.end);
-            let (begun, unbegun) =
-                (TaskRange::new(range.start, cut), TaskRange::new(cut, range.end));
+            let begun = TaskRange::new(range.start, cut);
+            let unbegun = TaskRange::new(cut, range.end);
             if !unbegun.is_empty() {
                 self.waiting.push_front(Piece { attempt: id, range: unbegun });
             }

@@ -109,7 +109,8 @@ impl UnacknowledgedOutcomes {
     }
 
     pub(crate) fn report(&self, attempt: AttemptId) -> RangeReport {
-        let (segment, dependencies) = (self.segment.clone().into(), self.dependencies.clone());
+        let segment = self.segment.clone().into();
+        let dependencies = self.dependencies.clone();
         let how = RangeEnd::Ran { segment, run_us: self.run_us, dependencies };
         RangeReport { attempt, batch: self.batch, range: self.range, how }
     }
@@ -122,7 +123,8 @@ impl Agent {
         now: Instant,
         out: &mut Vec<AgentAction>,
     ) -> Vec<InventoryEntry> {
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         for held in self.inventory(now) {
             let more = held.bytes();
             if bytes + more > INVENTORY_BYTES_MAX && !part.is_empty() {

@@ -505,7 +505,8 @@ impl Agent {
         let taken = self.config.resources.cpus - self.free.cpus;
         if slots >= self.config.resources.cpus || taken == 0 && self.is_idle() {
             self.wanted_slots = None;
-            (self.config.resources.cpus, self.free.cpus) = (slots, slots - taken);
+            self.config.resources.cpus = slots;
+            self.free.cpus = slots - taken;
             let news = core::iter::once(Measurement::Slots(slots)).collect();
             out.push(AgentAction::Send(FromWorker::Measured(news)));
         }

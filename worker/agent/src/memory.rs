@@ -164,7 +164,8 @@ impl Agent {
         }
         let claimed =
             self.executors.values().map(Executor::claim_bytes).fold(0, u64::saturating_add);
-        let (need, room) = (self.memory_need(piece), self.memory.budget_bytes);
+        let need = self.memory_need(piece);
+        let room = self.memory.budget_bytes;
         // If other programs have filled the memory, holding back small tasks does not help.
         let reserve = self.memory.reserve_bytes();
         let is_small = claimed.saturating_add(need) < reserve.min(self.offered_bytes());
@@ -259,9 +260,11 @@ impl Agent {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         let footprint = &mut executor.footprint;
         if let Some(batch) = batch.filter(|batch| footprint.batch != Some(batch.shared.batch)) {
-            (footprint.batch, footprint.base_bytes) = (Some(batch.shared.batch), footprint.bytes);
+            footprint.batch = Some(batch.shared.batch);
+            footprint.base_bytes = footprint.bytes;
         }
-        (footprint.bytes, footprint.need_bytes) = (bytes, need_bytes);
+        footprint.bytes = bytes;
+        footprint.need_bytes = need_bytes;
         if footprint.kill_reason.is_none() {
             footprint.others_hold_memory = others_hold_memory;
             footprint.base_bytes = footprint.base_bytes.min(bytes);
@@ -280,7 +283,8 @@ impl Agent {
         may_evict: impl Fn(&Executor) -> bool,
         out: &mut Vec<AgentAction>,
     ) -> u64 {
-        let (mut freed, mut ended) = (0, 0);
+        let mut freed = 0;
+        let mut ended = 0;
         while freed < excess {
             let spare = self.executors.iter().filter(|(_, it)| it.is_spare() && may_evict(it));
             let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.bytes) else { break };
@@ -322,7 +326,8 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) -> u64 {
         let Some(executor) = self.executors.get_mut(&id) else { return 0 };
-        (executor.is_stopping, executor.footprint.kill_reason) = (true, Some(reason));
+        executor.is_stopping = true;
+        executor.footprint.kill_reason = Some(reason);
         out.push(AgentAction::Kill { executor: id });
         executor.footprint.bytes
     }
@@ -341,8 +346,8 @@ impl Agent {
         cause: &Cause,
         out: &mut Vec<AgentAction>,
     ) -> Option<Cause> {
-        let (took, total) =
-            (MemorySize(executor.footprint.peak_bytes), MemorySize(self.memory.total_bytes));
+        let took = MemorySize(executor.footprint.peak_bytes);
+        let total = MemorySize(self.memory.total_bytes);
         let grant = |&(id, index): &TaskKey| self.batch_of(id)?.memory_grants.get(&index).copied();
         let granted = running.iter().filter_map(grant).max();
         // The task may fit in a new process, without what earlier tasks have leaked.

@@ -98,7 +98,8 @@ impl Agent {
     fn execute_order(&mut self, now: Instant, order: Order, out: &mut Vec<AgentAction>) {
         match order {
             Order::Batch(shared) => {
-                let (batch, shared) = (shared.batch, Arc::from(shared));
+                let batch = shared.batch;
+                let shared = Arc::from(shared);
                 let batch_state = self.batches.remove(&batch);
                 let attempts = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempts);
                 let (task_ns, memory_grants) =
@@ -242,7 +243,8 @@ impl Agent {
         self.unload(id);
         self.give_back_waiting(id);
         let wanted = self.attempts.get(&id).map_or(0, |attempt| attempt.tasks_to_return);
-        let (all, fixed) = (tasks == ALL_TASKS, self.must_move_whole(id));
+        let all = tasks == ALL_TASKS;
+        let fixed = self.must_move_whole(id);
         let mut asked = false;
         for (executor, executor_state) in self.executors.iter().filter(|_| wanted > 0) {
             for (place, LoadedPiece { piece, .. }) in executor_state.loads().iter().enumerate() {
@@ -269,10 +271,8 @@ impl Agent {
                 return;
             };
             let piece = &mut self.waiting[at];
-            let (all, tasks) = (
-                attempt.tasks_to_return == ALL_TASKS,
-                attempt.tasks_to_return.min(piece.range.len()),
-            );
+            let all = attempt.tasks_to_return == ALL_TASKS;
+            let tasks = attempt.tasks_to_return.min(piece.range.len());
             // A range of fixed length returns whole: otherwise the leader would cut the rest differently.
             if fixed && !all && (tasks < piece.range.len() || piece.range != attempt.range) {
                 return;

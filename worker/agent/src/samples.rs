@@ -187,7 +187,8 @@ impl Agent {
     ) -> Option<Bytes> {
         let (_, stack) = sampled.stacks.get(&task)?;
         let description = format!("{}\n{stack}", self.call_text(sampled, task)?.lines().next()?);
-        let (worker, attempt) = (Some(self.config.worker), Some(task.0));
+        let worker = Some(self.config.worker);
+        let attempt = Some(task.0);
         let mut failed = Vec::new();
         codec::encode(&Failed { cause: cause.clone(), worker, attempt, tries: 1 }, &mut failed)
             .ok()?;
@@ -230,7 +231,8 @@ impl Agent {
 
     /// The oldest running tasks, if any run.
     fn running_tasks(&self, now: Instant) -> Option<Measurement> {
-        let (mut load, mut tasks) = (Load::default(), Vec::new());
+        let mut load = Load::default();
+        let mut tasks = Vec::new();
         let age_ms = |at: Instant| now.since(at).as_millis() as u64;
         for executor in self.executors.values() {
             let sampled = &executor.sampled;

@@ -231,7 +231,8 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) -> Option<ExecutorId> {
         let shared = self.batch_data_of(piece)?;
-        let (program, first_job) = (shared.program.clone(), shared.job);
+        let program = shared.program.clone();
+        let first_job = shared.job;
         if !self.has_room_for_executors() {
             // Without a spare executor to stop, the limit may be exceeded in two cases: blocked tasks may be waiting for this piece, or a slow start has lent it the slots.
             let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends_slots();
@@ -270,7 +271,8 @@ impl Agent {
         need: Resources,
         out: &mut Vec<AgentAction>,
     ) {
-        let (expected_ns, memory_need) = (self.expected_ns(piece), self.memory_need(piece));
+        let expected_ns = self.expected_ns(piece);
+        let memory_need = self.memory_need(piece);
         let Some(executor) = self.executors.get_mut(&id) else { return };
         executor.footprint.add_piece(memory_need, !executor.is_busy());
         if !executor.is_busy() {

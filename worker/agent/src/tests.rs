@@ -118,7 +118,8 @@ fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
         AgentEvent::Leader(ToWorker::Orders { term: TERM, number: 1, orders }),
         AgentEvent::ProgramReady(program.id),
     ];
-    let (mut reported, mut out) = (Vec::new(), Vec::new());
+    let mut reported = Vec::new();
+    let mut out = Vec::new();
     while !events.is_empty() {
         // All that has come is one step: its outcomes are reported together.
         agent.handle(Instant(0), events.drain(..), &mut out);

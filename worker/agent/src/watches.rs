@@ -43,7 +43,8 @@ impl Agent {
                 let is_late = is_new_leader || *sent + RESEND_HEARTBEATS <= now;
                 if let Some(executor) = executors.get(id).filter(|_| is_late) {
                     *sent = now;
-                    let (owner, awaited) = (executor.kind.owner.clone(), *of);
+                    let owner = executor.kind.owner.clone();
+                    let awaited = *of;
                     out.push(AgentAction::Send(FromWorker::Poll { owner, awaited }));
                 }
             }

@@ -288,7 +288,8 @@ impl State {
         if self.ready.is_empty() {
             return;
         }
-        (self.ready_bytes, self.ready_since) = (0, None);
+        self.ready_bytes = 0;
+        self.ready_since = None;
         if self.loads.iter().all(|load| load.open.is_empty() && load.parts.is_empty()) {
             self.due = None;
         }
@@ -320,7 +321,8 @@ impl Shared {
 
 impl LoadOutcomes {
     fn new(sequence: u32, range: TaskRange, clock: Clock) -> Self {
-        let (builder, open) = (SegmentBuilder::new(0), TaskRange::default());
+        let builder = SegmentBuilder::new(0);
+        let open = TaskRange::default();
         Self {
             sequence,
             first: range.start,
@@ -439,7 +441,8 @@ fn join(neighbours: &[OutcomePart]) -> Vec<OutcomePart> {
 
 fn flush_loop(shared: &Shared) {
     loop {
-        let (mut state, now) = (shared.lock(), Instant::now());
+        let mut state = shared.lock();
+        let now = Instant::now();
         if state.due.take_if(|(_, due)| *due <= now).is_some() {
             let parts: Vec<_> = state.loads.iter_mut().map(|load| load.take(false)).collect();
             parts.into_iter().for_each(|part| state.put(part));

@@ -202,7 +202,8 @@ impl Log for ForwardingLogger {
     }
 
     fn log(&self, record: &Record<'_>) {
-        let (target, text) = (record.target(), record.args());
+        let target = record.target();
+        let text = record.args();
         let Some(task) = tasks::current_token() else {
             // A thread that a task has started cannot be attributed to that task.
             _ = writeln!(io::stderr(), "{} {target}: {text}", record.level());
@@ -228,7 +229,8 @@ mod tests {
     #[test]
     fn time_zone_is_derived_from_a_zoneinfo_symlink() {
         let dir = tempfile::tempdir().unwrap();
-        let (link, copy) = (dir.path().join("link"), dir.path().join("copy"));
+        let link = dir.path().join("link");
+        let copy = dir.path().join("copy");
         std::os::unix::fs::symlink("../usr/share/zoneinfo/Europe/Berlin", &link).unwrap();
         std::fs::write(&copy, "TZif").unwrap();
         assert_eq!(zone_of(&link).as_deref(), Some("Europe/Berlin"));

@@ -20,7 +20,8 @@ struct Flusher {
 }
 
 static FLUSHER: LazyLock<Mutex<Flusher>> = LazyLock::new(|| {
-    let ((request, asked), (tell, done)) = (sync_channel(1), sync_channel(1));
+    let (request, asked) = sync_channel(1);
+    let (tell, done) = sync_channel(1);
     let flush = move || {
         for () in asked {
             _ = (io::stdout().flush(), tell.send(()));

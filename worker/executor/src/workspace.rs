@@ -105,7 +105,8 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         .map(PathBuf::from);
     let list =
         |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
-    let (private, copies) = (list(WORKSPACE_PRIVATE)?, list(WORKSPACE_COPIES)?);
+    let private = list(WORKSPACE_PRIVATE)?;
+    let copies = list(WORKSPACE_COPIES)?;
     let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
     let has_named_files =
         tree.is_some_and(|tree| copies.iter().any(|path| under_root(tree.as_ref(), path).exists()));
@@ -117,11 +118,12 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     ];
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
-    let (root, relocation_reason) =
-        (workspace_dir.map(|it| it.join(WORKSPACE_ROOT)), std::env::var(RELOCATES).ok());
+    let root = workspace_dir.map(|it| it.join(WORKSPACE_ROOT));
+    let relocation_reason = std::env::var(RELOCATES).ok();
     let site = Site { root, directory, has_named_files, outputs, relocation_reason };
     let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
-    let (outputs, strays) = (outputs.transpose()?, Mutex::new(StrayScanner::new(&site, private)));
+    let outputs = outputs.transpose()?;
+    let strays = Mutex::new(StrayScanner::new(&site, private));
     let lookups = Lookups::new(&site, owners.collect(), program.installation())?;
     let own = CURRENT.get_or_init(|| Workspace { site, outputs, strays, lookups });
     if !observe::start(observe_call, own.site.root.is_some()) {

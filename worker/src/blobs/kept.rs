@@ -294,7 +294,8 @@ mod tests {
     #[test]
     fn worker_unpins_blobs_that_a_new_leader_does_not_ask_for() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
+        let path = dir.path().join("blobs");
+        let cluster = ClusterId([7; 16]);
         let blobs = Blobs::embedded(StoreConfig { dir: path, cluster, quota_bytes: 64 << 20 });
         let store = blobs.store().unwrap();
         let [a, b, c] = [b"a", b"b", b"c"].map(|text| store.put_bytes(text).unwrap());
@@ -330,7 +331,8 @@ mod tests {
     #[ignore = "slow"]
     async fn job_blobs_stay_pinned_after_a_worker_restart_until_a_leader_releases_them() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
+        let path = dir.path().join("blobs");
+        let cluster = ClusterId([7; 16]);
         let start = || {
             let dir = path.clone();
             Blobs::embedded(StoreConfig { dir, cluster, quota_bytes: 64 << 20 })
@@ -372,7 +374,8 @@ mod tests {
     #[test]
     fn in_process_worker_keeps_a_needed_blob_after_its_handle_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
+        let store = dir.path().join("blobs");
+        let cluster = ClusterId([7; 16]);
         let blobs = Blobs::embedded(StoreConfig { dir: store, cluster, quota_bytes: 64 << 20 });
         let path = dir.path().join("array");
         std::fs::write(&path, b"abcdef").unwrap();

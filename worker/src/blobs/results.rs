@@ -144,7 +144,8 @@ impl Blobs {
     }
 
     fn hold_new(&self, of: Producer, blob: Blob) -> BlobRef {
-        let (id, bytes) = (blob.id(), blob.manifest().bytes());
+        let id = blob.id();
+        let bytes = blob.manifest().bytes();
         self.results().add(of, blob, false);
         if let Some(fetcher) = &self.0.fetcher {
             fetcher.announce(id);

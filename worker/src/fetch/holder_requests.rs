@@ -63,8 +63,10 @@ impl HolderRequests {
             let new = || OpenRequest { bytes: blob.bytes, ..OpenRequest::default() };
             let entry = open.entry(blob.id).or_insert_with(new);
             entry.waiting += 1;
-            let (responses, changed) = (entry.inquiry.subscribe(), entry.changed.subscribe());
-            let (requests, reporter) = (self.clone(), reporter.clone());
+            let responses = entry.inquiry.subscribe();
+            let changed = entry.changed.subscribe();
+            let requests = self.clone();
+            let reporter = reporter.clone();
             let want = BlobWaiter { blob, requests, reporter, responses, changed };
             (want, entry.waiting == 1)
         };
@@ -114,7 +116,8 @@ impl HolderRequests {
 impl BlobWaiter {
     /// Resolves when the blob's source file is known to have changed. That ends the fetch at any stage.
     pub(super) fn wait_for_source_change(&self) -> impl Future<Output = FetchError> + use<> {
-        let (blob, mut changed) = (self.blob.id, self.changed.clone());
+        let blob = self.blob.id;
+        let mut changed = self.changed.clone();
         async move {
             let path = changed.wait_for(Option::is_some).await.ok().and_then(|path| path.clone());
             match path {

@@ -33,7 +33,9 @@ impl Fetcher {
 impl ProgramFetch {
     /// Fetches the missing chunks from `holder`, which may still be fetching them itself.
     pub(crate) async fn fetch_from(&self, holder: Holder) -> Result<(), FetchError> {
-        let (blob, length, holders) = (self.blob.id, self.blob.bytes, vec![(holder, true)]);
+        let blob = self.blob.id;
+        let length = self.blob.bytes;
+        let holders = vec![(holder, true)];
         let fetch = Fetch { blob, length, bytes: None, holders, timeout: FETCH_TIMEOUT };
         self.transfer.fetch_pipelined(fetch).await.map(drop)
     }

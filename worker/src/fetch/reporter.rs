@@ -133,7 +133,8 @@ mod tests {
     use super::*;
 
     fn info(number: u8, present: u32, last_use: u64) -> BlobInfo {
-        let (id, bytes) = (BlobId([number; 32]), 2 * u64::from(CHUNK_BYTES));
+        let id = BlobId([number; 32]);
+        let bytes = 2 * u64::from(CHUNK_BYTES);
         let present = (present > 0).then_some(0..present).into_iter().collect();
         BlobInfo { id, bytes, present, disk_bytes: 0, owners: Vec::new(), last_use }
     }

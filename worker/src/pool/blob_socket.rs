@@ -69,7 +69,8 @@ pub(super) async fn serve(
     rustix::io::ioctl_fionbio(&blob_socket, true)?;
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
     let blob_socket = AsyncFd::with_interest(blob_socket, Interest::READABLE)?;
-    let (mut requests, mut streams) = (JoinSet::new(), JoinSet::new());
+    let mut requests = JoinSet::new();
+    let mut streams = JoinSet::new();
     let mut store_full = blobs.store_full();
     loop {
         let receiving = blob_socket.async_io(Interest::READABLE, |socket| {
@@ -126,7 +127,9 @@ pub(super) async fn serve(
                 &mut requests
             }
         };
-        let (blobs, handle, events) = (blobs.clone(), Rc::clone(handle), events.clone());
+        let blobs = blobs.clone();
+        let handle = Rc::clone(handle);
+        let events = events.clone();
         others.spawn_local(async move {
             let (response, file) = match request {
                 BlobRequest::Borrow { content, start, end } => {

@@ -185,7 +185,8 @@ impl Echo {
         self.has_unprinted.set(true);
         let has_arrived = match forwarder {
             Some(forwarder) if is_news => {
-                (piece.number, piece.is_last) = (piece.number + 1, is_last);
+                piece.number = piece.number + 1;
+                piece.is_last = is_last;
                 let piece = PrintedOutput { bytes: bytes.clone().into(), ..piece.clone() };
                 let client = JobClient { job: self.handle.job.get(), owner: owner.clone() };
                 forwarder.print(&client, *is_detached, &piece).await
@@ -211,7 +212,8 @@ impl Lines {
         is_copy: bool,
         is_flush: bool,
     ) -> Vec<Note> {
-        let (mut texts, mut left_out) = (Vec::new(), 0);
+        let mut texts = Vec::new();
+        let mut left_out = 0;
         if self.budget.0.elapsed() >= Duration::from_secs(1) {
             self.budget = (Instant::now(), 0);
         }

@@ -13,7 +13,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 pub(super) fn kill_descendants(socket: &Path) {
     // The variable has the form `NAME=PID:PATH`. The process id is ignored, since it may be the worker's or a template's.
     let [name, path] = [[SOCKET_VARIABLE.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
-    let (name, path) = (name.concat(), path.concat());
+    let name = name.concat();
+    let path = path.concat();
     let is_mark = |variable: &[u8]| variable.starts_with(&name) && variable.ends_with(&path);
     for process in proc::processes().into_iter().flatten().filter_map(Pid::from_raw) {
         // Open the pidfd first: the process id may be reused a moment later.

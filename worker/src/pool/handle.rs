@@ -122,7 +122,8 @@ impl ExecutorHandle {
     pub(super) fn load(&self, load: Load) {
         let Load { attempt, range, shared, segments, chained, inputs, earlier_tries, deadlines } =
             load;
-        let (batch, timeout_ms) = (shared.batch, shared.spec.policy.timeout_ms);
+        let batch = shared.batch;
+        let timeout_ms = shared.spec.policy.timeout_ms;
         self.job.set(shared.job);
         let is_only_for_program = !shared.keeps_outcomes && shared.spec.policy.caching.is_none();
         if self.batches.borrow_mut().insert(batch, is_only_for_program).is_none() {

@@ -69,7 +69,8 @@ impl Meter {
     /// Ends a long pause, because other tasks are about to start.
     pub(crate) fn expect_change(&mut self) {
         if let Some(reader) = self.reader.as_mut().filter(|reader| reader.steady_samples > 0) {
-            (reader.steady_samples, reader.pause) = (0, reader.pause.min(PAUSE_MAX));
+            reader.steady_samples = 0;
+            reader.pause = reader.pause.min(PAUSE_MAX);
             self.due = self.due.map(|due| due.min(Instant::now() + reader.pause));
         }
     }
@@ -78,7 +79,9 @@ impl Meter {
     pub(crate) fn advance(&mut self, is_wanted: bool, targets: impl FnOnce() -> Vec<SampleTarget>) {
         match self.due {
             Some(due) if due <= Instant::now() => {
-                let (reader, targets, is_daemon) = (self.reader.take(), targets(), self.is_daemon);
+                let reader = self.reader.take();
+                let targets = targets();
+                let is_daemon = self.is_daemon;
                 self.due = None;
                 self.reading = Some(spawn_blocking(move || {
                     let mut reader = reader.unwrap_or_else(Reader::new);
@@ -160,8 +163,9 @@ impl Reader {
         let longest = self.longest_pause(executors.iter().map(|one| one.memory_bytes).sum());
         self.pause = Duration::from_millis(until_full).clamp(PAUSE_MIN, longest);
         self.pause = self.pause.max(cost * PAUSE_TO_COST_RATIO);
-        let (total_bytes, free_bytes, may_swap) =
-            (room.total_bytes, room.free_bytes, room.may_swap);
+        let total_bytes = room.total_bytes;
+        let free_bytes = room.free_bytes;
+        let may_swap = room.may_swap;
         Sample { total_bytes, free_bytes, may_swap, executors }
     }
 
@@ -203,11 +207,13 @@ mod tests {
         let script = "while kill -0 $PPID; do :; done";
         let mut shell = command.args(["-c", script]).process_group(0).spawn().unwrap();
         let id = Pid::from_child(&shell);
-        let (executor, running) = (ExecutorId(0), vec![Default::default()]);
+        let executor = ExecutorId(0);
+        let running = vec![Default::default()];
         let empty = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
         let mut meter = Meter { is_daemon: true, reader: None, reading: None, due: None };
         let niceness = || rustix::process::getpriority_process(Some(id)).unwrap();
-        let (low, mut cpu_us) = ((niceness() + 10).min(19), 0);
+        let low = (niceness() + 10).min(19);
+        let mut cpu_us = 0;
         while niceness() != low && cpu_us < 10_000_000 {
             meter.due = Some(Instant::now());
             meter.advance(true, || vec![(empty.clone(), id)]);
@@ -225,7 +231,8 @@ mod tests {
         command.args(["-c", script]).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut shell = command.spawn().unwrap();
         BufReader::new(shell.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
-        let (executor, running) = (ExecutorId(0), Vec::new());
+        let executor = ExecutorId(0);
+        let running = Vec::new();
         let empty = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
         let sample = Reader::new().read(&[(empty, Pid::from_child(&shell))]);
         assert!(sample.executors[0].memory_bytes >= 8_000_000, "{sample:?}");

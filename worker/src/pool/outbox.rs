@@ -35,7 +35,8 @@ impl Outbox {
     /// # Errors
     /// When it cannot be encoded.
     pub(super) fn push(&self, message: &mut ToExecutor) -> Result<(), EncodeError> {
-        let (mut tail, mut bulk) = (self.tail.borrow_mut(), Vec::new());
+        let mut tail = self.tail.borrow_mut();
+        let mut bulk = Vec::new();
         let whole = tail.len();
         tail.reserve(SMALL_FRAME_BYTES);
         if let Err(error) = write_frame(message, &mut tail, &mut bulk) {

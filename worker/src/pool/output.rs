@@ -120,7 +120,8 @@ fn whole_lines(bytes: &[u8]) -> usize {
 pub fn to_log() -> io::Result<mpsc::Sender<OutputLines>> {
     let mut budget = Budget { since: Instant::now(), bytes: 0, dropped: 0 };
     start(move |written| {
-        let (executor, stream) = (written.executor, written.stream);
+        let executor = written.executor;
+        let stream = written.stream;
         let batch = written.batch.map(tracing::field::display);
         for line in written.lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             if let Some(dropped) = budget.renew() {
@@ -150,7 +151,8 @@ impl Budget {
         if self.since.elapsed() < Duration::from_secs(1) {
             return None;
         }
-        (self.since, self.bytes) = (Instant::now(), 0);
+        self.since = Instant::now();
+        self.bytes = 0;
         Some(std::mem::take(&mut self.dropped)).filter(|dropped| *dropped > 0)
     }
 

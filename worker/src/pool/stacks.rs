@@ -50,7 +50,8 @@ pub(super) async fn take(
     last: bool,
 ) -> Option<ExecutorEvent> {
     let file = handle.stack_file.lock().await;
-    let (file, running) = (file.as_ref()?, handle.find(task)?);
+    let file = file.as_ref()?;
+    let running = handle.find(task)?;
     let thread = || handle.cell.thread_of(handle.lanes, task.sequence, task.position);
     for _ in 0..if last { 1 } else { TRIES } {
         file.set_len(0).ok()?;
@@ -70,7 +71,8 @@ pub(super) async fn take(
         })
         .await?;
         let text = tidy(&bytes);
-        let (attempt, index) = (running.attempt, running.task.index);
+        let attempt = running.attempt;
+        let index = running.task.index;
         return (!text.is_empty()).then_some(ExecutorEvent::Stack { attempt, index, text });
     }
     None
@@ -81,7 +83,8 @@ async fn read_until(
     limit: Duration,
     is_enough: impl Fn(&[u8]) -> bool,
 ) -> Option<Vec<u8>> {
-    let (until, mut bytes) = (Instant::now() + limit, vec![0; READ_BYTES_MAX]);
+    let until = Instant::now() + limit;
+    let mut bytes = vec![0; READ_BYTES_MAX];
     while Instant::now() < until {
         sleep(POLL_INTERVAL).await;
         let length = file.read_at(&mut bytes, 0).ok()?;

@@ -317,7 +317,8 @@ impl Supervisor {
             let (echo, listener) = Echo::new(pipe, stream, handle, route, tail)?;
             let echo = Rc::new(echo);
             self.echoes.borrow_mut().push(Rc::clone(&echo));
-            let (executor, events) = (self.handle.executor, self.events.clone());
+            let executor = self.handle.executor;
+            let events = self.events.clone();
             return Ok(tokio::task::spawn_local(async move {
                 echo.listen(listener, async |notes| send_notes(&events, executor, notes).await)
                     .await;
@@ -325,7 +326,8 @@ impl Supervisor {
         }
         let pipe = pipe::Receiver::from_owned_fd(pipe)?;
         let written = move |lines| {
-            let (executor, batch) = (handle.executor, handle.batch());
+            let executor = handle.executor;
+            let batch = handle.batch();
             OutputLines { executor, batch, stream, lines }
         };
         let sink = self.config.output.clone();
@@ -404,8 +406,10 @@ impl Supervisor {
     /// Sends the first frame, with the descriptors of the cell and the blob socket, and starts serving the blob socket. A fresh
     /// socket accepts the whole frame.
     fn welcome(&self, stream: &UnixStream) -> io::Result<()> {
-        let (mut head, mut bulk) = (Vec::new(), Vec::new());
-        let (worker, lanes) = (self.config.worker, self.handle.lanes);
+        let mut head = Vec::new();
+        let mut bulk = Vec::new();
+        let worker = self.config.worker;
+        let lanes = self.handle.lanes;
         let mut message = ToExecutor::Welcome { version: VERSION, worker, lanes };
         write_frame(&mut message, &mut head, &mut bulk).map_err(io::Error::other)?;
         let (blob_socket, theirs) = fd_passing::pair()?;
@@ -413,7 +417,8 @@ impl Supervisor {
         if fd_passing::send(stream, &head, &files)? != head.len() {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        let (handle, blobs) = (Rc::clone(&self.handle), self.config.blobs.clone());
+        let handle = Rc::clone(&self.handle);
+        let blobs = self.config.blobs.clone();
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
             if let Err(error) = blob_socket::serve(blob_socket, blobs, &handle, &events).await {
@@ -428,7 +433,8 @@ impl Supervisor {
     /// Serves a connected executor until it exits. Returns whether it ever became ready.
     async fn serve(&self, stream: &mut OwnedReadHalf, exit: &AsyncFd<OwnedFd>) -> bool {
         let mut inbox = Inbox::default();
-        let (mut ready, mut closed) = (false, false);
+        let mut ready = false;
+        let mut closed = false;
         loop {
             let check = if self.handle.is_killed() {
                 TimeoutCheck::Untimed

@@ -134,7 +134,8 @@ impl Template {
         workspace: &Workspace,
         socket: &Path,
     ) -> Option<Fork> {
-        let ((out, their_out), (err, their_err)) = (io::pipe().ok()?, io::pipe().ok()?);
+        let (out, their_out) = io::pipe().ok()?;
+        let (err, their_err) = io::pipe().ok()?;
         let mut request = [b"f", socket.as_os_str().as_bytes()].concat();
         for (name, value) in variables(spawn).0.iter().chain(workspace.variables()) {
             request.extend(format!("\0{name}={value}").bytes());

@@ -59,7 +59,9 @@ pub(super) struct Download {
 
 impl Download {
     pub(super) async fn run(mut self) -> Result<(), DownloadError> {
-        let (id, bytes, directory) = (self.id, self.bytes, self.directory.clone());
+        let id = self.id;
+        let bytes = self.bytes;
+        let directory = self.directory.clone();
         let begin = move |manifest: Bytes| Assembly::begin(&directory, id, &manifest, bytes);
         let (assembly, holders) = self.fetch_piece(Piece::Manifest, begin).await?;
         let assembly = Arc::new(assembly);
@@ -85,7 +87,8 @@ impl Download {
         assembly: &Assembly,
         mut holders: Holders,
     ) -> Result<(), DownloadError> {
-        let (mut missing, mut failures) = (assembly.missing().len(), 0);
+        let mut missing = assembly.missing().len();
+        let mut failures = 0;
         while missing > 0
             && failures < FAILURES_MAX
             && let Some(holder) = self.reachability.choose(holders, Instant::now())
@@ -122,7 +125,8 @@ impl Download {
     ) -> Result<(T, Holders), DownloadError> {
         let mut may_repeat = true;
         loop {
-            let ((bytes, holders), keep) = (self.request_piece(piece).await?, keep.clone());
+            let (bytes, holders) = self.request_piece(piece).await?;
+            let keep = keep.clone();
             match blocking(move || keep(bytes)).await {
                 Err(AssemblyError::WrongManifest | AssemblyError::Damaged { .. }) if may_repeat => {
                     may_repeat = false;

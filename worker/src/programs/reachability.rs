@@ -51,7 +51,8 @@ mod tests {
         let holder =
             |role| Some(Holder { node: Node { role, name: String::new() }, addresses: Vec::new() });
         let holders = Holders { worker: holder(Role::Worker), relay: holder(Role::Coordinator) };
-        let (reach, now) = (Reachability::default(), Instant::now());
+        let reach = Reachability::default();
+        let now = Instant::now();
         assert_eq!(reach.choose(holders.clone(), now), holders.worker);
         reach.mark_unreachable(Role::Worker, now);
         assert_eq!(reach.choose(holders.clone(), now), holders.relay);

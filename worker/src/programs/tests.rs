@@ -156,7 +156,8 @@ async fn worker_running_inside_the_program_needs_no_program_download() {
 #[tokio::test]
 async fn program_download_asks_a_new_leader_again_and_fails_if_it_lacks_the_program() {
     let directory = tempfile::tempdir().unwrap();
-    let (mut programs, wanted) = (store(directory.path()), program(b"abc"));
+    let mut programs = store(directory.path());
+    let wanted = program(b"abc");
     programs.fetch(wanted.clone());
     let manifest = || LeaderMessage::Piece(Piece::Manifest, piece_of(b"abc", Piece::Manifest));
     assert_eq!(request(&mut programs).await, Piece::Manifest);

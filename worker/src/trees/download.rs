@@ -44,8 +44,12 @@ pub(super) struct Download<'a> {
 
 impl<'a> Download<'a> {
     pub(super) fn new(trees: &'a Trees, spawn: &'a Spawn, tree: TreeId) -> Self {
-        let (owner, job, responses) = (&*spawn.owner, spawn.first_job, trees.responses.subscribe());
-        let (blobs, next_request_at, pause) = (BTreeMap::new(), Instant::now(), PAUSES.0);
+        let owner = &*spawn.owner;
+        let job = spawn.first_job;
+        let responses = trees.responses.subscribe();
+        let blobs = BTreeMap::new();
+        let next_request_at = Instant::now();
+        let pause = PAUSES.0;
         Self { trees, owner, job, tree, responses, blobs, next_request_at, pause }
     }
 
@@ -75,9 +79,11 @@ impl<'a> Download<'a> {
         let room = blocking(move || store.claim(missing_bytes)).await;
         let mut room = room.map_err(|error| TreeError::Unusable(chain(&error)))?;
         tracing::info!(packs = unknown.len(), bytes = missing_bytes, "fetching a program's files");
-        let (mut known, mut running) = (VecDeque::new(), JoinSet::new());
+        let mut known = VecDeque::new();
+        let mut running = JoinSet::new();
         let is_kept = unknown.iter().all(|pack| self.blobs.contains_key(&pack.id));
-        (self.next_request_at, self.pause) = (Instant::now(), PAUSES.0);
+        self.next_request_at = Instant::now();
+        self.pause = PAUSES.0;
         loop {
             known.extend(unknown.extract_if(.., |pack| self.blobs.contains_key(&pack.id)));
             while running.len() < PACKS_MAX
@@ -114,7 +120,8 @@ impl<'a> Download<'a> {
         pack: ListedPack,
         room: Claim,
     ) -> impl Future<Output = Result<(Arc<Item>, u64), TreeError>> + use<> {
-        let (shelf, key) = (Arc::clone(&self.trees.shelf), self.key(&pack));
+        let shelf = Arc::clone(&self.trees.shelf);
+        let key = self.key(&pack);
         let store = self.trees.store.clone();
         let unpack =
             move |blob: &[u8]| Ok((shelf.unpack(key, pack, blob, room, &store)?, pack.bytes));

@@ -81,7 +81,8 @@ impl<'a> Layout<'a> {
 
     /// Makes the required entry visible at `path`. `below` is the entry that the parent directory has there, and `is_in_opened` says whether the parent was opened.
     fn expose(&mut self, path: &Path, below: Option<Source>, is_in_opened: bool) -> io::Result<()> {
-        let (want, names) = (self.requirements.get(path), self.requirements.names_in(path));
+        let want = self.requirements.get(path);
+        let names = self.requirements.names_in(path);
         let is_output = self.requirements.is_output(path);
         let is_shown = !is_in_opened && path.parent().is_some();
         let (source, is_shown) = match want {

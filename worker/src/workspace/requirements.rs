@@ -100,7 +100,8 @@ impl Requirements {
         let root = item.root();
         let links: Links =
             listing.links.iter().map(|(link, to)| (link.into(), to.into())).collect();
-        let (mut copied_roots, mut passed_links) = (BTreeSet::new(), BTreeSet::new());
+        let mut copied_roots = BTreeSet::new();
+        let mut passed_links = BTreeSet::new();
         let roots = listing.selection.roots.iter();
         let mut unresolved: Vec<_> = roots.map(|(path, kind)| (Path::new(path), *kind)).collect();
         while let Some((path, kind)) = unresolved.pop() {
@@ -146,7 +147,8 @@ impl Requirements {
             self.add(directory, Requirement::Directory)?;
         }
         for entry in entries {
-            let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
+            let path = directory.join(entry.file_name());
+            let kind = entry.file_type()?;
             if is_system_path(&path) {
                 continue;
             } else if kind.is_dir() {
@@ -167,14 +169,17 @@ fn resolve<'a>(
     links: &'a Links,
     passed_links: &mut BTreeSet<&'a Path>,
 ) -> Option<PathBuf> {
-    let (mut done, mut rest, mut passed) = (PathBuf::from("/"), path.to_owned(), 0);
+    let mut done = PathBuf::from("/");
+    let mut rest = path.to_owned();
+    let mut passed = 0;
     while let Some(first) = rest.components().next() {
         let mut after = rest.components().skip(1).collect::<PathBuf>();
         match first {
             Component::Normal(name) => match links.get_key_value(&done.join(name)) {
                 Some((link, target)) => {
                     passed_links.insert(link);
-                    (after, passed) = (target.join(after), passed + 1);
+                    after = target.join(after);
+                    passed = passed + 1;
                 }
                 None => done.push(name),
             },

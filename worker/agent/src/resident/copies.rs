@@ -227,8 +227,8 @@ impl Agent {
             let own = Replica { worker: self.config.worker, boot: self.config.boot };
             outcomes.segment = rewrite(&outcomes.segment, |row, _, string| {
                 let id = id_of(attempt, &outcomes, row);
-                let (bytes, replicas) =
-                    (u32::try_from(string.len()).ok()?, [own, values.get(&id)?.1?]);
+                let bytes = u32::try_from(string.len()).ok()?;
+                let replicas = [own, values.get(&id)?.1?];
                 Some((RESIDENT, Resident { id, bytes, replicas }.to_bytes().into()))
             });
         }

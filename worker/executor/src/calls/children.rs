@@ -109,7 +109,9 @@ impl Children {
         let part = outbox.part;
         let state = self.state();
         let Some(calls) = state.parts.get(&part) else { return Ok(()) };
-        let (call_number, spec, context) = (state.call_number, calls.spec(), calls.context.clone());
+        let call_number = state.call_number;
+        let spec = calls.spec();
+        let context = calls.context.clone();
         // Dependencies are indexed from the part's first call; a batch indexes from its own.
         cut.dependencies.iter_mut().for_each(|dependency| dependency.index -= calls.submitted);
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
@@ -132,7 +134,8 @@ impl Children {
         let mut state = self.state();
         state.call_number = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
-        (calls.submitted, calls.open_batches) = (range.end, calls.open_batches + 1);
+        calls.submitted = range.end;
+        calls.open_batches = calls.open_batches + 1;
         state
             .open
             .insert(batch, Child { part, range, remaining: tasks, next_segment: 0, request: None });
@@ -148,7 +151,8 @@ impl Children {
 
     /// Requests the next segment of each open batch. Returns the segments that the task has to wait for.
     fn request_segments(self: &Arc<Self>) -> Vec<Awaited> {
-        let (mut on, mut new) = (Vec::new(), Vec::new());
+        let mut on = Vec::new();
+        let mut new = Vec::new();
         for (batch, child) in &mut self.state().open {
             let of = Awaited::segment(*batch, child.next_segment);
             if child.request.is_none() {
@@ -176,9 +180,11 @@ impl Children {
         let State { parts, open, .. } = &mut *state;
         let batch = given.awaited.task.batch;
         let Some(child) = open.get_mut(&batch) else { return };
-        let (part, first) = (child.part, child.range.start + given.first.min(child.range.len()));
+        let part = child.part;
+        let first = child.range.start + given.first.min(child.range.len());
         let Some(calls) = parts.get_mut(&part) else { return };
-        (child.next_segment, child.request) = (child.next_segment + 1, None);
+        child.next_segment = child.next_segment + 1;
+        child.request = None;
         let range = TaskRange::new(first, first + outcomes.tasks());
         let rest = (!child.range.covers(range)).then(|| failure_of(&outcomes));
         child.remaining = child.remaining.saturating_sub(range.len());
@@ -241,7 +247,10 @@ impl Carrier for Children {
         let part = outbox.part;
         let OutboxChanges { open, segments, sealed, cancel, .. } = outbox.take_without_cutting();
         if let Some((spec, context)) = open {
-            let (submitted, open_batches, sealed, ended) = (0, 0, false, false);
+            let submitted = 0;
+            let open_batches = 0;
+            let sealed = false;
+            let ended = false;
             let started_at = Instant::now();
             let opened =
                 PartCalls { spec, context, started_at, submitted, open_batches, sealed, ended };

@@ -57,7 +57,8 @@ impl OutcomeSource for Worker {
 
 /// Arranges for `promise` to be settled when its outcome arrives.
 fn request_outcome(promise: &Arc<Promise>) {
-    let (by, of) = (Arc::as_ptr(promise).addr(), promise.awaited());
+    let by = Arc::as_ptr(promise).addr();
+    let of = promise.awaited();
     if let Some(outcome) = tasks::outcome_sent_with_load(of.task).as_ref().and_then(outcome_of) {
         return promise.settle(Settled::Outcome(outcome));
     }
@@ -117,7 +118,8 @@ pub fn poll_outcome(promise: &Arc<Promise>) {
         if promise.poll(waker).is_some() {
             return;
         }
-        let (not_yet, wakes) = (Arc::new(AtomicBool::new(false)), Arc::clone(signal));
+        let not_yet = Arc::new(AtomicBool::new(false));
+        let wakes = Arc::clone(signal);
         let says = Arc::clone(&not_yet);
         let says = move || {
             says.store(true, Ordering::Relaxed);

@@ -321,7 +321,8 @@ fn write_names(
     contents: Vec<(Content, bool)>,
     names: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
-    let (worker, has_called) = (Some(identity.worker), tasks::has_called());
+    let worker = Some(identity.worker);
+    let has_called = tasks::has_called();
     codec::encode(&ResultRefs { worker, contents, has_called }, names)
 }
 
@@ -387,7 +388,8 @@ fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
         message: "the executor has lost track of the running task; this is a bug in allhands"
             .into(),
     };
-    let (task, begun) = (tasks::current_token().ok_or_else(no_task)?.begun, Instant::now());
+    let task = tasks::current_token().ok_or_else(no_task)?.begun;
+    let begun = Instant::now();
     loop {
         match blob_socket::deposit_result(task, result) {
             Err(Cause::Unlent { .. }) if begun.elapsed() < STORE_SPACE_TIMEOUT => {

@@ -172,7 +172,8 @@ impl FutureTask {
             };
             // Poll once more, so that the task can handle the cancellation itself.
             if why == TaskCallError::Cancelled && !saw_cancel {
-                (self, saw_cancel) = (future, true);
+                self = future;
+                saw_cancel = true;
                 continue;
             }
             let result = Err(future.abort(why));

@@ -306,8 +306,10 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> LoadExit {
         let several = executor.has_several_lanes();
-        let (mut at, mut names) = (0, Vec::new());
-        let (mut describes, workspace) = (self.batch.recorded, workspace::current());
+        let mut at = 0;
+        let mut names = Vec::new();
+        let mut describes = self.batch.recorded;
+        let workspace = workspace::current();
         let mut is_prepared = executor.is_prepared.load(Ordering::Acquire);
         loop {
             let Some(index) = executor.cell.take(self.sequence, lane, self.is_timed) else {
@@ -324,8 +326,10 @@ impl Load {
             let started = several.then(Instant::now);
             let unprepared = if is_prepared { None } else { self.prepare(current, executor) };
             is_prepared = unprepared.is_none();
-            let (row, codec) = (index - tasks.start, segment.codec());
-            let (functions, identity) = (&self.batch.functions, self.identity);
+            let row = index - tasks.start;
+            let codec = segment.codec();
+            let functions = &self.batch.functions;
+            let identity = self.identity;
             let mut ended = match unprepared {
                 None => {
                     describes = describes && self.describe(current.id(), segment, row, executor);
@@ -414,8 +418,12 @@ impl Load {
         is_last: bool,
         executor: &Executor,
     ) {
-        let (task, tag, is_native) = (current.id(), ended.tag, executor.is_native);
-        let (has_value, recurs, forwards) = (is_value(tag), tag == RUN_AGAIN, tag == FORWARDED);
+        let task = current.id();
+        let tag = ended.tag;
+        let is_native = executor.is_native;
+        let has_value = is_value(tag);
+        let recurs = tag == RUN_AGAIN;
+        let forwards = tag == FORWARDED;
         let end = TaskEnd {
             task,
             has_value,
@@ -428,7 +436,8 @@ impl Load {
         if workspace.is_due() {
             super::tasks::stop_timeout();
         }
-        let (mut lookups, mut lines) = (Vec::new(), Vec::new());
+        let mut lookups = Vec::new();
+        let mut lines = Vec::new();
         match workspace.end_task(end, &mut lookups, &mut lines) {
             Ok(Some(outputs)) => call::add_outputs(self.identity, &outputs, names),
             Ok(None) => {}
@@ -513,7 +522,8 @@ impl Load {
         executor: &Executor,
     ) {
         self.spool(current, codec, &ended, out, array_refs, executor);
-        let (task, Completion { tag, executions }) = (current.id(), ended);
+        let task = current.id();
+        let Completion { tag, executions } = ended;
         executor.waiters.forget(task);
         executor.notes.end(executor, task);
         let description = self.description(task.position, tag);
@@ -537,7 +547,9 @@ impl Load {
     ) -> u32 {
         context::set(&self.batch.context, self.batch.id);
         last_error::set_wanted(self.should_format_errors());
-        let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
+        let codec = future.codec();
+        let mut out = Vec::new();
+        let mut names = Vec::new();
         let current = future.enter(lane);
         if let Some(mut ended) = future.resume(&current, &mut out, &mut names) {
             if let Some(workspace) = workspace::current() {

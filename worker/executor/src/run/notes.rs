@@ -198,8 +198,8 @@ mod tests {
         state.progress.insert(begun(1), (2, 3));
         state.dropped = Some((begun(2), 7));
         let messages = state.take();
-        let (line, dropped) =
-            (TaskMessage::Line(Line::new(Level::Info, "a", &[])), TaskMessage::Dropped(7));
+        let line = TaskMessage::Line(Line::new(Level::Info, "a", &[]));
+        let dropped = TaskMessage::Dropped(7);
         let progress = TaskMessage::Progress { done: 2, total: 3 };
         assert_eq!(messages, [(begun(1), line), (begun(2), dropped), (begun(1), progress)]);
         assert!(state.is_empty() && messages.len() <= NOTES_MAX);

@@ -32,7 +32,8 @@ mod tests {
 
     #[test]
     fn rate_limit_allows_a_burst_then_a_steady_rate() {
-        let (rate_limit, start) = (RateLimit::default(), Instant::now());
+        let rate_limit = RateLimit::default();
+        let start = Instant::now();
         let taken = |now| (0..1000).filter(|_| rate_limit.take(now)).count() as u32;
         assert_eq!(
             [0, 3, 1000].map(|times| taken(start + TOKEN_INTERVAL * times)),

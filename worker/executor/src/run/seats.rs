@@ -142,11 +142,13 @@ impl Seats {
     /// Adds `seat` once all other seats are removed, or after a timeout.
     fn add_when_alone(&self, seat: &Arc<Seat>) {
         let mut list = self.list();
-        let (mut removals, mut until) = (None, Instant::now() + INITIAL_SOLE_TASK_TIMEOUT);
+        let mut removals = None;
+        let mut until = Instant::now() + INITIAL_SOLE_TASK_TIMEOUT;
         while !list.by_address.is_empty() && Instant::now() < until {
             list = self.wait(list, until);
             if self.has_helper_threads.load(Ordering::SeqCst) && removals != Some(list.removals) {
-                (removals, until) = (Some(list.removals), Instant::now() + SOLE_TASK_TIMEOUT);
+                removals = Some(list.removals);
+                until = Instant::now() + SOLE_TASK_TIMEOUT;
             }
         }
         list.add(seat);
@@ -431,7 +433,8 @@ impl TaskGuard<'_> {
 
     /// Tells the worker what the task waits for now, and gives up its lane if it has one.
     fn block(&mut self, keeps_lane: bool) -> io::Result<()> {
-        let (executor, task) = (self.executor, self.task);
+        let executor = self.executor;
+        let task = self.task;
         let mut on: Vec<Awaited> = self.state.waits.values().flatten().copied().collect();
         if on.len() > BLOCKED_ON_MAX {
             // A watch is sent only once.
@@ -443,15 +446,19 @@ impl TaskGuard<'_> {
             executor.outcomes.send_message(FromExecutor::Blocked { task, on, run_us: None });
             return Ok(());
         }
-        let (pause, State { lane, has_blocked, .. }) = (self.pause(), &*self.state);
-        let (active, lane, has_waited) = (&self.seat.active, *lane, *has_blocked);
+        let pause = self.pause();
+        let State { lane, has_blocked, .. } = &*self.state;
+        let active = &self.seat.active;
+        let lane = *lane;
+        let has_waited = *has_blocked;
         self.update_thread_ownership();
         let blocked = match keeps_lane {
             true => executor.suspend_future(active, lane, has_waited, task, on),
             false => executor.suspend(active, lane, has_waited, task, on),
         };
         blocked.inspect_err(|_| self.register_as_owner())?;
-        (self.state.pause, self.state.has_blocked) = (Some(pause), true);
+        self.state.pause = Some(pause);
+        self.state.has_blocked = true;
         Ok(())
     }
 
@@ -515,7 +522,8 @@ impl TaskGuard<'_> {
             None | Some(Pause { started_us: 0, .. }) => 0,
             Some(pause) => pause.started_us.saturating_add(monotonic_us() - pause.blocked_at_us),
         };
-        (self.state.lane, self.state.polling_since) = (lane, None);
+        self.state.lane = lane;
+        self.state.polling_since = None;
         self.register_as_owner();
         let StartedTaskRef { sequence, position: index } = self.task;
         crate::stacks::register_thread(cell, lane, || self.state.thread);

@@ -49,8 +49,8 @@ impl Stalls {
     pub(super) fn begin_wait(&self, executor: &Arc<Executor>) {
         self.waits_begun.fetch_add(1, Ordering::SeqCst);
         let start = || {
-            let (builder, executor) =
-                (thread::Builder::new().name(THREAD_NAME.into()), Arc::clone(executor));
+            let builder = thread::Builder::new().name(THREAD_NAME.into());
+            let executor = Arc::clone(executor);
             Some(own_threads::spawn(builder, move || watch(&executor)).ok()?.thread().clone())
         };
         if executor.is_native {
@@ -82,8 +82,11 @@ struct ScanResult {
 #[expect(clippy::disallowed_methods, reason = "nobody says when a thread falls asleep")]
 fn watch(executor: &Arc<Executor>) {
     let stalls = &executor.stalls;
-    let (mut seen, mut pause) = (ScanResult::default(), SCAN_INTERVAL);
-    let (mut ended, mut in_vain, mut revives_at) = (0, 0, Instant::now());
+    let mut seen = ScanResult::default();
+    let mut pause = SCAN_INTERVAL;
+    let mut ended = 0;
+    let mut in_vain = 0;
+    let mut revives_at = Instant::now();
     loop {
         while !stalls.any_waits() && seen.stuck.is_empty() && !seen.has_skipped_task {
             thread::park();
@@ -109,7 +112,8 @@ fn watch(executor: &Arc<Executor>) {
 
 /// Blocks the `suspects` that are still asleep.
 fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> ScanResult {
-    let (mut seen, mut are_all_asleep) = (ScanResult::default(), None);
+    let mut seen = ScanResult::default();
+    let mut are_all_asleep = None;
     for (seat, place) in executor.seats.running(usize::MAX) {
         let Some(mut held) = seat.try_lock_if_running(executor, place) else {
             seen.has_skipped_task = true;

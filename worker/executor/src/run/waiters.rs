@@ -281,7 +281,8 @@ mod tests {
 
     #[test]
     fn result_still_reaches_one_waiting_task_after_another_stops_waiting() {
-        let (waiters, told) = (Waiters::default(), Arc::new(AtomicUsize::new(0)));
+        let waiters = Waiters::default();
+        let told = Arc::new(AtomicUsize::new(0));
         let awaited = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: true };
         let ask = |by| {
             let told = Arc::clone(&told);

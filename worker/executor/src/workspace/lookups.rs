@@ -249,7 +249,8 @@ impl Lookups {
 
     /// The lookups since the last call. `is_new` says whether the running task has made a file of the outputs.
     pub(super) fn take(&self, site: &Site, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
-        let (mut reported, mut all) = (lock(&self.reported), Vec::new());
+        let mut reported = lock(&self.reported);
+        let mut all = Vec::new();
         let lookup = |kind, path: &Path| Lookup {
             kind,
             path: path.into(),
@@ -381,8 +382,8 @@ fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> 
 
 /// The paths that the program's loader would have tried for a library before the file that the task has loaded.
 fn skipped_library_paths(name: &Path) -> Vec<PathBuf> {
-    let (directories, loaded) =
-        (std::env::var_os(LIBRARY_PATH).unwrap_or_default(), loaded::libraries());
+    let directories = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
+    let loaded = loaded::libraries();
     let paths = std::env::split_paths(&directories).map(|directory| directory.join(name));
     let paths = paths.filter(|path| path.is_absolute() && !is_system_path(path));
     paths.take_while(|path| !loaded.contains(path)).collect()

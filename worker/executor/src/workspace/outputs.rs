@@ -54,7 +54,8 @@ fn version(stat: &Metadata) -> Version {
 impl Outputs {
     pub(super) fn new(site: &Site) -> io::Result<Self> {
         let baseline = list(site)?.into_iter().map(|(path, stat)| (path, version(&stat))).collect();
-        let (receiver, unread) = (receiver(site), BTreeSet::new());
+        let receiver = receiver(site);
+        let unread = BTreeSet::new();
         Ok(Self { baseline, directories_kept: 0, receiver, unread })
     }
 
@@ -205,7 +206,8 @@ impl Outputs {
                 if let Some(mut original) =
                     tree.and_then(|it| File::open(under_root(it.as_ref(), path)).ok())
                 {
-                    let (mut copy, stat) = (File::create_new(place)?, original.metadata()?);
+                    let mut copy = File::create_new(place)?;
+                    let stat = original.metadata()?;
                     io::copy(&mut original, &mut copy)?;
                     copy.set_modified(stat.modified()?)?;
                     copy.set_permissions(Permissions::from_mode(stat.mode() | 0o200))?;
@@ -226,7 +228,8 @@ fn receiver(site: &Site) -> OutputReceiver {
 /// All that is in the outputs of a private workspace.
 fn list(site: &Site) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     let Some(root) = &site.root else { return Ok(BTreeMap::new()) };
-    let (mut all, mut unseen) = (BTreeMap::new(), site.outputs.clone());
+    let mut all = BTreeMap::new();
+    let mut unseen = site.outputs.clone();
     while let Some(path) = unseen.pop() {
         let place = under_root(root, &path);
         let stat = match place.symlink_metadata() {

@@ -208,7 +208,9 @@ fn arrays_that_a_task_did_not_return_are_deleted_once_its_result_is_committed() 
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let put = |of, text: &[u8]| blobs.keep(of, sealed(text), text.len() as u64).unwrap();
-    let (for_a_call, array, long) = (put(of(3), b"a"), put(of(3), b"b"), put(of(3), b"c"));
+    let for_a_call = put(of(3), b"a");
+    let array = put(of(3), b"b");
+    let long = put(of(3), b"c");
     let of_another_try = Producer { attempt: AttemptId { number: 2, ..ATTEMPT }, ..of(3) };
     let again = put(of_another_try, b"d");
     let there = || [for_a_call, array, long, again].map(|blob| is_there(&blobs, &blob.id));

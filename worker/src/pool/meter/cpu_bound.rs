@@ -18,7 +18,8 @@ pub(super) struct CpuBoundDetector(BTreeMap<ExecutorId, (Instant, u64)>);
 impl CpuBoundDetector {
     /// The executors that are CPU-bound, as of this sample.
     pub(super) fn find(&mut self, now: Instant, executors: &[ExecutorSample]) -> Vec<ExecutorId> {
-        let (before, mut computing) = (std::mem::take(&mut self.0), Vec::new());
+        let before = std::mem::take(&mut self.0);
+        let mut computing = Vec::new();
         for one in executors {
             let start = before.get(&one.executor).copied();
             if start.is_some_and(|(_, cpu_us)| one.cpu_us >= cpu_us + CPU_THRESHOLD_US) {
@@ -39,7 +40,8 @@ mod tests {
 
     /// The second in which an executor is found that takes 900 ms to start, and then so much in each second.
     fn found_at(cpu_ms: u64) -> Option<u64> {
-        let (mut computing, began) = (CpuBoundDetector::default(), Instant::now());
+        let mut computing = CpuBoundDetector::default();
+        let began = Instant::now();
         (0..100).find(|&second| {
             let one = ExecutorSample {
                 executor: ExecutorId(0),

@@ -210,7 +210,8 @@ impl Supervisor {
             if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.sequence) {
                 load.ended.insert(TaskRange::new(index, index + 1));
                 let (_, limit) = self.handle.cell.taken(task.sequence);
-                let (start, window) = (load.range.start, load.task_limit.get());
+                let start = load.range.start;
+                let window = load.task_limit.get();
                 returned = TaskRange::new(start + limit.min(window), start + window);
                 load.task_limit.set(limit.min(window));
             }
@@ -257,7 +258,8 @@ impl Supervisor {
             }
             load.ended.insert(*range);
         }
-        let (batch, attempt) = (load.batch, load.attempt);
+        let batch = load.batch;
+        let attempt = load.attempt;
         let mut returned = TaskRange::default();
         if finished {
             let (taken, limit) = self.handle.cell.taken(sequence);

@@ -108,13 +108,16 @@ fn submit_for(
     held: &mut TaskGuard<'_>,
     called: CallBatch,
 ) -> Result<(BatchId, u32), TaskCallError> {
-    let (executor, load, parent) = (held.executor, &held.seat.active.load, held.task);
+    let executor = held.executor;
+    let load = &held.seat.active.load;
+    let parent = held.task;
     if executor.waiters.was_cancelled(parent) {
         return Err(TaskCallError::Cancelled);
     }
     // Calls of different rounds get different ids.
     let earlier = load.earlier_tries(parent.position);
-    let (task, own) = (load.task(parent.position), called.hash(executor.is_native));
+    let task = load.task(parent.position);
+    let own = called.hash(executor.is_native);
     let mut hash = match earlier.map(|earlier| earlier.round).filter(|round| *round > 0) {
         Some(round) => *blake3::keyed_hash(&own, &round.to_le_bytes()).as_bytes(),
         None => own,
@@ -146,7 +149,8 @@ fn submit_for(
     if let Some(workspace) = workspace::current() {
         workspace.record_calls(batch, is_single && spec.cache_step().is_none());
     }
-    let (context, segment) = (context.into(), segment.into());
+    let context = context.into();
+    let segment = segment.into();
     let submitted =
         SubmittedBatch { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
     // If a subprocess was killed, this call could pass its truncated output to other tasks or into the cache.
