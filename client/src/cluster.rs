@@ -183,7 +183,8 @@ impl Cluster {
         if let Some(existing) = &*runs {
             return Ok(Self(Arc::clone(existing)));
         }
-        let (new, own) = (self.open_session(None, JobKind::NamedRuns)?, Arc::clone(self.session()));
+        let new = self.open_session(None, JobKind::NamedRuns)?;
+        let own = Arc::clone(self.session());
         // Wait until the job is open, because the probe that asks workers whether they need the program's files belongs to a job.
         new.session().wait_job(self.0.timeouts.leader_timeout).map_err(unknown)?;
         new.listen(move |note| own.listeners.dispatch(vec![note]))?;

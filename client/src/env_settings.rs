@@ -52,7 +52,8 @@ impl EnvSettings {
         cluster: &Cluster,
         is_cached: bool,
     ) -> crate::Result<ParallelOptions> {
-        let (files, mut options) = (self.existing_files(), BatchOptions::from(self.env.clone()));
+        let files = self.existing_files();
+        let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.data().data_plane() {
             add_files_and_outputs(&files, &self.outputs, &mut options)?;
             plane.complete_trees(&mut options.trees)?;

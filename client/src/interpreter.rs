@@ -199,7 +199,9 @@ impl Settings {
         ahead: ReadAhead,
     ) -> Result<UntypedRun> {
         let mut options = self.options.clone();
-        (options.resume, options.name, options.max_nbytes) = (name.clone(), name, None);
+        options.resume = name.clone();
+        options.name = name;
+        options.max_nbytes = None;
         options.keep_ms = keep.map_or(options.keep_ms, millis);
         options.pre_dispatch = (!ahead.grows).then_some(ahead.calls).filter(|calls| *calls > 0);
         Ok(UntypedRun::open(&options, ahead)?)
@@ -253,7 +255,8 @@ pub fn batch() -> Option<[u8; 16]> {
 /// Resizes an embedded `cluster`, and waits up to a second until it has at least `slots` slots. A cluster shrinks only when it is idle.
 #[expect(clippy::disallowed_methods, reason = "nothing signals a change of slots, and it is rare")]
 pub fn resize(cluster: &Cluster, slots: u32) {
-    let (session, begun) = (cluster.session(), std::time::Instant::now());
+    let session = cluster.session();
+    let begun = std::time::Instant::now();
     session.resize(slots);
     while session.slots() < slots && begun.elapsed() < Duration::from_secs(1) {
         std::thread::sleep(Duration::from_micros(100));

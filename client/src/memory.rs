@@ -101,7 +101,8 @@ impl Memory {
         let cached =
             CacheSettings::with_overrides(entry, self.namespace.as_deref(), self.max_age_ms)
                 .map(Arc::new);
-        let (cluster, validation) = (self.cluster.clone(), self.validation.clone());
+        let cluster = self.cluster.clone();
+        let validation = self.validation.clone();
         let settings = MemorySettings { cluster, cached, validation };
         A::taker(move |args: A| Delayed::with_memory(entry, &settings, |writer| args.put(writer)))
     }

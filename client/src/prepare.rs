@@ -97,7 +97,8 @@ impl<'a> PreparedCall<'a> {
 /// Checks that `call` does not depend on too many executions, and that they belong to this cluster.
 fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
     if call.dependencies().len() > DEPENDENCIES_MAX {
-        let (function, named) = (call.entry.label(), call.dependencies().len());
+        let function = call.entry.label();
+        let named = call.dependencies().len();
         return Err(Error::new(ErrorKind::TooManyDependencies {
             function,
             named,
@@ -108,7 +109,8 @@ fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Erro
     for named in call.dependencies() {
         let theirs = named.promise.cluster();
         if theirs != ours && theirs != ClusterId::default() {
-            let (execution, cluster) = (named.promise.awaited().task, theirs);
+            let execution = named.promise.awaited().task;
+            let cluster = theirs;
             return Err(Error::new(ErrorKind::OtherExecution { execution, cluster }));
         }
     }

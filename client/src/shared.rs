@@ -226,7 +226,8 @@ impl<T: Pod> Shared<[T]> {
         size: usize,
     ) -> impl DoubleEndedIterator<Item = Self> + ExactSizeIterator + Clone + use<T> {
         assert!(size > 0, "a chunk of a shared array needs at least one element");
-        let (all, len) = (array.clone(), array.len());
+        let all = array.clone();
+        let len = array.len();
         (0..len).step_by(size).map(move |start| all.slice(start..start + size.min(len - start)))
     }
 
@@ -237,7 +238,8 @@ impl<T: Pod> Shared<[T]> {
     /// If the range ends past the first axis, or ends before it starts.
     pub fn rows(&self, range: Range<usize>) -> Self {
         let rows = self.shape.first().copied().unwrap_or(0);
-        let (start, end) = (range.start as u64, range.end as u64);
+        let start = range.start as u64;
+        let end = range.end as u64;
         assert!(
             start <= end && end <= rows,
             "range {range:?} is out of bounds for a shared array of {rows} rows"
@@ -396,7 +398,8 @@ impl<T: ?Sized> Clone for Shared<T> {
 
 impl<T: ?Sized> fmt::Debug for Shared<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (element, content) = (std::any::type_name::<T>(), self.mapping.content());
+        let element = std::any::type_name::<T>();
+        let content = self.mapping.content();
         write!(f, "Shared({element} {:?}, ", self.shape)?;
         match content {
             Content::Blob { .. } => write!(f, "{content}, ")?,

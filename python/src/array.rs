@@ -54,7 +54,8 @@ impl Array {
     }
 
     fn equals(&self, py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<bool> {
-        let (shared, bytes) = (self.0.get()?, bytes_of(&buffer)?);
+        let shared = self.0.get()?;
+        let bytes = bytes_of(&buffer)?;
         Ok(py.detach(|| shared.load().is_ok_and(|own| own == bytes)))
     }
 
@@ -78,8 +79,8 @@ impl Array {
                 Some(pages) => pages.as_mut_ptr().expose_provenance(),
                 None => shared.load()?.as_ptr().expose_provenance(),
             };
-            let (shared, private) =
-                ((!writable).then(|| ProcessLocal::new(shared)), private.map(Arc::new));
+            let shared = (!writable).then(|| ProcessLocal::new(shared));
+            let private = private.map(Arc::new);
             Ok(Map { shared, private, address, bytes })
         };
         run_interruptibly(py, map)
@@ -99,7 +100,8 @@ impl Copies {
     }
 
     fn put(&self, py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<Array> {
-        let (copies, bytes) = (self.0.get()?, bytes_of(&buffer)?);
+        let copies = self.0.get()?;
+        let bytes = bytes_of(&buffer)?;
         py.detach(|| interpreter::copy(copies, bytes)).map(Array::new).map_err(from_cluster_error)
     }
 }
@@ -122,7 +124,8 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
     }
     let array = PyByteArray::new(py, &[]);
     array.resize(bytes.len())?;
-    let (start, before) = (array.data(), array.data().addr() % page_size());
+    let start = array.data();
+    let before = array.data().addr() % page_size();
     let pages = start.wrapping_sub(before).cast();
     // SAFETY: the pages are mapped, and this advice changes none of their bytes. Kernels before 5.14 refuse it.
     _ = unsafe { madvise(pages, before + bytes.len(), Advice::LinuxPopulateWrite) };
@@ -147,7 +150,8 @@ impl Map {
         parts: &[Range<usize>],
     ) -> impl Iterator<Item = Self> {
         assert!(parts.iter().all(|part| part.start <= part.end && part.end <= pages.len()));
-        let (start, pages) = (pages.as_mut_ptr().expose_provenance(), Arc::new(pages));
+        let start = pages.as_mut_ptr().expose_provenance();
+        let pages = Arc::new(pages);
         parts.iter().map(move |part| Self {
             shared: None,
             private: Some(Arc::clone(&pages)),
@@ -176,7 +180,8 @@ impl Map {
     ) -> PyResult<()> {
         let map = this.get();
         let start = std::ptr::with_exposed_provenance_mut(map.address);
-        let (bytes, readonly) = (map.bytes as isize, c_int::from(map.private.is_none()));
+        let bytes = map.bytes as isize;
+        let readonly = c_int::from(map.private.is_none());
         // SAFETY: the interpreter passes a valid view to fill. The view holds `this`, which keeps the bytes mapped, and Rust never reads bytes that Python may write.
         match unsafe { ffi::PyBuffer_FillInfo(view, this.as_ptr(), start, bytes, readonly, flags) }
         {

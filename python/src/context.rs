@@ -17,7 +17,8 @@ impl Context {
     }
 
     fn ids(&self) -> Option<(String, String, u64, String)> {
-        let (task, attempt) = (self.0.task()?.to_string(), self.0.attempt()?.to_string());
+        let task = self.0.task()?.to_string();
+        let attempt = self.0.attempt()?.to_string();
         Some((task, attempt, self.0.job()?.0, self.0.idempotency_key()?))
     }
 

@@ -127,7 +127,8 @@ impl Execution {
 
     /// Waits at most `seconds` for the execution to end. A calling task keeps its slot meanwhile.
     fn linger(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
-        let (handle, (sender, receiver)) = (self.0.get()?, sync_channel(1));
+        let handle = self.0.get()?;
+        let (sender, receiver) = sync_channel(1);
         py.detach(move || {
             handle.on_done(move |_| _ = sender.send(()));
             _ = receiver.recv_timeout(duration(seconds));

@@ -184,7 +184,8 @@ fn run_plain(
             (Some(std::mem::replace(&mut ready.checked_at, now)), ready.calls)
         })
     });
-    let (py, is_new_tick) = (function.py(), last != Some(now));
+    let py = function.py();
+    let is_new_tick = last != Some(now);
     if is_new_tick {
         check_context();
     }

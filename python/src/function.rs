@@ -64,8 +64,8 @@ impl Function {
     ) -> PyResult<Execution> {
         let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
         let arguments = (parcels, handles(&awaited)?, key, text);
-        let (Options { settings, defer }, on) =
-            (options.get(), job.map(Detached::cluster).transpose()?);
+        let Options { settings, defer } = options.get();
+        let on = job.map(Detached::cluster).transpose()?;
         let submit = || {
             let mut call = self.0.call(&arguments, settings);
             if let Some(key) = defer {

@@ -82,7 +82,8 @@ impl Job {
     }
 
     fn results(&self) -> PyResult<JobResults> {
-        let (job, reading) = (Arc::clone(self.0.get()?), Arc::clone(&self.1));
+        let job = Arc::clone(self.0.get()?);
+        let reading = Arc::clone(&self.1);
         // This job and this call hold one reference each, so a third belongs to another reader.
         if Arc::strong_count(&reading) > 2 {
             return Err(cluster_error(

@@ -56,7 +56,8 @@ pub(crate) fn write(ended: PickledOutcome<'_>, out: &mut Vec<u8>) -> PyResult<Ca
     let lengths = [pieces.len()].into_iter().chain(pieces.iter().map(|piece| piece.len()));
     let lengths = lengths.flat_map(|length| (length as u64).to_le_bytes());
     let head: Vec<u8> = [PICKLED].into_iter().chain(lengths).collect();
-    let (mut all, mut end) = (vec![&head[..]], head.len());
+    let mut all = vec![&head[..]];
+    let mut end = head.len();
     for (index, piece) in pieces.into_iter().enumerate() {
         let start = piece_offset(index, end);
         all.extend([&[0; ALIGNMENT][..start - end], piece]);
@@ -97,7 +98,8 @@ fn read_pickled<'py>(
     let mut rest = &bytes[1..];
     let mut number = || plain::take(&mut rest).map(|bytes| u64::from_le_bytes(bytes) as usize);
     let lengths = (0..number()?).map(|_| number()).collect::<PyResult<Vec<_>>>()?;
-    let (mut end, mut pieces) = (bytes.len() - rest.len(), Vec::new());
+    let mut end = bytes.len() - rest.len();
+    let mut pieces = Vec::new();
     for (index, length) in lengths.into_iter().enumerate() {
         let start = piece_offset(index, end);
         end = start

@@ -144,7 +144,8 @@ impl Run {
         let open = || options.settings.open(name, keep.map(duration), ahead);
         let mut run = py.detach(open).map_err(from_cluster_error)?;
         run.update_window();
-        let (run, queue) = (Some(run), VecDeque::new());
+        let run = Some(run);
+        let queue = VecDeque::new();
         Ok(Self(ProcessLocal::new(Mutex::new(State {
             run,
             queue,
@@ -175,7 +176,8 @@ impl Run {
         calls: &Bound<'py, PyAny>,
         may_queue: bool,
     ) -> PyResult<(bool, Option<(Bound<'py, PyAny>,)>)> {
-        let (_guard, mut buffer) = (delayed::IterationGuard::begin(), Vec::new());
+        let _guard = delayed::IterationGuard::begin();
+        let mut buffer = Vec::new();
         for call in calls.try_iter()? {
             let call = call?;
             let has_room = match (part, delayed::parts_of(&call)) {
@@ -215,7 +217,8 @@ impl Run {
         stored_bytes: usize,
         may_queue: bool,
     ) -> PyResult<()> {
-        let ((pickle, arrays, executions), (text, place)) = (parcel, text_and_place);
+        let (pickle, arrays, executions) = parcel;
+        let (text, place) = text_and_place;
         let py = pickle.py();
         let call = part.part.get()?.call(&[pickle.as_bytes(), text.as_bytes(), &place]);
         // A key comes after the handles, so that executors can tell the two apart.

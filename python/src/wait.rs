@@ -41,7 +41,8 @@ pub(crate) fn wait_in_steps<T: Send>(
     step: Duration,
     wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
 ) -> PyResult<Option<T>> {
-    let (begun, timeout) = (Instant::now(), timeout.map_or(Duration::MAX, duration));
+    let begun = Instant::now();
+    let timeout = timeout.map_or(Duration::MAX, duration);
     let sleep = SLEEP.get();
     loop {
         let left = timeout.saturating_sub(begun.elapsed());

@@ -244,7 +244,8 @@ fn backoff(meta: &ParseNestedMeta<'_>) -> syn::Result<(u64, u64)> {
         let first = units::millis(&meta.value()?.parse()?)?;
         return Ok((first, first.max(DEFAULT.1)));
     }
-    let (mut first, mut max) = (None, None);
+    let mut first = None;
+    let mut max = None;
     meta.parse_nested_meta(|part| {
         let place = match part.path.get_ident().map(ToString::to_string).as_deref() {
             Some("first") => &mut first,

@@ -86,7 +86,8 @@ fn wrap_function(
     last: impl FnOnce(Tokens) -> Tokens,
 ) -> Tokens {
     let ItemFn { vis, sig, block, .. } = function;
-    let (name, output) = (&sig.ident, &sig.output);
+    let name = &sig.ident;
+    let output = &sig.output;
     let mut original = sig.clone();
     original.ident = quote::format_ident!("__{name}");
     let original_name = &original.ident;

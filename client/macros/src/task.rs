@@ -300,7 +300,8 @@ impl Task<'_> {
 
     /// The owned type that is sent for a parameter.
     fn owned_type(&self, parameter: &Parameter) -> Tokens {
-        let (krate, ty) = (&self.krate, &parameter.ty);
+        let krate = &self.krate;
+        let ty = &parameter.ty;
         match parameter.is_reference {
             true => quote_spanned!(ty.span()=> <#ty as #krate::TaskRef>::Owned),
             false => quote!(#ty),

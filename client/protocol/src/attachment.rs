@@ -73,7 +73,8 @@ impl Client {
         self.job = JobState::Requested;
         let request = self.job_request;
         let Config { program, name, job_kind, .. } = &self.config;
-        let (program, name) = (program.clone(), name.clone());
+        let program = program.clone();
+        let name = name.clone();
         let message = match *job_kind {
             JobKind::Ordinary => {
                 FromClient::OpenJob { request, program, name, detached_retention_ms: None }

@@ -170,7 +170,8 @@ impl Batch {
 impl Outbox {
     /// Adds the caller's next tasks.
     pub(crate) fn append(&mut self, segment: PendingSegment) {
-        let (first, tasks) = (self.appended, segment.tasks);
+        let first = self.appended;
+        let tasks = segment.tasks;
         self.uncommitted.push_back(PendingSegment { first, ..segment });
         self.appended += tasks;
     }

@@ -217,7 +217,8 @@ impl Client {
         peer: Peer,
         out: &mut Vec<Action>,
     ) -> bool {
-        let (direct, now) = (&mut self.direct, self.now);
+        let direct = &mut self.direct;
+        let now = self.now;
         if !direct.is_allowed || self.config.job_kind != JobKind::Ordinary {
             return true;
         }

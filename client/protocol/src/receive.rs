@@ -75,7 +75,8 @@ impl Client {
                     return self.end_attached_if_complete(id, out);
                 };
                 let wanted = batch.cancel_reason.is_none();
-                let (outbox, mut is_whole) = (&mut batch.outbox, true);
+                let outbox = &mut batch.outbox;
+                let mut is_whole = true;
                 batch.inbox.receive(sequence, range, segment.bytes, |range, segment| {
                     outbox.cancelled_tasks.remove(range);
                     outbox.unsent_cancels.remove(range);

@@ -159,12 +159,16 @@ impl Client {
                 return false;
             }
             self.queue.open_batches += usize::from(!*is_kept && !outbox.was_sent);
-            (outbox.open_state, outbox.was_sent) = (SendState::Sent, true);
+            outbox.open_state = SendState::Sent;
+            outbox.was_sent = true;
             let first =
                 first.filter(|pending| context.len() + pending.segment.len() <= SEGMENT_BYTES_MAX);
-            let (mut tasks, mut segment, mut dependencies) = (0, Bytes::new(), Vec::new());
+            let mut tasks = 0;
+            let mut segment = Bytes::new();
+            let mut dependencies = Vec::new();
             if let Some(pending) = first {
-                (tasks, segment) = (pending.tasks, pending.segment.clone());
+                tasks = pending.tasks;
+                segment = pending.segment.clone();
                 dependencies = pending.dependencies.clone();
                 pending.needs_message(id).into_iter().for_each(&mut send);
                 self.queue.sent_bytes += pending.cost();

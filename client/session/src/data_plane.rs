@@ -156,7 +156,8 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);
         let (alive, ended) = blocking::sync_channel(1);
-        let (identity, places) = (data_plane.identity.clone(), data_plane.places.clone());
+        let identity = data_plane.identity.clone();
+        let places = data_plane.places.clone();
         let session = Arc::clone(&data_plane.session);
         std::thread::Builder::new()
             .name("allhands-data".into())
@@ -217,7 +218,8 @@ impl LocalPeers {
     /// Returns `None` if the socket cannot be created. Local transfers then use the network.
     fn new(cluster: ClusterId, holdings: &Holdings) -> Option<Self> {
         let started = Directory::for_sockets().and_then(|directory| {
-            let (store, lender) = (holdings.store().clone(), Arc::new(holdings.clone()));
+            let store = holdings.store().clone();
+            let lender = Arc::new(holdings.clone());
             let neighbours = Neighbours::start(cluster, directory.path(), store, lender)?;
             Ok(Self { neighbours, _directory: directory })
         });

@@ -113,7 +113,8 @@ impl<T: Clone> Deliveries<T> {
     ) {
         results.sort_unstable_by_key(|name| name.id);
         results.dedup_by_key(|name| name.id);
-        let (number, missing) = (self.next_number, results.len());
+        let number = self.next_number;
+        let missing = results.len();
         self.next_number += 1;
         results.into_iter().for_each(|reference| self.add_waiter(reference, (batch, number)));
         let outcomes = FetchedOutcomes { range, outcomes: segment, fetched: Vec::new() };
@@ -204,7 +205,8 @@ impl<T: Clone> Deliveries<T> {
                 break;
             }
             needed.is_fetching = true;
-            (self.active_fetches, self.fetching_bytes) = (self.active_fetches + 1, bytes);
+            self.active_fetches = self.active_fetches + 1;
+            self.fetching_bytes = bytes;
             start.push(needed.reference);
             self.queue.pop_front();
         }

@@ -183,7 +183,8 @@ impl DetachedJobs {
     pub(super) fn push_end(&self, batch: BatchId, end: &BatchEnd) {
         self.change(|table| {
             if let Some(read) = table.reading.get_mut(&batch) {
-                let (left, end) = (std::mem::take(&mut read.missing), end.clone());
+                let left = std::mem::take(&mut read.missing);
+                let end = end.clone();
                 table.arrivals.push_back(Arrival::Ended { batch, left, end });
             }
         });
@@ -208,7 +209,8 @@ impl Table {
                     return over.then_some(None);
                 }
                 Some(Arrival::Outcomes { range, row, segment, arrays, batch }) => {
-                    let (id, at) = (*batch, *row);
+                    let id = *batch;
+                    let at = *row;
                     if at < range.len() {
                         *row += 1;
                         let task = TaskId { batch: id, index: range.start + at };
@@ -238,7 +240,8 @@ impl Table {
 fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled {
     match segment.value(row) {
         Some((tag, string)) => {
-            let (codec, bytes) = (segment.codec(), copy_or_share(segment, string));
+            let codec = segment.codec();
+            let bytes = copy_or_share(segment, string);
             Settled::Outcome(Outcome {
                 tag,
                 codec,
@@ -345,7 +348,8 @@ impl Session {
     /// Stops reading, and drops the outcomes that were not taken.
     pub fn stop_reading(&self) {
         self.update_job_table(|table| {
-            (table.to_read, table.reading) = (BTreeMap::new(), BTreeMap::new());
+            table.to_read = BTreeMap::new();
+            table.reading = BTreeMap::new();
             table.arrivals.clear();
             table.events.push(Event::StopReading);
         });

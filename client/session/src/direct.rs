@@ -60,7 +60,8 @@ pub(super) struct WorkerLinks {
 
 impl WorkerLinks {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        let (pending, opened) = (BTreeMap::new(), BTreeMap::new());
+        let pending = BTreeMap::new();
+        let opened = BTreeMap::new();
         Self { session, pending, opened, tasks: JoinSet::new(), last_link_id: 0 }
     }
 
@@ -92,7 +93,9 @@ impl WorkerLinks {
     }
 
     fn open(&mut self, link: WorkerLink, connection: Connection, order: LinkRequest) {
-        let (session, job, worker) = (Arc::clone(&self.session), order.job, order.worker.clone());
+        let session = Arc::clone(&self.session);
+        let job = order.job;
+        let worker = order.worker.clone();
         let task = self.tasks.spawn(async move {
             if let Err(down) = serve(&connection, order, link, &session).await {
                 tracing::debug!(cause = chain(&down), "a direct connection to a worker ended");

@@ -196,7 +196,8 @@ impl Fetching {
         let key = (result.id, self.next_load);
         self.next_load += 1;
         let inquiry = Inquiry::default();
-        let (session, responses) = (Arc::clone(&self.session), inquiry.subscribe());
+        let session = Arc::clone(&self.session);
+        let responses = inquiry.subscribe();
         let want = HolderQuery { blob: result, session, responses };
         self.loads.insert(key, inquiry);
         let sources = self.sources.clone();

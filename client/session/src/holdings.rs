@@ -480,7 +480,8 @@ impl Holdings {
             let mut path = file.path().display().to_string();
             path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
             tracing::warn!(%blob, path, "a file was modified while it was shared with the cluster");
-            let (blob, path) = (BlobRef { id: blob, bytes: file.identity().bytes }, Some(path));
+            let blob = BlobRef { id: blob, bytes: file.identity().bytes };
+            let path = Some(path);
             shared.session.offer(Offer { blob, changed_path: path, held: false });
         }
     }

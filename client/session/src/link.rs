@@ -166,7 +166,8 @@ fn forward(
         Event::Up { coordinator, out, .. } => LinkEvent::Up { peer, coordinator, out },
         Event::Received(message) => LinkEvent::Received { peer, message },
         Event::Down(down) => {
-            let (cause, retry_can_help) = (chain(&down), down.retry_can_help());
+            let cause = chain(&down);
+            let retry_can_help = down.retry_can_help();
             let fatal_error = down.fatal_error().map(ToOwned::to_owned);
             LinkEvent::Down { peer, why: NoLink { cause, retry_can_help, fatal_error } }
         }

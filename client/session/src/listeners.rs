@@ -57,7 +57,8 @@ impl Listeners {
             return false;
         };
         if !note.is_copy() && Arc::strong_count(&self.pending_prints) <= WAITING_MAX {
-            let (is_error, bytes) = (stream == "stderr", format!("{text}\n").into());
+            let is_error = stream == "stderr";
+            let bytes = format!("{text}\n").into();
             let waits = Arc::clone(&self.pending_prints);
             self.print(Piece { stream: 0, is_error, is_last: true, bytes }, || drop(waits));
         }

@@ -26,7 +26,8 @@ pub(crate) fn file_warning(
     // On a shared file system the task has used this very file.
     let is_same = stamp::is_path_shared(found, path, None);
     let has_other = !is_same && path.exists();
-    let (near, whole) = (display_path(path), path.display());
+    let near = display_path(path);
+    let whole = path.display();
     match kind {
         Kind::Missing if has_other => Some(with_advice(
             path,

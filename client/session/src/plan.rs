@@ -99,7 +99,8 @@ mod tests {
     #[test]
     fn expected_task_count_of_a_job_is_the_sum_of_its_runs_or_unknown_if_any_is_unknown() {
         let session = Arc::new(Session::default());
-        let (mut first, mut second) = (session.plan(), session.plan());
+        let mut first = session.plan();
+        let mut second = session.plan();
         first.set(Some(5000));
         second.set(None);
         assert_eq!(session.planned_tasks(), None);

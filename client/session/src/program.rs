@@ -162,7 +162,8 @@ mod tests {
     #[test]
     fn executable_reassembled_from_its_chunks_has_the_expected_hash_and_size() {
         let executable = Executable::for_remote().unwrap();
-        let (id, bytes) = (executable.program.id, executable.program.bytes);
+        let id = executable.program.id;
+        let bytes = executable.program.bytes;
         let directory = tempfile::tempdir().unwrap();
         let builds = Builds(directory.path().join("none"));
         let read = |piece| executable.read(piece, &builds);

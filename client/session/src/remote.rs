@@ -51,7 +51,8 @@ impl RemoteArray {
         lineage: Option<Arc<Lineage>>,
         data_plane: Arc<DataPlane>,
     ) -> Self {
-        let (rerun_error, received) = (OnceLock::new(), Mutex::new(None));
+        let rerun_error = OnceLock::new();
+        let received = Mutex::new(None);
         Self { reference, producer, lineage, rerun_error, data_plane, received }
     }
 

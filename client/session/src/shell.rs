@@ -174,7 +174,8 @@ impl Shell {
         let LoopParameters { config, executable, data, peers, links } = parameters;
         {
             let mut state = session.state();
-            (state.link_errors, state.coordinators) = (vec![None; peers], peers);
+            state.link_errors = vec![None; peers];
+            state.coordinators = peers;
         }
         session.begin_submits(config.cluster, config.session);
         let shell = Self {
@@ -246,7 +247,8 @@ impl Shell {
         let pins = std::mem::take(&mut state.pins);
         let unpins = std::mem::take(&mut state.unpins);
         let direct = std::mem::take(&mut state.direct);
-        let (closing, exit) = (state.closing, state.exit.take());
+        let closing = state.closing;
+        let exit = state.exit.take();
         let probes = std::mem::take(&mut state.probes);
         drop(state);
         probes.into_iter().for_each(|stamp| self.probe(stamp));

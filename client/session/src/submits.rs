@@ -352,8 +352,8 @@ impl Session {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return 0 };
         batch.delivered += 1;
-        let (delivered, mut arrived) =
-            (batch.delivered, batch.record_outcomes(id, range, segment, &arrays));
+        let delivered = batch.delivered;
+        let mut arrived = batch.record_outcomes(id, range, segment, &arrays);
         let is_awaited = table.end_calls(range.len() as usize);
         table.unobserved.add_all(std::mem::take(&mut arrived.unobserved));
         table.unobserved.observe(&arrived.root_causes);

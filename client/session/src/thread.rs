@@ -373,7 +373,8 @@ pub(super) fn config(
     let program = executable.program.clone();
     let JobSpec { name, job_kind } = job;
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
-    let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
+    let name = name.unwrap_or_else(program_name);
+    let batches_max = BATCHES_MAX;
     let SessionTimeouts { leader_timeout, lease } = timeouts;
     let config =
         Config { cluster, session, program, name, job_kind, leader_timeout, lease, batches_max };

@@ -79,7 +79,11 @@ impl TaskError {
         kind: TaskErrorKind,
     ) -> Self {
         let arguments = shortened(arguments);
-        let (worker, worker_name, attempt, tries, execution) = (None, None, None, 0, None);
+        let worker = None;
+        let worker_name = None;
+        let attempt = None;
+        let tries = 0;
+        let execution = None;
         Self(Box::new(Inner {
             index,
             function,
@@ -100,7 +104,9 @@ impl TaskError {
         attempt: Option<AttemptId>,
         tries: u32,
     ) -> Self {
-        (self.0.worker, self.0.attempt, self.0.tries) = (worker, attempt, tries);
+        self.0.worker = worker;
+        self.0.attempt = attempt;
+        self.0.tries = tries;
         self
     }
 

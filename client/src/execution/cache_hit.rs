@@ -107,7 +107,8 @@ pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<UntypedExecution,
     let Some(found) = found else { return Err(call) };
     let function = call.entry;
     let home = Arc::clone(cluster.session());
-    let (cluster, submitted) = (cluster.clone(), OnceLock::new());
+    let cluster = cluster.clone();
+    let submitted = OnceLock::new();
     let keep_alive = ClusterRef::new(cluster.clone());
     let outcome = Settled::Outcome(found.clone());
     let mut call = Some(call);

@@ -130,7 +130,9 @@ fn find(awaited: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
         _ => cluster,
     };
     let promise = home.find(awaited).unwrap_or_else(|counted| {
-        let (function, flattens, will_arrive) = (None, false, false);
+        let function = None;
+        let flattens = false;
+        let will_arrive = false;
         let home = home.clone();
         let returns = None;
         Promise::new(PromiseParams {

@@ -95,7 +95,8 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
         }
         Until::First | Until::FirstError => {
             let ended = EndedQueue::new(promises.clone());
-            let (mut left, mut cursor) = (executions.len(), WaitCursor::default());
+            let mut left = executions.len();
+            let mut cursor = WaitCursor::default();
             let waited = block_until(
                 || cursor.next(executions),
                 deadline,
@@ -205,7 +206,8 @@ impl EndedQueue {
 pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
     let ended = EndedQueue::new(executions.iter().map(|execution| execution.untyped.promise()));
     let of = Arc::from(executions);
-    let (cursor, remaining) = (WaitCursor::default(), Remaining::new(executions.len()));
+    let cursor = WaitCursor::default();
+    let remaining = Remaining::new(executions.len());
     let display = None;
     AsCompleted {
         executions: of,
@@ -258,8 +260,8 @@ impl<R> AsCompleted<R> {
 
     /// Updates the display after a result was taken.
     fn show(&mut self, failed: bool) {
-        let (done, left) =
-            ((self.executions.len() - self.remaining.count) as u64, self.remaining.count);
+        let done = (self.executions.len() - self.remaining.count) as u64;
+        let left = self.remaining.count;
         self.failed += u64::from(failed);
         if left == 0 {
             self.display.take().into_iter().for_each(|display| display.finish(done, self.failed));

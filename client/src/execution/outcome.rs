@@ -450,8 +450,10 @@ mod tests {
         });
         let mut bytes = Vec::new();
         encode(Codec::Bincode, &before::Point { x: 1, y: 2 }, &mut bytes).unwrap();
-        let (tag, codec) = (DONE, Codec::Bincode.byte());
-        let (bytes, arrays) = (bytes.into(), Arc::default());
+        let tag = DONE;
+        let codec = Codec::Bincode.byte();
+        let bytes = bytes.into();
+        let arrays = Arc::default();
         promise.settle(Settled::Outcome(Outcome {
             tag,
             codec,

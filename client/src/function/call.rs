@@ -161,7 +161,8 @@ impl Call {
     ) {
         let waits = self.entry.task().map_or(0, |task| task.wait);
         let extra = self.extra.get_or_insert_default();
-        (extra.arrays, extra.dependencies) = (named, apply_wait_mask(needs, waits));
+        extra.arrays = named;
+        extra.dependencies = apply_wait_mask(needs, waits);
     }
 
     /// Caches the result with the settings in `memory`. `put` encodes the arguments again, for the key.

@@ -41,7 +41,8 @@ enum StaleCheck {
 
 impl CachedCalls {
     pub(super) fn new(options: &Options) -> Self {
-        let (env, files) = (options.env.clone(), options.files.clone());
+        let env = options.env.clone();
+        let files = options.files.clone();
         let initializer = options.initializer_digest().copied();
         Self {
             env,
@@ -118,7 +119,8 @@ impl Run {
         }
         let arrived =
             ArrivedSegment { part, range, outcomes: outcomes.clone(), arguments: Vec::new() };
-        let (batch, mut stale_checks) = (&self.parts[part as usize], self.cached.stale_checks());
+        let batch = &self.parts[part as usize];
+        let mut stale_checks = self.cached.stale_checks();
         let rows = batch.indices.rows(range.start..range.end);
         for (row, index) in rows.iter().flat_map(|run| run.rows()) {
             let Some(StaleCheck::Unchecked(call)) = stale_checks.get(&index) else { continue };

@@ -46,7 +46,8 @@ impl<M: OnError> Parallel<M> {
         let open = OpenGateOnDrop(Arc::clone(&gate));
         let thread = thread::spawn(move || {
             // Dropped in reverse order, also by a panic: the channel is closed before the gate opens.
-            let (open, send) = (&{ open }, send);
+            let open = &{ open };
+            let send = send;
             for (index, call) in calls().into_iter().enumerate() {
                 if send.send(call).is_err() {
                     return;

@@ -174,7 +174,9 @@ impl Gather {
                 return deliver_outcomes(&run, arrived.into(), sink);
             }
         };
-        let (mut done, mut failures, mut first) = (DoneSegments::new(), 0, None);
+        let mut done = DoneSegments::new();
+        let mut failures = 0;
+        let mut first = None;
         while let Some(call) = self.calls.next(source) {
             let codec = call.codec();
             match inline.run(call, &mut |codec, bytes| sink.push_value(codec, bytes)) {
@@ -341,8 +343,8 @@ fn read_in_order(
     arrived: &[ArrivedSegment],
     sink: &mut dyn Sink,
 ) -> Result<(), TaskError> {
-    let (mut pieces, mut arrived) =
-        (Vec::<(IndexRun, RowSource<'_>)>::new(), arrived.iter().peekable());
+    let mut pieces = Vec::<(IndexRun, RowSource<'_>)>::new();
+    let mut arrived = arrived.iter().peekable();
     for (part, batch) in (0..).zip(&run.parts) {
         let mut task = 0;
         loop {

@@ -76,7 +76,8 @@ impl Inline {
         if policy.needs_cluster() {
             return self.run_on_cluster(call, index, decode);
         }
-        let (mut tries, mut failures) = (0, 0);
+        let mut tries = 0;
+        let mut failures = 0;
         if let Some(delay_ms) = policy.delay_ms {
             back_off(Duration::from_millis(delay_ms));
         }

@@ -52,7 +52,9 @@ impl Intake {
 
     /// Reads no more calls.
     pub(super) fn close(&mut self) {
-        (self.first, self.gate, self.is_closed) = (None, None, true);
+        self.first = None;
+        self.gate = None;
+        self.is_closed = true;
     }
 
     pub(super) const fn is_closed(&self) -> bool {

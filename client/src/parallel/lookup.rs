@@ -62,9 +62,12 @@ impl Run {
                 let read = |call| iter::once(call).chain(receive.try_iter()).collect();
                 receive.iter().map(|call| self.look_up(read(call))).sum()
             });
-            let (mut next, mut calls, mut bytes) = (Some(first), 0, 0);
+            let mut next = Some(first);
+            let mut calls = 0;
+            let mut bytes = 0;
             while let Some(call) = next.take() {
-                (calls, bytes) = (calls + 1, bytes + call.arguments.bytes());
+                calls = calls + 1;
+                bytes = bytes + call.arguments.bytes();
                 if send.send(call).is_ok()
                     && calls < room.min(LOOKUP_CALLS_MAX)
                     && bytes < LOOKUP_BYTES_MAX
@@ -80,7 +83,8 @@ impl Run {
 
     /// Looks up `calls`, and sends them. Returns how many were not sent, because the run is over.
     fn look_up(&mut self, mut calls: Vec<Call>) -> Result<usize, Reason> {
-        let (mut keyed, mut ready) = (Vec::new(), 0);
+        let mut keyed = Vec::new();
+        let mut ready = 0;
         let refused = calls.iter_mut().try_for_each(|call| {
             let index = self.appended + ready;
             let earlier = self.keys.as_ref().filter(|_| call.caching().is_none());

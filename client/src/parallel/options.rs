@@ -96,7 +96,8 @@ impl Options {
     /// Options with the settings from `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`.
     fn named(call_options: CallOptions) -> Self {
         let named = env_settings::at_startup();
-        let (env, outputs) = (named.env.clone(), named.outputs.clone());
+        let env = named.env.clone();
+        let outputs = named.outputs.clone();
         Self { env, files: named.existing_files(), outputs, ..Self::from_policy(call_options) }
     }
 

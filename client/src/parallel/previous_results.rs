@@ -162,7 +162,8 @@ impl PreviousResults {
             // A killed program may have recorded no time.
             let is_expired =
                 listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.keep_ms;
-            let (listing, cached) = (listed.clone(), Arc::new(cached));
+            let listing = listed.clone();
+            let cached = Arc::new(cached);
             self.other_builds.push(OtherBuild {
                 listing,
                 cached,
@@ -210,7 +211,8 @@ impl PreviousResults {
             it.call.arguments.key().is_some() && it.call.cache_read_settings().is_some()
         });
         let keys = calls.iter().filter_map(|it| it.call.arguments.key()).collect();
-        let (mut ages, all) = (self.ages(keys, cluster)?.into_iter(), calls.len());
+        let mut ages = self.ages(keys, cluster)?.into_iter();
+        let all = calls.len();
         calls.retain(|_| ages.next().flatten().is_none());
         self.reused += (all - calls.len()) as u64;
 
@@ -304,7 +306,8 @@ impl PreviousResults {
 
     /// Tells the user, once, how many of the run's `calls` have reused a result.
     pub(super) fn report(&mut self, calls: usize) {
-        let (mut reused, mut origins) = (std::mem::take(&mut self.reused), String::new());
+        let mut reused = std::mem::take(&mut self.reused);
+        let mut origins = String::new();
         for OtherBuild { listing, reused: theirs, .. } in
             self.other_builds.iter().filter(|it| it.reused > 0)
         {

@@ -99,7 +99,8 @@ impl<M: OnError> Parallel<M> {
         F: Fn(A, R) -> A + CapturesNothing,
         C: Fn(A, A) -> A + CapturesNothing,
     {
-        let ((), ()) = (F::CHECKED, C::CHECKED);
+        let () = F::CHECKED;
+        let () = C::CHECKED;
         let fold = entry_of::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
             run.1.into_iter().map(Piece::unwrap_in_task).fold(run.0, f)
         });

@@ -155,7 +155,8 @@ impl Run {
         // The cluster must not stop a named run on failures, since the run may outlive its program. Only the program stops it.
         call_options.fail_after = stop_after.filter(|_| keys.is_none());
         call_options.errors_count = Some(errors_count);
-        let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
+        let stop_after = stop_after.map(u64::from);
+        let replicas = options.replicas;
         let rules = OutcomeRules { hold, stop_after, errors_count, replicas };
         let inbox = Arc::new(Inbox::new(rules, options.call.clone().unwrap_or_default()));
         let backend = Backend::open(options, &inbox)?;
@@ -231,7 +232,8 @@ impl Run {
     pub(super) fn set_defaults(&mut self, defaults: &Arc<PartDefaults>) {
         if !Arc::ptr_eq(&self.defaults, defaults) {
             self.defaults = Arc::clone(defaults);
-            (self.last_plain, self.last_patched) = (None, None);
+            self.last_plain = None;
+            self.last_patched = None;
         }
     }
 
@@ -299,7 +301,8 @@ impl Run {
     pub(super) fn append_string(&mut self, entry: &Entry, string: &[u8]) -> Option<AppendStatus> {
         let target = self.last_plain.filter(|target| ptr::eq(target.entry, entry))?;
         let is_small = string.len() <= self.offloader.threshold().min(CALL_BYTES_MAX);
-        let (tag, strings) = (argument_tag(target.function, 0), ([string].into_iter(), &[][..]));
+        let tag = argument_tag(target.function, 0);
+        let strings = ([string].into_iter(), &[][..]);
         (is_small && self.keys.is_none())
             .then(|| self.push(Codec::Bincode, target, tag, (string.len(), 0), strings, false))
     }
@@ -312,7 +315,8 @@ impl Run {
         target: Target,
         last: bool,
     ) -> Result<AppendStatus, Reason> {
-        let (cluster, index) = (self.backend.cluster(), Some(self.appended));
+        let cluster = self.backend.cluster();
+        let index = Some(self.appended);
         // Consecutive calls often use slices of the same array, which is provided only once.
         let mut prepared =
             PreparedCall::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
@@ -360,7 +364,8 @@ impl Run {
         }
         part.indices.push(self.appended);
         if part.indices.tasks() == PART_TASKS_MAX {
-            (self.last_plain, self.last_patched) = (None, None);
+            self.last_plain = None;
+            self.last_patched = None;
         }
         self.appended += 1;
         if self.appended == self.groups.end {
@@ -440,7 +445,8 @@ impl Run {
         let inbox = Arc::clone(&self.inbox);
         self.inbox.state().parts = number + 1;
         let outbox = Outbox::new(spec, self.defaults.shared.context.clone(), inbox, number);
-        let (data, named) = (self.backend.data(), &self.defaults.shared.arrays);
+        let data = self.backend.data();
+        let named = &self.defaults.shared.arrays;
         if let Some(data) = data {
             named
                 .iter()
@@ -457,7 +463,8 @@ impl Run {
             outbox.set_common_needs(ChunkNeeds::of(named, []), keep_alives);
         }
         let outbox = Arc::new(outbox);
-        let (entries, indices) = (vec![entry], Indices::default());
+        let entries = vec![entry];
+        let indices = Indices::default();
         let defaults = Arc::clone(&self.defaults);
         self.parts.push(OpenBatch {
             outbox,
@@ -537,7 +544,8 @@ impl Run {
             return (tails > 0).then_some(others_end);
         }
         self.seal_parts(|part| tail(part) > 0);
-        (self.last_plain, self.last_patched) = (None, None);
+        self.last_plain = None;
+        self.last_patched = None;
         None
     }
 

@@ -116,8 +116,8 @@ impl Outcomes {
         if let Some(piece) = &mut self.current
             && piece.taken < piece.run.tasks
         {
-            let (row, index) =
-                (piece.run.first + piece.taken, piece.run.index + piece.taken as usize);
+            let row = piece.run.first + piece.taken;
+            let index = piece.run.index + piece.taken as usize;
             piece.taken += 1;
             self.taken += 1;
             let outcome = read(&self.run, &piece.arrived, row, index);

@@ -93,7 +93,8 @@ impl UntypedRun {
     ) -> Result<Part, RunError> {
         let mut bytes = vec![Codec::Bincode.byte()];
         let written = handles::recording(|| encode(Codec::Bincode, context, &mut bytes));
-        let (context, arrays) = (bytes.into(), handles::take());
+        let context = bytes.into();
+        let arrays = handles::take();
         let shared = MapContext { context, arrays, label: Some(label), canonical: Vec::new() };
         written.map_err(|source| run_error(Reason::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base);

@@ -92,7 +92,8 @@ impl Window {
 
     /// Adapts the window to the slots, the pace of the tasks, and the bytes in flight.
     pub(super) fn update(&mut self, outcomes: &Outcomes) {
-        let (run, ReadAhead { per_slot, calls, grows }) = (&outcomes.run, self.initial);
+        let run = &outcomes.run;
+        let ReadAhead { per_slot, calls, grows } = self.initial;
         // Workers may have joined.
         let slots = run.slots().max(1);
         let usable = match self.policy.prefer {
@@ -121,7 +122,8 @@ impl Window {
         }
         let lap_of =
             |range| Duration::from_millis(LAP_RANGES * range) + LAP_ROUND_TRIPS * round_trip;
-        let (now, fast) = (Instant::now(), lap_of(range_ms(slots)));
+        let now = Instant::now();
+        let fast = lap_of(range_ms(slots));
         if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.starved) {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
@@ -134,6 +136,8 @@ impl Window {
             self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.tasks as u32;
             self.tasks = (factor * self.tasks).min(TASKS_MAX);
         }
-        (self.lap_started_at, self.starved, self.lap_end) = (Some(now), false, taken + self.tasks);
+        self.lap_started_at = Some(now);
+        self.starved = false;
+        self.lap_end = taken + self.tasks;
     }
 }

@@ -98,7 +98,8 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         R: Arg,
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
-        let ((), ()) = (F::CHECKED, G::CHECKED);
+        let () = F::CHECKED;
+        let () = G::CHECKED;
         self.combine(calls_with_context::<C, I, F, R, Value>(items, f), combine)
     }
 
@@ -127,14 +128,16 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         F: for<'a> Fn(&C, A, Lent<'a, I>) -> A + CapturesNothing,
         G: Fn(&C, A, A) -> A + CapturesNothing,
     {
-        let ((), ()) = (F::CHECKED, G::CHECKED);
+        let () = F::CHECKED;
+        let () = G::CHECKED;
         let entry = entry_of::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Decoded<I>>)| {
             let step = |context: &C, all, item| I::Form::lend(item, |item| f(context, all, item));
             in_context(|context| {
                 run.1.into_iter().fold(run.0, |all, item| step(context, all, item))
             })
         });
-        let (mut items, mut taken) = (items.into_items().fuse(), 0);
+        let mut items = items.into_items().fuse();
+        let mut taken = 0;
         let calls = iter::from_fn(|| {
             let size = (taken / FOLD_SIZE_DIVISOR).clamp(1, FOLDED_ITEMS_MAX);
             let run = (&identity, items.by_ref().take(size).collect::<Vec<_>>());

@@ -45,7 +45,8 @@ enum Original {
 impl LargeArgument {
     /// A placeholder for a vector whose encoding will have `length` bytes.
     pub(super) fn placeholder(length: usize) -> Self {
-        let (bytes, canonical) = (OnceLock::new(), OnceLock::new());
+        let bytes = OnceLock::new();
+        let canonical = OnceLock::new();
         let digest = OnceLock::new();
         Self { bytes, length, canonical, digest, stored: Mutex::default(), value: OnceLock::new() }
     }
@@ -185,7 +186,9 @@ pub(super) fn get_or_encode(
     }
     let mut bytes = allocate_buffer(recognised.bytes + 16);
     encode(codec, &mut bytes)?;
-    let (length, canonical, stored) = (bytes.len(), OnceLock::new(), Mutex::default());
+    let length = bytes.len();
+    let canonical = OnceLock::new();
+    let stored = Mutex::default();
     let value = Original::Arc(recognised.clone).into();
     let argument = Arc::new(LargeArgument {
         bytes: bytes.into(),
@@ -304,7 +307,9 @@ mod tests {
         let argument = write(Codec::Bincode, &array).unwrap().unwrap();
         let for_key = write(Codec::Canonical, &array).unwrap().unwrap();
         assert!(Arc::ptr_eq(&argument, &for_key));
-        let (mut plain, mut first, mut again) = (Vec::new(), Vec::new(), Vec::new());
+        let mut plain = Vec::new();
+        let mut first = Vec::new();
+        let mut again = Vec::new();
         encode(Codec::Canonical, &*array, &mut plain).unwrap();
         argument.put_canonical(&encoder(&array), &mut first).unwrap();
         assert_eq!(first, plain);
@@ -329,7 +334,8 @@ mod tests {
             };
             argument.get_or_store(cluster, put).unwrap().0
         };
-        let (first, again) = (stored(one), stored(one));
+        let first = stored(one);
+        let again = stored(one);
         assert!(Arc::ptr_eq(&first, &again));
         assert_eq!((first.reference().bytes, times.get()), (argument.bytes().len() as u64, 1));
         stored(other);

@@ -481,7 +481,8 @@ mod tests {
 
     #[test]
     fn large_and_small_arguments_can_be_mixed() {
-        let (large, codec): (Vec<u32>, _) = ((0..5_000).collect(), Codec::Described);
+        let large: Vec<u32> = (0..5_000).collect();
+        let codec = Codec::Described;
         let mut arguments = Arguments::new(codec);
         let mut writer = ArgWriter::new(&mut arguments);
         writer.put(&large).unwrap();

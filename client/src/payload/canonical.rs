@@ -164,7 +164,9 @@ fn encode_with(
             DEPTH_LEFT.set(self.0);
         }
     }
-    let (_restore, start, mut written) = (RestoreDepth(DEPTH_LEFT.get()), out.len(), Ok(()));
+    let _restore = RestoreDepth(DEPTH_LEFT.get());
+    let start = out.len();
+    let mut written = Ok(());
     let is_shallow = with_stack(&mut |levels| {
         out.truncate(start);
         DEPTH_LEFT.set(Some(levels.into()));

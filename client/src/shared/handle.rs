@@ -45,7 +45,8 @@ impl<T: Pod> Serialize for Shared<[T]> {
         handles::record(&self.mapping, &self.bytes);
         let content = self.mapping.serialized_content().map_err(S::Error::custom)?;
         let offset = self.bytes.start;
-        let (shape, element_bytes) = (self.shape.to_vec(), size_of::<T>() as u32);
+        let shape = self.shape.to_vec();
+        let element_bytes = size_of::<T>() as u32;
         Handle { content, offset, shape, element_bytes }.serialize(serializer)
     }
 }

@@ -87,7 +87,8 @@ impl Header {
         strip_python2_suffixes(&mut bytes[start..]);
         let npy = NpyFile::new(&bytes[..]).map_err(|error| no_npy(&error))?;
         let shape = npy.shape().iter().map(|axis| *axis as usize).collect();
-        let (dtype, order) = (npy.dtype(), npy.order());
+        let dtype = npy.dtype();
+        let order = npy.order();
         Ok(Self { bytes, dtype, order, shape })
     }
 
@@ -134,7 +135,8 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
         let cannot = |error| file_error(path, format_args!("cannot be opened: {error}"));
         let mut file = File::open(path).map_err(cannot)?;
         let header = Header::read(path, &mut file)?;
-        let (is, wanted) = (header.dtype.descr(), T::default_dtype().descr());
+        let is = header.dtype.descr();
+        let wanted = T::default_dtype().descr();
         if is != wanted {
             return Err(file_error(
                 path,

@@ -133,7 +133,8 @@ fn shared_arrays_are_found_at_any_depth_in_the_arguments_of_a_call() {
     fn total(parts: Vec<Option<Shared<[u64]>>>, _: u64) -> u64 {
         parts.iter().flatten().map(|part| part.iter().sum::<u64>()).sum()
     }
-    let ((_one, a), (_other, b)) = (numbers(8), numbers(9));
+    let (_one, a) = numbers(8);
+    let (_other, b) = numbers(9);
     let call =
         crate::delayed(total)(vec![Some(a.slice(0..2)), None, Some(b.clone()), Some(a.clone())], 1);
     let named: Vec<_> =

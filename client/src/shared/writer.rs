@@ -195,7 +195,8 @@ impl io::Write for ArrayWriter<u8> {
 
 impl<T: Pod> fmt::Debug for ArrayWriter<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (of, elements) = (std::any::type_name::<T>(), self.elements);
+        let of = std::any::type_name::<T>();
+        let elements = self.elements;
         write!(f, "ArrayWriter({of}, {elements} elements)")
     }
 }

@@ -108,7 +108,8 @@ async fn tree(depth: u64) -> Result<u64, Failure> {
     if depth == 0 {
         return Ok(1);
     }
-    let (one, other) = (sync_tree::submit(depth - 1)?, tree::submit(depth - 1)?);
+    let one = sync_tree::submit(depth - 1)?;
+    let other = tree::submit(depth - 1)?;
     let third = tree::submit(depth - 1)?;
     let sum = other.await?? + one.ok()?;
     wait(std::slice::from_ref(&third), Until::All);
@@ -120,7 +121,8 @@ fn blocking_and_async_tasks_can_call_each_other() {
     for slots in [1, 2] {
         let cluster = Cluster::embedded().slots(slots).start().unwrap();
         let expected = |depth| (0..depth).fold((1, 1), |(a, s), _| (s + 2 * a, 2 * a)).0;
-        let (shallow, deep) = (tree::delayed(1), tree::delayed(6));
+        let shallow = tree::delayed(1);
+        let deep = tree::delayed(6);
         assert_eq!(cluster.submit(shallow).unwrap().ok().unwrap(), expected(1));
         assert_eq!(cluster.submit(deep).unwrap().ok().unwrap(), expected(6));
     }
@@ -182,7 +184,8 @@ async fn stubborn(gates: Vec<Execution<u64>>, begun: &Path) -> usize {
 fn cancelled_task_is_notified_and_others_continue() {
     let cluster = one_slot();
     let (directory, begun) = file();
-    let (open, told) = (directory.path().join("open"), directory.path().join("told"));
+    let open = directory.path().join("open");
+    let told = directory.path().join("told");
     let gate = cluster.submit(opened::delayed(&open)).unwrap();
     let call = || cluster.submit(cancellable::delayed(gate.clone(), &begun, &told)).unwrap();
     let all: Vec<_> = (0..10).map(|_| call()).collect();
@@ -247,7 +250,8 @@ fn time_awaiting_other_tasks_does_not_count_toward_timeout() {
 async fn awaits_after_another(polled: PathBuf) -> Result<u64, Failure> {
     let first = add::submit(1, 2)?;
     let late = add::delayed(3, 4).delay(Duration::from_millis(500)).submit()?;
-    let (theirs, file) = (late.clone(), polled.clone());
+    let theirs = late.clone();
+    let file = polled.clone();
     first.on_done(move |_| {
         theirs.done();
         tally(&file);
@@ -301,7 +305,9 @@ fn async_task_can_await_several_tasks_at_once() {
 /// Itself, as it sees itself before and after it has waited.
 #[allhands::task]
 async fn looks(n: u64) -> Result<(Vec<Option<TaskId>>, Vec<Option<String>>, Vec<TaskId>), Failure> {
-    let (mut tasks, mut keys, mut children) = (Vec::new(), Vec::new(), Vec::new());
+    let mut tasks = Vec::new();
+    let mut keys = Vec::new();
+    let mut children = Vec::new();
     for round in 0..4 {
         tasks.push(context().task());
         keys.push(context().idempotency_key());
@@ -412,7 +418,8 @@ fn has_a_runtime(n: u64) -> Result<u64, Failure> {
 #[allhands::test]
 fn task_can_await_other_tasks_in_spawned_futures_or_its_own_runtime() {
     let cluster = one_slot();
-    let (spawns, has) = (spawns::delayed(5), has_a_runtime::delayed(5));
+    let spawns = spawns::delayed(5);
+    let has = has_a_runtime::delayed(5);
     assert_eq!(cluster.submit(spawns).unwrap().ok().unwrap(), 6 + 7 + 6);
     assert_eq!(cluster.submit(has).unwrap().ok().unwrap(), 6 + 15);
 }
@@ -487,7 +494,8 @@ async fn hangs(gate: Execution<u64>) -> u64 {
 
 #[allhands::test]
 fn async_task_that_hangs_after_awaiting_another_task_still_times_out() {
-    let (cluster, (directory, _)) = (one_slot(), file());
+    let cluster = one_slot();
+    let (directory, _) = file();
     let gate = cluster.submit(opened::delayed(directory.path().join("never"))).unwrap();
     let error = cluster.submit(hangs::delayed(gate)).unwrap().result_timeout(TIMEOUT).unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::TimedOut { .. })), "{error}");

@@ -130,7 +130,8 @@ fn owned_and_borrowed_vectors_share_a_cache_key() {
     let place = Place::new();
     let cluster = place.cluster();
     let numbers: Vec<f64> = (0..400_000).map(f64::from).collect();
-    let (ones, twos) = (vec![1u8; 2 << 20], vec![2u8; 2 << 20]);
+    let ones = vec![1u8; 2 << 20];
+    let twos = vec![2u8; 2 << 20];
     let sum = numbers.iter().sum::<f64>();
     let handed_over =
         |bytes: &Vec<u8>| total::delayed(numbers.clone(), bytes.clone(), &place.counts);
@@ -194,7 +195,8 @@ fn task_handle_for_a_cache_hit_behaves_like_any_other() {
     cluster.submit(square::delayed(3, &place.counts)).unwrap().result().unwrap();
     let nine = || cluster.submit(square::delayed(3, &place.counts)).unwrap();
     // The cache's thread writes its results after a short delay. Until then, the cluster serves them.
-    let (named, other) = (nine(), nine());
+    let named = nine();
+    let other = nine();
     let ten = cluster.submit(allhands::call(plus_one, (&named,))).unwrap();
     assert_eq!((ten.result().unwrap(), named.result().unwrap()), (10, 9));
     assert_ne!(named.id(), other.id());
@@ -280,7 +282,8 @@ fn failure_to_clear_the_cache_is_reported() {
 fn identical_cached_calls_time_out_together_except_those_with_a_longer_timeout() {
     let place = Place::new();
     let cluster = place.cluster();
-    let (file, gate) = (place.directory.join("file"), place.directory.join("gate"));
+    let file = place.directory.join("file");
+    let gate = place.directory.join("gate");
     std::fs::write(&file, "content").unwrap();
     let call = |seconds| {
         content::delayed(&file, &place.counts, &gate).timeout(Duration::from_secs(seconds))
@@ -335,7 +338,8 @@ fn concurrent_identical_cached_calls_run_only_once() {
     });
     assert_eq!(place.counted(), 2);
     // One who waits is cancelled, and then the one who computes: the last gets it all the same.
-    let (file, gate) = (place.directory.join("file"), place.directory.join("gate"));
+    let file = place.directory.join("file");
+    let gate = place.directory.join("gate");
     std::fs::write(&file, "content").unwrap();
     let [first, second, third] =
         [(); 3].map(|()| cluster.submit(content::delayed(&file, &place.counts, &gate)).unwrap());
@@ -430,13 +434,15 @@ fn content(file: &Path, counts: &Path, gate: &Path) -> String {
 fn result_is_not_cached_if_its_entry_was_invalidated_while_the_task_ran() {
     let place = Place::new();
     let cluster = place.cluster();
-    let (file, open) = (place.directory.join("file"), place.directory.clone());
+    let file = place.directory.join("file");
+    let open = place.directory.clone();
     let write = |content: &str| std::fs::write(&file, content).unwrap();
     let call = |gate: &Path| content::delayed(&file, &place.counts, gate);
     let ask = || cluster.submit(call(&open)).unwrap().result().unwrap();
     // Somebody computes it, and has read the file.
     let begin = |refresh: bool, gate: &Path| {
-        let (counted, call) = (place.counted(), call(gate));
+        let counted = place.counted();
+        let call = call(gate);
         let call = if refresh { call.refresh() } else { call };
         let begun = cluster.submit(call).unwrap();
         while place.counted() == counted {
@@ -581,7 +587,8 @@ fn result_being_read_survives_clearing_the_cache() {
     assert!(found.bytes > 12 * LONG, "{found:?}");
     // It waits for what is being written.
     assert_eq!((memory.functions().unwrap()[0].results, place.blobs().len()), (1, 3));
-    let (read, unread) = (ask().ok().unwrap(), ask());
+    let read = ask().ok().unwrap();
+    let unread = ask();
     assert_eq!((memory.clear(CacheSelection::All).unwrap(), place.blobs().len()), (1, 0));
     assert_eq!((read[0][9], unread.ok().unwrap()[1][9]), (10, 10));
     assert_eq!(place.counted(), 1);

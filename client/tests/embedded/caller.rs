@@ -94,7 +94,8 @@ fn exercise(caller: &Arc<dyn Caller>, file: &[u8]) {
 }
 
 fn spec(name: FunctionName, delay_ms: Option<u64>) -> BatchSpec {
-    let (label, returns) = ("a text".into(), String::new());
+    let label = "a text".into();
+    let returns = String::new();
     BatchSpec {
         name: "texts".into(),
         functions: vec![Function { name, label, returns, shape: 0 }],

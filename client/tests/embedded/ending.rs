@@ -41,8 +41,8 @@ pub(crate) fn again(test: &str, role: &str, directory: &Path) -> String {
         .env_remove("ALLHANDS_CLUSTER")
         .output()
         .unwrap();
-    let (text, errors) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     assert!(text.contains("1 passed"), "{test} as {role}: {}\n{text}\n{errors}", output.status);
     errors.into_owned()
 }

@@ -43,7 +43,8 @@ fn sleeps(ms: u64) -> u64 {
 
 #[allhands::test]
 fn task_takes_the_results_of_two_other_tasks_as_arguments() {
-    let (one, other) = (add::submit(1, 2).unwrap(), add::submit(3, 4).unwrap());
+    let one = add::submit(1, 2).unwrap();
+    let other = add::submit(3, 4).unwrap();
     let sum = add::submit(&one, &other).unwrap();
     assert_eq!(sum.result().unwrap(), 10);
     assert_eq!((one.result().unwrap(), other.result().unwrap()), (3, 7));
@@ -72,7 +73,8 @@ fn task_graphs_shaped_as_a_tree_or_a_fan_out_complete() {
 
 #[allhands::test]
 fn errors_propagate_to_dependants() {
-    let (good, bad) = (checked::submit(3).unwrap(), checked::submit(30).unwrap());
+    let good = checked::submit(3).unwrap();
+    let bad = checked::submit(30).unwrap();
     assert_eq!((good.ok().unwrap(), good.result().unwrap()), (3, Ok(3)));
     assert_eq!(bad.result().unwrap(), Err("30 is too much".into()));
     assert_eq!(bad.error().unwrap().downcast::<String>().unwrap(), "30 is too much");

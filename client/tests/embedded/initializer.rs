@@ -60,8 +60,8 @@ fn load(path: PathBuf) -> std::io::Result<()> {
 
 #[allhands::test]
 fn failed_initializer_fails_the_tasks_and_runs_again_for_the_next_call() {
-    let (directory, cluster) =
-        (tempfile::tempdir().unwrap(), Cluster::embedded().slots(1).start().unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::embedded().slots(1).start().unwrap();
     let path = directory.path().join("model");
     let parallel = Parallel::new().on(&cluster).initializer(load, (&path,));
     for result in parallel.run_collect((0..3).map(delayed(scaled))).unwrap() {

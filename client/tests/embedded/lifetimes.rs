@@ -87,7 +87,8 @@ fn child_task_can_read_an_array_from_the_program_after_its_parent_ends() {
     cluster.submit(has_told::delayed(put(2), path.clone())).unwrap().result().unwrap().unwrap();
     assert_eq!(told(&path), sum_of(2).to_string());
     // A file where it lies.
-    let (file, path) = (dir.path().join("file"), dir.path().join("told as well"));
+    let file = dir.path().join("file");
+    let path = dir.path().join("told as well");
     std::fs::write(&file, bytemuck::cast_slice(&numbers(3))).unwrap();
     let opened = Shared::open(&file).unwrap();
     cluster.submit(has_told::delayed(opened, path.clone())).unwrap().result().unwrap().unwrap();

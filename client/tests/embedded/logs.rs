@@ -57,7 +57,8 @@ fn log_lines_and_progress_arrive_while_the_task_runs() {
     let until = directory.path().join("until");
     let told = listen();
     let execution = works::submit(&until).unwrap();
-    let (mut line, mut seen) = (None, Vec::new());
+    let mut line = None;
+    let mut seen = Vec::new();
     while seen.len() < 2 {
         match next(&told, execution.id()) {
             TaskMessage::Line(first) => assert_eq!(line.replace(first), None),
@@ -125,7 +126,8 @@ fn excess_log_lines_are_counted_without_blocking_the_task() {
     cluster.listen(move |note| _ = tell.send(note)).unwrap();
     let execution = cluster.submit(chats::delayed(2000)).unwrap();
     assert_eq!(execution.result().unwrap(), 2000);
-    let (mut lines, mut dropped) = (0, 0);
+    let mut lines = 0;
+    let mut dropped = 0;
     let until = Instant::now() + TIMEOUT;
     while lines + dropped < 2000 {
         let Ok(note) = told.recv_timeout(Duration::from_secs(1)) else {

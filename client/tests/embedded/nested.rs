@@ -168,7 +168,8 @@ fn with_a_cap(file: &Path, jobs: i32) -> Result<u64, Failure> {
     // In several batches, whose cap is one.
     let calls = (0..40).map(|_| delayed(passes)(file.to_owned()));
     Parallel::new().n_jobs(jobs).batch_size(1).run(calls)?;
-    let (mut running, mut most) = (0, 0);
+    let mut running = 0;
+    let mut most = 0;
     for byte in std::fs::read(file)? {
         running = if byte == b'+' { running + 1 } else { running - 1 };
         most = most.max(running);

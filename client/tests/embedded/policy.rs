@@ -263,7 +263,8 @@ fn cancelled_job_rejects_new_calls() {
         let call = add::delayed(1, 1).delay(Duration::from_secs(600)).group(group);
         cluster.submit(call).unwrap()
     };
-    let (one, other) = (late("one"), late("other"));
+    let one = late("one");
+    let other = late("other");
     assert_eq!(cluster.submit(ends_all::delayed(Some("one".into()))).unwrap().result().unwrap(), 1);
     let reason = |error: TaskError| match error.cause() {
         Some(Cause::Cancelled { reason }) => reason.clone(),

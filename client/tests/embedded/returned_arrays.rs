@@ -38,7 +38,8 @@ struct Parts {
 }
 
 fn nested(seed: u64) -> (Parts, Shared<[u64]>) {
-    let (a, b) = (made(seed), made(seed + 1));
+    let a = made(seed);
+    let b = made(seed + 1);
     let slices = vec![a.slice(5..10), a.clone(), b.slice(0..0)];
     let arrays = BTreeMap::from([(seed, slices), (seed + 1, vec![b.clone()])]);
     let empty = allhands::put(&[]).unwrap();

@@ -34,7 +34,8 @@ fn task_has_the_variables_and_the_directory_of_the_moment_of_its_call() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let (work, long) = (directory.path().join("work"), "x".repeat(100_000));
+    let work = directory.path().join("work");
+    let long = "x".repeat(100_000);
     let mut submitted = Vec::new();
     let mut check = || {
         assert_eq!(Parallel::new().map(0..3, found).unwrap(), [found(0), found(0), found(0)]);
@@ -82,7 +83,8 @@ fn hangs(n: u8) -> u8 {
 
 #[allhands::test]
 fn one_job_runs_on_the_cluster_if_the_thread_cannot_honour_an_option() {
-    let (one, long) = (|| Parallel::new().n_jobs(1), Duration::from_secs(600));
+    let one = || Parallel::new().n_jobs(1);
+    let long = Duration::from_secs(600);
     assert_eq!(one().retries(1).priority(1).map([0], process_id).unwrap(), [process::id()]);
     for parallel in [
         one().timeout(long),
@@ -101,7 +103,8 @@ fn one_job_runs_on_the_cluster_if_the_thread_cannot_honour_an_option() {
 #[allhands::test]
 fn one_job_honours_the_options_of_a_later_call() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
-    let (one, long) = (Parallel::new().on(&cluster).n_jobs(1), Duration::from_secs(600));
+    let one = Parallel::new().on(&cluster).n_jobs(1);
+    let long = Duration::from_secs(600);
     let calls = [delayed(process_id)(0), delayed(process_id)(0).timeout(long)];
     let ids = one.run(calls).unwrap();
     assert!(ids[0] == process::id() && ids[1] != ids[0], "{ids:?}");

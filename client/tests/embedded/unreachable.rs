@@ -76,7 +76,8 @@ fn missing_cluster_is_reported() {
 #[allhands::test]
 fn cluster_with_another_certificate_authority_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let (theirs, mine) = (directory.path().join("theirs"), directory.path().join("mine"));
+    let theirs = directory.path().join("theirs");
+    let mine = directory.path().join("mine");
     identity(&authority(3), Role::Coordinator, &theirs);
     identity(&authority(4), Role::Client, &mine);
     let addresses = format!("{},{}", coordinator(&theirs), coordinator(&theirs));
@@ -89,7 +90,8 @@ fn cluster_with_another_certificate_authority_is_rejected() {
 #[allhands::test]
 fn certificate_with_the_wrong_role_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let (theirs, mine) = (directory.path().join("theirs"), directory.path().join("mine"));
+    let theirs = directory.path().join("theirs");
+    let mine = directory.path().join("mine");
     let authority = authority(3);
     identity(&authority, Role::Coordinator, &theirs);
     identity(&authority, Role::Worker, &mine);

@@ -29,7 +29,8 @@ fn same<T: Arg>(value: T) -> T {
 fn arrive<T: Arg + Clone + PartialEq + Debug>(values: &[T]) {
     let cache = tempfile::tempdir().unwrap();
     let cluster = Cluster::embedded().slots(2).cache(cache.path()).start().unwrap();
-    let (parallel, all) = (Parallel::new().on(&cluster), || values.iter().cloned());
+    let parallel = Parallel::new().on(&cluster);
+    let all = || values.iter().cloned();
     assert_eq!(parallel.map(all(), |value| value).unwrap(), values);
     assert_eq!(parallel.clone().n_jobs(1).map(all(), |value| value).unwrap(), values);
     let of_context = |all: &Vec<T>, at: usize| all[at].clone();
@@ -136,7 +137,8 @@ fn any_value() -> impl Strategy<Value = Any> {
 
 #[allhands::test]
 fn arbitrary_values_of_the_data_model_arrive_equal() {
-    let (strategy, mut runner) = (any_value(), TestRunner::default());
+    let strategy = any_value();
+    let mut runner = TestRunner::default();
     let mut values: Vec<Any> =
         (0..600).map(|_| strategy.new_tree(&mut runner).unwrap().current()).collect();
     values.sort();
@@ -252,7 +254,8 @@ enum Sample {
 
 #[allhands::test]
 fn types_with_every_attribute_and_of_popular_crates_arrive_equal() {
-    let (id, local) = (Uuid::from_u128(7), IpAddr::from([127, 0, 0, 1]));
+    let id = Uuid::from_u128(7);
+    let local = IpAddr::from([127, 0, 0, 1]);
     let day = NaiveDate::from_ymd_opt(2024, 2, 29).unwrap();
     let login = |at, how| Internal::Login { id, at, how };
     let socket = |text: &str| text.parse::<SocketAddr>().unwrap();

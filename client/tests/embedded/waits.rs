@@ -129,7 +129,8 @@ fn task_resumes_when_its_wait_times_out_even_if_all_cores_are_busy() {
     const TASKS: u64 = 5;
     let cluster = one_slot();
     let (directory, begun) = file();
-    let (waiting, open) = (directory.path().join("waiting"), directory.path().join("open"));
+    let waiting = directory.path().join("waiting");
+    let open = directory.path().join("open");
     let never = cluster.submit(add::delayed(0, 0).delay(TIMEOUT * 10)).unwrap();
     let all: Vec<_> = (0..TASKS)
         .map(|n| match n % 2 {
@@ -198,7 +199,8 @@ fn looks(ended: Vec<Execution<u64>>, waiting: &Path, begun: &Path) -> u64 {
 fn task_that_polls_finished_tasks_does_not_give_up_its_core() {
     let cluster = one_slot();
     let (directory, begun) = file();
-    let (waiting, open) = (directory.path().join("waiting"), directory.path().join("open"));
+    let waiting = directory.path().join("waiting");
+    let open = directory.path().join("open");
     std::fs::write(&open, "").unwrap();
     let ended: Vec<_> = (0..50).map(|n| cluster.submit(add::delayed(n, 0)).unwrap()).collect();
     wait(&ended, Until::All);
@@ -232,7 +234,8 @@ fn task_that_polls_an_unfinished_task_lets_it_run_on_the_only_core() {
 #[allhands::task]
 #[expect(clippy::disallowed_methods, reason = "it is to have its slot meanwhile")]
 fn hears(heard: &Path, left: &Path) -> Result<u64, Failure> {
-    let (file, after) = (heard.to_owned(), left.to_owned());
+    let file = heard.to_owned();
+    let after = left.to_owned();
     add::submit(3, 4)?.on_done(move |sum| {
         assert_eq!(sum.poll().unwrap().unwrap(), 7);
         tally(&file);
@@ -263,7 +266,9 @@ fn task_learns_that_its_children_finished_without_blocking_on_them() {
 #[allhands::task]
 fn for_many(calls: u64) -> Result<u64, Failure> {
     let all = || (0..calls).map(|n| add::submit(n, 1)).collect::<Result<Vec<_>, _>>();
-    let (first, second, mut third) = (all()?, all()?, all()?);
+    let first = all()?;
+    let second = all()?;
+    let mut third = all()?;
     let mut sum = 0;
     for (place, result) in as_completed(&first) {
         assert_eq!(result?, place as u64 + 1);
@@ -289,7 +294,8 @@ async fn for_many_at_once(calls: u64) -> Result<u64, Failure> {
 #[allhands::test]
 fn task_can_wait_for_very_many_other_tasks() {
     let cluster = one_slot();
-    let (first, second) = (for_many::delayed(300), for_many_at_once::delayed(300));
+    let first = for_many::delayed(300);
+    let second = for_many_at_once::delayed(300);
     let first = cluster.submit(first).unwrap();
     let second = cluster.submit(second).unwrap();
     assert_eq!(first.result_timeout(TIMEOUT).unwrap().unwrap(), 900);

@@ -83,7 +83,8 @@ fn diagnostics(output: &Output) -> String {
         }
         writeln!(text, "error: {}", message["message"].as_str().unwrap()).unwrap();
         for span in message["spans"].as_array().unwrap() {
-            let (file, line) = (span["file_name"].as_str().unwrap(), &span["line_start"]);
+            let file = span["file_name"].as_str().unwrap();
+            let line = &span["line_start"];
             if file.starts_with("tests/ui/") {
                 let source = span["text"][0]["text"].as_str().unwrap_or_default().trim();
                 let label = span["label"].as_str().unwrap_or_default();
@@ -91,8 +92,8 @@ fn diagnostics(output: &Output) -> String {
             }
         }
         for child in message["children"].as_array().unwrap() {
-            let (level, note) =
-                (child["level"].as_str().unwrap(), child["message"].as_str().unwrap());
+            let level = child["level"].as_str().unwrap();
+            let note = child["message"].as_str().unwrap();
             if !note.contains("required by a bound") && !note.contains("this error originates") {
                 writeln!(text, "  {level}: {note}").unwrap();
             }
@@ -122,7 +123,8 @@ fn compiler_errors_suggest_fixes_that_work() {
             continue;
         }
         assert!(!built.status.success(), "{name} is built");
-        let (expected, actual) = (source.with_extension("stderr"), diagnostics(&built));
+        let expected = source.with_extension("stderr");
+        let actual = diagnostics(&built);
         if env::var_os("OVERWRITE").is_some() {
             fs::write(&expected, &actual).unwrap();
         } else if fs::read_to_string(&expected).unwrap_or_default() != actual {

@@ -35,7 +35,8 @@ fn detached(batches: u8) -> Bench {
         shape_hash: 0,
         tasks: 2,
     };
-    let (first, rest) = (vec![named(0)], (1..batches).map(named).collect::<Vec<_>>());
+    let first = vec![named(0)];
+    let rest = (1..batches).map(named).collect::<Vec<_>>();
     let attached = |batches, has_more| ToClient::JobAttached {
         request,
         job: JOB,
@@ -60,7 +61,8 @@ fn reads(actions: &[Action]) -> Vec<(BatchId, u32)> {
 }
 
 fn last(batch: BatchId, sequence: u32) -> ToClient {
-    let (range, segment) = (TaskRange::new(sequence, sequence + 1), Bytes::from_static(b"out"));
+    let range = TaskRange::new(sequence, sequence + 1);
+    let segment = Bytes::from_static(b"out");
     ToClient::Outcomes { batch, sequence, range, segment: segment.into(), last: true }
 }
 
@@ -103,7 +105,9 @@ fn client_resumes_reading_a_detached_job_after_a_reconnect_or_session_expiry() {
         sent_messages(&attach).contains(&&FromClient::AttachJob { request, job: JOB }),
         "{attach:?}"
     );
-    let (name, batches, has_more) = ("nightly".into(), Vec::new(), false);
+    let name = "nightly".into();
+    let batches = Vec::new();
+    let has_more = false;
     let attached = bench.hear(ToClient::JobAttached { request, job: JOB, name, batches, has_more });
     assert_eq!(reads(&attached), on);
     assert!(!attached.iter().any(|action| matches!(action, Action::JobOpen(_))), "it was told");

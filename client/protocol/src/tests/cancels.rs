@@ -16,7 +16,8 @@ fn cancelled(actions: &[Action]) -> Vec<FromClient> {
 }
 
 fn tasks(number: u8) -> (Event, FromClient) {
-    let (batch, range) = (BatchId([number; 16]), TaskRange::new(0, 1));
+    let batch = BatchId([number; 16]);
+    let range = TaskRange::new(0, 1);
     (Event::CancelTasks { batch, range }, FromClient::CancelTasks { batch, range })
 }
 
@@ -32,7 +33,8 @@ fn next_leader(bench: &mut Bench, term: u64, batches: Vec<(BatchId, u32)>) -> Ve
 #[test]
 fn cancellation_is_sent_to_the_next_leader_if_there_is_currently_none() {
     let mut bench = Bench::new();
-    let ((one, says), (all, say_all)) = (tasks(7), group());
+    let (one, says) = tasks(7);
+    let (all, say_all) = group();
     assert_eq!(cancelled(&bench.step(one)), []);
     assert_eq!(cancelled(&bench.step(all)), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
@@ -42,7 +44,8 @@ fn cancellation_is_sent_to_the_next_leader_if_there_is_currently_none() {
 #[test]
 fn client_resends_only_recent_cancels_to_a_new_leader() {
     let mut bench = Bench::attached();
-    let ((one, says), (all, say_all)) = (tasks(7), group());
+    let (one, says) = tasks(7);
+    let (all, say_all) = group();
     assert_eq!(cancelled(&bench.step(one)), slice::from_ref(&says));
     assert_eq!(cancelled(&bench.step(all)), slice::from_ref(&say_all));
     bench.pass(RESEND_WINDOW / 2);

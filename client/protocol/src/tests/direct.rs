@@ -86,7 +86,8 @@ fn large_arguments_go_through_the_leader_if_no_worker_connects_in_time() {
 #[test]
 fn client_refuses_results_sent_directly_by_workers_while_its_buffer_is_full() {
     let (mut bench, batch) = opened(Some(0));
-    let (large, one) = (segment(1, (4 << 20) - 100), |task| TaskRange::new(task, task + 1));
+    let large = segment(1, (4 << 20) - 100);
+    let one = |task| TaskRange::new(task, task + 1);
     let kept = (0..200).filter(|task| deliver(&mut bench, batch, one(*task), &large)).count();
     assert_eq!(kept, 128);
     let delivered = Action::Deliver { batch, range: one(0), segment: large.clone() };

@@ -10,13 +10,15 @@ use super::*;
 
 fn append(bench: &mut Bench, batch: BatchId, names: Option<TaskId>) -> Vec<Action> {
     let dependencies = names.map(|on| Dependency { index: 0, on, need: DependencyKind::Value });
-    let (segment, dependencies) = (Bytes::from_static(b"arg"), dependencies.into_iter().collect());
+    let segment = Bytes::from_static(b"arg");
+    let dependencies = dependencies.into_iter().collect();
     bench.step(Event::Append { batch, tasks: 1, segment, dependencies, needs: None })
 }
 
 fn open(bench: &mut Bench) -> BatchId {
     let (batch, sequence) = bench.names.next_batch();
-    let (call, context) = (sequence, Bytes::new());
+    let call = sequence;
+    let context = Bytes::new();
     bench.step(Event::Open { batch, sequence, call, spec: spec().into(), context, kept: true });
     batch
 }
@@ -38,7 +40,8 @@ fn order(actions: &[Action]) -> Vec<(BatchId, bool)> {
 #[test]
 fn tasks_of_interdependent_batches_are_sent_in_submission_order() {
     let mut bench = Bench::attached();
-    let (a, b) = (open(&mut bench), open(&mut bench));
+    let a = open(&mut bench);
+    let b = open(&mut bench);
     append(&mut bench, a, None);
     append(&mut bench, b, Some(task(a, 0)));
     append(&mut bench, a, Some(task(b, 0)));

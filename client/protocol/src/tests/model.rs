@@ -239,7 +239,8 @@ impl Model {
                 if let Some((batch, mine)) = self.pick(which)
                     && !mine.sealed
                 {
-                    let (index, kept) = (mine.given, mine.kept);
+                    let index = mine.given;
+                    let kept = mine.kept;
                     mine.given += 2;
                     let segment = Bytes::from_static(b"ab");
                     let named = self.last.into_iter();

@@ -19,7 +19,8 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     };
     let append = |bench: &mut Bench, blob: Option<u8>| {
         let needs = blob.map(|blob| Box::new(needs(blob)));
-        let (segment, dependencies) = (Bytes::from_static(b"ab"), Vec::new());
+        let segment = Bytes::from_static(b"ab");
+        let dependencies = Vec::new();
         bench.step(Event::Append { batch, tasks: 2, segment, dependencies, needs })
     };
     append(&mut bench, Some(1));

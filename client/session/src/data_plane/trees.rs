@@ -71,7 +71,8 @@ impl Trees {
         let served = match position.and_then(|at| all.remove(at)) {
             Some(served) => served,
             None => {
-                let (source, state) = (sources::get(tree)?, Mutex::default());
+                let source = sources::get(tree)?;
+                let state = Mutex::default();
                 Arc::new(ServedTree { source, state, persisted: OnceLock::new() })
             }
         };
@@ -121,7 +122,8 @@ impl DataPlane {
             }
         }
         while state.threads < pack_threads().min(state.to_pack.len()) && state.failure.is_none() {
-            let (served, plane) = (Arc::clone(&served), Arc::clone(self));
+            let served = Arc::clone(&served);
+            let plane = Arc::clone(self);
             let thread = std::thread::Builder::new().name("allhands-pack".into());
             match thread.spawn(move || served.pack_queued(&plane)) {
                 Ok(_) => state.threads += 1,

@@ -156,7 +156,8 @@ impl Session {
                 Err(unknown) => return Err(PlacementError::Unknown(unknown)),
             }
             let table = self.detached.table();
-            let (kept, stuck) = (table.persistence.kept_count, table.persistence.stuck(false));
+            let kept = table.persistence.kept_count;
+            let stuck = table.persistence.stuck(false);
             let coming = table.persistence.in_transit();
             drop(table);
             if kept == before {

@@ -63,8 +63,8 @@ impl History {
         if std::env::var_os(HISTORY_VARIABLE).is_some_and(|value| value == "0") {
             return None;
         }
-        let (directory, (records, received)) =
-            (history_directory(), mpsc::sync_channel(QUEUED_MAX));
+        let directory = history_directory();
+        let (records, received) = mpsc::sync_channel(QUEUED_MAX);
         let thread = std::thread::Builder::new().name("allhands-history".into()).spawn(move || {
             if let Err(error) = write(&directory, &socket, &received) {
                 tracing::debug!(
@@ -87,7 +87,9 @@ impl History {
                 }
             });
         }
-        let (history, server, began) = (self.clone(), server.clone(), Instant::now());
+        let history = self.clone();
+        let server = server.clone();
+        let began = Instant::now();
         spawn_local(async move {
             loop {
                 sleep(INTERIM_INTERVAL_MIN.max(began.elapsed() / 50)).await;
@@ -162,7 +164,8 @@ fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Res
         file.write_all(&frame).map(|()| frame.len())
     };
     append(frames::write(SOCKET, job, now_ms(), &socket.to_string_lossy()))?;
-    let (mut details_bytes, mut has_report) = (0, false);
+    let mut details_bytes = 0;
+    let mut has_report = false;
     for record in records {
         let now_ms = now_ms();
         match record {

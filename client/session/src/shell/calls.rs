@@ -57,8 +57,11 @@ impl PartBatch {
         context: Bytes,
         opened_at: Instant,
     ) -> Self {
-        let (consumed, unfinished) = (outbox.inbox.rules().hold.then_some(0), RangeSet::new());
-        let (first, next, has_dependencies) = (0, Some(0), false);
+        let consumed = outbox.inbox.rules().hold.then_some(0);
+        let unfinished = RangeSet::new();
+        let first = 0;
+        let next = Some(0);
+        let has_dependencies = false;
         Self {
             outbox,
             spec,
@@ -101,7 +104,8 @@ impl PartBatch {
     fn arguments(&self, tasks: TaskRange) -> Option<Segments> {
         let pending = self.outbox.inbox.state().pending_of(self.outbox.part).covering(tasks);
         let cut = pending.into_iter().filter(|_| !tasks.is_empty()).map(|pending| {
-            let (own, from) = (pending.range.intersection(tasks), pending.range.start);
+            let own = pending.range.intersection(tasks);
+            let from = pending.range.start;
             let rows = TaskRange::new(own.start - from, own.end - from);
             Some((own.len(), Segment::parse(pending.arguments).ok()?.slice(rows).ok()?))
         });
@@ -137,7 +141,8 @@ impl Shell {
     /// Opens the batch of `call`.
     pub(super) fn open_call(&mut self, call: PartBatch) -> Option<BatchId> {
         let (batch, sequence) = self.session.submits.next_batch_id()?;
-        let (spec, context) = (Arc::clone(&call.spec), call.context.clone());
+        let spec = Arc::clone(&call.spec);
+        let context = call.context.clone();
         let number = call.outbox.inbox.get_or_init_number(sequence);
         self.events.push(Event::Open { batch, sequence, call: number, spec, context, kept: false });
         self.batches.insert(batch, ActiveBatch::Call(call));

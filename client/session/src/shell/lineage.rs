@@ -88,7 +88,8 @@ impl Shell {
         let Some((batch, sequence)) = self.session.submits.next_batch_id() else { return };
         tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
         let (spec, context, segment) = lineage.rerun_batch();
-        let (call, dependencies) = (sequence, lineage.dependencies());
+        let call = sequence;
+        let dependencies = lineage.dependencies();
         self.events.extend([
             Event::Open { batch, sequence, call, spec, context, kept: false },
             Event::Append { batch, tasks: 1, segment, dependencies, needs: None },

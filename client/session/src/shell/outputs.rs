@@ -94,8 +94,8 @@ impl Shell {
 
     fn send_to_writer(&mut self, order: WriterCommand) {
         if self.output_writer.commands.is_none() {
-            let (session, warnings) =
-                (Arc::clone(&self.session), Arc::clone(&self.output_writer.warnings));
+            let session = Arc::clone(&self.session);
+            let warnings = Arc::clone(&self.output_writer.warnings);
             match outputs::start(warnings, move |arrival| session.report_written(arrival)) {
                 Ok(commands) => self.output_writer.commands = Some(commands),
                 Err(error) => {

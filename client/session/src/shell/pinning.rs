@@ -30,7 +30,8 @@ impl Shell {
         range: TaskRange,
         segment: Segment,
     ) -> Result<(Segment, Vec<Arc<Mapping>>), SegmentError> {
-        let (mut arrays, mut pins) = (Vec::new(), Vec::new());
+        let mut arrays = Vec::new();
+        let mut pins = Vec::new();
         let mut lost = BTreeMap::new();
         let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
         for row in rows {

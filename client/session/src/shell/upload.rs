@@ -36,7 +36,8 @@ impl Upload {
     }
 
     fn send_blocking(&self, piece: Piece, out: &UnboundedSender<FromClient>) {
-        let (program, builds) = (self.executable.program.id, Builds(builds_directory()));
+        let program = self.executable.program.id;
+        let builds = Builds(builds_directory());
         // A closed link is reported by its own event.
         let send = |message| _ = out.send(message);
         if piece == Piece::Manifest {

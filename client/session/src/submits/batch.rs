@@ -245,7 +245,8 @@ impl KeptBatch {
             let promise = self.promises.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
             let (tag, string) = segment.value(row)?;
             self.uncommitted_hits.insert(TaskRange::new(task, task + 1));
-            let (codec, bytes) = (segment.codec(), copy_or_share(segment, string));
+            let codec = segment.codec();
+            let bytes = copy_or_share(segment, string);
             let arrays = Arc::default();
             let error = error_text_of(segment, row);
             let outcome = Outcome { tag, codec, bytes, arguments: None, arrays, error };
@@ -326,7 +327,8 @@ impl KeptBatch {
 
     /// Ends the batch.
     pub(super) fn end(&mut self) -> EndedBatch {
-        (self.is_over, self.is_open) = (true, false);
+        self.is_over = true;
+        self.is_open = false;
         self.ended = self.tasks;
         self.uncommitted_hits = RangeSet::new();
         let committed = self.commit(self.tasks);

@@ -118,9 +118,11 @@ impl Table {
             self.batches.insert(id, KeptBatch::new(key.group()));
             self.unfinished_batches += 1;
         }
-        let (spec, context) = (Arc::new(spec), Bytes::new());
+        let spec = Arc::new(spec);
+        let context = Bytes::new();
         self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept: is_kept });
-        let (key, writer) = (key.to_box(), Writer::default());
+        let key = key.to_box();
+        let writer = Writer::default();
         self.open.push(OpenBatch { id, key, is_kept, writer, appends: 0, last_growth: None });
         Some(self.open.len() - 1)
     }

@@ -44,7 +44,8 @@ fn submit_with(
         place: 0,
     };
     let needs: Vec<ReferencedExecution> = names.iter().map(named).collect();
-    let (key, strings) = (&BatchSpec { name: function.into(), ..spec() }, &[argument]);
+    let key = &BatchSpec { name: function.into(), ..spec() };
+    let strings = &[argument];
     session.submit_call(Submission { needs: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
 }
 
@@ -82,7 +83,8 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
     let b = submit(&session, "other", &[&a]).unwrap();
     let c = submit(&session, "one", &[&b]).unwrap();
     let d = submit(&session, "one", &[&c]).unwrap();
-    let (first, second) = (a.awaited().task.batch, b.awaited().task.batch);
+    let first = a.awaited().task.batch;
+    let second = b.awaited().task.batch;
     assert_eq!((c.awaited().task, d.awaited().task.index), (TaskId { batch: first, index: 1 }, 2));
     let expected = [
         ("open", first, 0),
@@ -162,7 +164,8 @@ fn all_handles_of_a_task_receive_its_result() {
 fn client_can_wait_until_the_cluster_also_reports_results_already_read_from_cache() {
     let session = session();
     let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
-    let (batch, first) = (promises[0].awaited().task.batch, TaskRange::new(0, 1));
+    let batch = promises[0].awaited().task.batch;
+    let first = TaskRange::new(0, 1);
     let mut builder = SegmentBuilder::new(1);
     builder.push(DONE, std::iter::once(&b"7"[..]));
     let segment = Segment::parse(builder.finish()).unwrap();

@@ -122,7 +122,8 @@ pub(super) fn from_encoded(
     cached: &CacheSettings,
     arguments: &Arguments,
 ) -> Result<CacheKey, ArgumentError> {
-    let (mut canonical, mut skipped) = (Vec::new(), 0);
+    let mut canonical = Vec::new();
+    let mut skipped = 0;
     for place in 0..arguments.arity() {
         if let Some(digest) = arguments.external(place).map(|once| once.digest()) {
             canonical.extend([place as u8].iter().chain(digest));

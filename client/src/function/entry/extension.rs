@@ -46,6 +46,7 @@ pub(crate) fn stand_in(entry: &Entry, other: &Entry) -> &'static Entry {
 
 /// A copy of `entry` that runs `call` on encoded strings. `K` tells it from other functions. The copy is leaked.
 pub(crate) fn untyped<K: 'static>(entry: &Entry, call: CallFn, text: TextFn) -> &'static Entry {
-    let (type_id, arity) = (TypeId::of::<K>, ARITY_MAX as u8);
+    let type_id = TypeId::of::<K>;
+    let arity = ARITY_MAX as u8;
     Box::leak(Box::new(Entry { call, text, type_id, arity, ..*entry }))
 }

@@ -32,7 +32,8 @@ fn function_id_resolves_back_to_the_same_function() {
 
 #[test]
 fn functions_with_identical_code_have_distinct_ids() {
-    let (a, b) = (entry(twin_a), entry(twin_b));
+    let a = entry(twin_a);
+    let b = entry(twin_b);
     assert_ne!(a.name().unwrap(), b.name().unwrap());
     assert!(a.type_name().ends_with("twin_a") && b.type_name().ends_with("twin_b"));
     assert_ne!(a.type_id(), b.type_id());

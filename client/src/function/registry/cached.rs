@@ -59,7 +59,8 @@ impl CacheSettings {
         version: String,
         shared: &str,
     ) -> Self {
-        let (namespace, max_age_ms) = (format!("{RUN_PREFIX}{run}"), Some(keep_ms));
+        let namespace = format!("{RUN_PREFIX}{run}");
+        let max_age_ms = Some(keep_ms);
         Self {
             function_hash: hasher_of([&namespace, &function, &version, shared]).finalize().into(),
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },

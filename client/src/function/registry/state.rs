@@ -30,7 +30,9 @@ impl FunctionState {
     fn new(entry: &'static Entry) -> Self {
         let task = entry.own_task().or_else(|| task_of(entry.type_id()));
         entry.result.register_echo();
-        let (codec, shape, call_site) = (entry.codec(), OnceLock::new(), OnceLock::new());
+        let codec = entry.codec();
+        let shape = OnceLock::new();
+        let call_site = OnceLock::new();
         let state = Self { task, cached: None, codec, shape, call_site };
         Self { cached: CacheSettings::for_task(&state, entry), ..state }
     }

@@ -46,7 +46,8 @@ impl LevelRun {
         forward: ForwardFn,
     ) -> Result<Self> {
         let plan = Plan { options, stop_after: None, errors_count: false, shared };
-        let (cluster, calls) = (ClusterEngine::open(plan, false)?, Intake::new(source, false));
+        let cluster = ClusterEngine::open(plan, false)?;
+        let calls = Intake::new(source, false);
         cluster.run.outcomes.run.inbox.leave_large_on_workers(true);
         let display = options.display(calls.remaining(source));
         let merged = MergeableCalls::new(forward, &cluster.run.outcomes.run, options);
@@ -78,9 +79,11 @@ impl LevelRun {
         decode: Decode<'_>,
     ) -> Result<Option<ReadResult>> {
         let Some(cluster) = &mut self.cluster else { return Ok(None) };
-        let (mut first, mut failures) = (None, 0);
+        let mut first = None;
+        let mut failures = 0;
         loop {
-            let (mut large, mut weight) = (None, 0);
+            let mut large = None;
+            let mut weight = 0;
             let read = &mut |run: &Run, arrived: &ArrivedSegment, row, index| {
                 large = stored_on_worker(arrived, row).map(Ok);
                 if large.is_some() {

@@ -58,14 +58,16 @@ impl<R> Level<R> {
 
     /// Adds result number `index`. Returns whether a round is due.
     fn add(&mut self, index: usize, piece: Piece<R>, bytes: usize) -> bool {
-        let (number, place) = (index / FAN_IN, index % FAN_IN);
+        let number = index / FAN_IN;
+        let place = index % FAN_IN;
         while self.first_group + self.open_groups.len() <= number {
             self.open_groups.push_back(Some(Group { pieces: Vec::new(), bytes: 0 }));
         }
         let open = &mut self.open_groups[number - self.first_group];
         let group = open.as_mut().expect("each result comes once");
         group.pieces.resize_with(FAN_IN, || None);
-        (group.pieces[place], group.bytes) = (Some(piece), group.bytes + bytes);
+        group.pieces[place] = Some(piece);
+        group.bytes = group.bytes + bytes;
         self.results += 1;
         if let Some(group) = open.take_if(|group| group.pieces.iter().rev().all(Option::is_some)) {
             self.bytes += group.bytes;
@@ -102,7 +104,8 @@ impl Tree {
         parallel: &Parallel<M>,
         shared: MapContext,
     ) -> Result<Self> {
-        let (mut options, stop_after) = (parallel.options.clone(), parallel.mode.stop_after());
+        let mut options = parallel.options.clone();
+        let stop_after = parallel.mode.stop_after();
         options.check(stop_after).map_err(run_error)?;
         // The rounds count towards the same `n_jobs`.
         options.call = Some(Arc::default());
@@ -127,7 +130,8 @@ impl Tree {
         join: &'static Entry,
     ) -> Result<Option<A>> {
         let source = &mut Calls::new(calls);
-        let (mut leaves, mut levels) = (Level::new(), Vec::new());
+        let mut leaves = Level::new();
+        let mut levels = Vec::new();
         let decoder = source.decoder();
         if source.size_hint().1 == Some(0) {
             return Ok(None);
@@ -197,7 +201,8 @@ impl Tree {
         let numbers: Vec<usize> = level.complete.iter().map(|(number, _)| *number).collect();
         let call = |(_, it): (_, Group<R>)| combine(it.pieces.into_iter().flatten().collect());
         let source = &mut Calls::new(level.complete.drain(..).map(call));
-        let (decoder, mut run) = (source.decoder(), self.open_round(source, forward::<A>)?);
+        let decoder = source.decoder();
+        let mut run = self.open_round(source, forward::<A>)?;
         while let Some((index, piece, bytes)) = run.next(source, decoder)? {
             results.push((numbers[index], piece, bytes));
         }
@@ -214,7 +219,8 @@ impl Tree {
         options.resume = None;
         options.pre_dispatch = None;
         options.call_options.batch_size = None;
-        (options.verbose, options.progress) = (0, None);
+        options.verbose = 0;
+        options.progress = None;
         // A group may exceed the size limit of a call.
         options.max_nbytes.get_or_insert(CALL_BYTES_MAX / 2);
         Ok(run)

@@ -47,7 +47,11 @@ pub(crate) struct Manner {
 impl Default for Manner {
     fn default() -> Self {
         let delay = Duration::ZERO;
-        let (backwards, whole, stuck, refuses, ends) = (false, false, false, false, false);
+        let backwards = false;
+        let whole = false;
+        let stuck = false;
+        let refuses = false;
+        let ends = false;
         Self { chunk: 7, backwards, delay, whole, stuck, refuses, ends }
     }
 }
@@ -80,7 +84,8 @@ pub(crate) fn watched(manner: Manner) -> (Cluster, Arc<Mutex<Told>>) {
     let told = Arc::default();
     let hears = Arc::clone(&told);
     let running = start_with_fake(move |link| async move {
-        let (batches, outcomes) = (BTreeMap::new(), BTreeMap::new());
+        let batches = BTreeMap::new();
+        let outcomes = BTreeMap::new();
         let mut fake = Fake { manner, link, batches, outcomes, told: hears };
         // The end of the link is the end of the test.
         while let Some(message) = fake.link.incoming.recv().await {
@@ -369,7 +374,8 @@ impl Fake {
             batch_state.failures += failures;
             let stopped =
                 batch_state.spec.policy.fail_after.is_some_and(|most| batch_state.failures >= most);
-            let (segment, last) = (segment.into(), false);
+            let segment = segment.into();
+            let last = false;
             self.say(ToClient::Outcomes { batch, sequence, range, segment, last });
             if stopped {
                 let cause = Cause::Cancelled { reason: "too many failures".into() };

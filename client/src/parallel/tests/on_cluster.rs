@@ -193,7 +193,8 @@ fn parallel_call_with_a_deadline_or_a_preference_for_threads_gets_its_own_batch(
     let tasks = |of: Vec<&(BatchSpec, u32)>| of.iter().map(|(_, tasks)| *tasks).collect::<Vec<_>>();
     assert_eq!(tasks(others), [1, 1, 2, 1, 1, 2]);
     // Nobody joins a batch that was left alone for a second.
-    let (timed, is_late) = (tasks(timed), begun.elapsed() >= Duration::from_secs(1));
+    let timed = tasks(timed);
+    let is_late = begun.elapsed() >= Duration::from_secs(1);
     assert!(timed == [2] || is_late && timed == [1, 1], "a timeout is a task's own: {timed:?}");
 }
 

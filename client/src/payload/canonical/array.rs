@@ -121,7 +121,8 @@ pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<Array, Refu
 /// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only an iterator.
 fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
     if expected <= SINGLE_THREAD_CHUNKS_MAX * CHUNK {
-        let (mut bytes, mut chunks) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut chunks = Vec::new();
         let mut buffer = vec![0; expected.min(CHUNK)];
         loop {
             let mut filled = fill(&mut buffer).map_err(Refused::custom)?;
@@ -147,7 +148,8 @@ fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
 fn hash_in_parallel(fill: Fill<'_>) -> Result<Manifest, Refused> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let others = cores.min(THREADS_MAX) - 1;
-    let (hashed, spare) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let hashed = Mutex::new(Vec::new());
+    let spare = Mutex::new(Vec::new());
     let hash = |(index, buffer): (usize, Vec<u8>)| {
         let id = ChunkId::of(&buffer);
         lock(&hashed).push((index, id));

@@ -17,7 +17,8 @@ const SORTED_JSON_BYTES: usize = 32;
 /// computed twice.
 pub(super) fn has_no_order(type_name: &str) -> bool {
     let path = type_name.trim_start_matches('&').split('<').next().unwrap_or_default();
-    let (mut from_front, mut from_back) = (path.split("::"), path.rsplit("::"));
+    let mut from_front = path.split("::");
+    let mut from_back = path.rsplit("::");
     from_front.next().is_some_and(|krate| COLLECTION_CRATES.contains(&krate))
         && from_back.next().is_some_and(|name| UNORDERED_TYPES.contains(&name))
 }

@@ -200,15 +200,15 @@ fn map_and_set_order_does_not_affect_the_hash() {
     let names: Vec<String> = (0..300).map(|n| format!("#s{n}__c_maps.nii.gz")).collect();
     let backwards = || names.iter().rev().cloned();
     // Two of them never iterate alike: each has a hasher of its own.
-    let (one, other): (HashSet<String>, HashSet<String>) =
-        (names.iter().cloned().collect(), backwards().collect());
+    let one: HashSet<String> = names.iter().cloned().collect();
+    let other: HashSet<String> = backwards().collect();
     assert_eq!(of(&one), of(&other));
     assert_eq!(of(&one), of(&names.iter().cloned().collect::<BTreeSet<_>>()));
     assert_ne!(of(&one), of(&names), "a list has one");
     assert_ne!(of(&names), of(&backwards().collect::<Vec<_>>()));
     let pairs = || names.iter().cloned().zip(0u64..);
-    let (one, other): (HashMap<_, _>, HashMap<_, _>) =
-        (pairs().collect(), pairs().collect::<Vec<_>>().into_iter().rev().collect());
+    let one: HashMap<_, _> = pairs().collect();
+    let other: HashMap<_, _> = pairs().collect::<Vec<_>>().into_iter().rev().collect();
     assert_eq!(of(&one), of(&other));
     assert_eq!(of(&one), of(&pairs().collect::<BTreeMap<_, _>>()));
     let numbers = |all: &mut dyn Iterator<Item = u64>| all.collect::<HashSet<u64>>();
@@ -261,7 +261,8 @@ fn cache_key_encoding_of_a_large_value_stays_small() {
     assert!(texts("a").len() < 2 * PAGE_BYTES);
     assert_ne!(texts("a"), texts("b"));
     let map = |last: u8| (0..100_000u32).map(|n| (n, n as u8)).chain([(7, last)]).collect();
-    let (one, other): (HashMap<_, _>, HashMap<_, _>) = (map(7), map(8));
+    let one: HashMap<_, _> = map(7);
+    let other: HashMap<_, _> = map(8);
     assert!(of(&one).len() < 2 * PAGE_BYTES);
     assert_ne!(of(&one), of(&other));
     assert_eq!(of(&one), of(&map(7).into_iter().collect::<BTreeMap<u32, u8>>()));

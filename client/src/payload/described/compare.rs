@@ -41,7 +41,9 @@ fn digest_of(parser: &mut Parser<'_>, tag: Tag) -> Result<u64> {
         Part::Map(_) => entry_size = 2,
         Part::Items(_) | Part::Some | Part::TwoForms => {}
     }
-    let (mut entry, mut values, mut entries) = (DefaultHasher::new(), 0, 0u64);
+    let mut entry = DefaultHasher::new();
+    let mut values = 0;
+    let mut entries = 0u64;
     parser.read_children(&part, &mut |parser, tag| {
         entry.write_u64(digest_of(parser, tag)?);
         values += 1;

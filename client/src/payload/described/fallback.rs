@@ -42,7 +42,8 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     mode: Option<ReadMode>,
 ) -> Option<Vec<u8>> {
-    let (mut value, mut again) = (None, Vec::new());
+    let mut value = None;
+    let mut again = Vec::new();
     let read = &mut |reader: Source<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
     match mode {
         Some(mode) => read_as(bytes, mode, read).map(drop),

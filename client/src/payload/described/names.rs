@@ -63,7 +63,8 @@ impl Names {
         let mut names =
             THREAD_NAMES.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
         names.table.clear();
-        (names.value_id, names.table_entries) = (names.value_id + 1, 0);
+        names.value_id = names.value_id + 1;
+        names.table_entries = 0;
         names
     }
 
@@ -130,8 +131,8 @@ impl Names {
         let place = match self.layout_index.get(&(path, kind, number)) {
             Some(place) => *place,
             None => {
-                let (place, bytes) =
-                    (self.layouts.len() as u32, self.encode_entry(kind, number, path)?);
+                let place = self.layouts.len() as u32;
+                let bytes = self.encode_entry(kind, number, path)?;
                 self.layouts.push(Layout { bytes, last_use: (0, 0) });
                 self.layout_index.insert((path, kind, number), place);
                 place
@@ -149,7 +150,8 @@ impl Names {
             backwards.push(name);
             path = before;
         }
-        let (mut names, mut entry) = (Vec::new(), vec![kind]);
+        let mut names = Vec::new();
+        let mut entry = vec![kind];
         for name in backwards.into_iter().rev() {
             if name.len() > NAME_BYTES_MAX {
                 let what =

@@ -183,7 +183,8 @@ impl<'de> Parser<'de> {
         let mut bytes = usize::from(*rest.split_off_last().ok_or_else(Error::damaged)?);
         if bytes == usize::from(u8::MAX) {
             let (front, long) = rest.split_last_chunk().ok_or_else(Error::damaged)?;
-            (*rest, bytes) = (front, u32::from_le_bytes(*long) as usize);
+            *rest = front;
+            bytes = u32::from_le_bytes(*long) as usize;
         }
         let start = rest.len().checked_sub(bytes).ok_or_else(Error::damaged)?;
         let mut table = Cursor(&rest[start..]);

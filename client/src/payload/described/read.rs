@@ -47,7 +47,8 @@ pub(super) struct Reader<'de> {
 impl<'de> Reader<'de> {
     #[inline]
     pub(super) fn new(bytes: &'de [u8], levels: DepthBudget, mode: ReadMode) -> Self {
-        let (as_json, is_compact) = (mode == ReadMode::Json, mode == ReadMode::Compact);
+        let as_json = mode == ReadMode::Json;
+        let is_compact = mode == ReadMode::Compact;
         let is_readable = as_json || mode == ReadMode::Readable;
         Self {
             parser: Parser::new(bytes, levels),

@@ -7,7 +7,8 @@ use super::{BYTES, CHAR, FALSE, GAP, NONE, TEXT, TRUE, Tag};
 
 /// The value in bincode, if bincode can hold it.
 pub(super) fn to_bincode(bytes: &[u8], levels: DepthBudget) -> Result<Vec<u8>> {
-    let (mut parser, mut out) = (Parser::new(bytes, levels), Vec::new());
+    let mut parser = Parser::new(bytes, levels);
+    let mut out = Vec::new();
     let tag = parser.tag()?;
     transcode(&mut parser, tag, &mut out)?;
     parser.finish().map(|()| out)

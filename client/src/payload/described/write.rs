@@ -44,7 +44,8 @@ fn encode_with(write: Write<'_>, out: &mut Vec<u8>) -> Result<()> {
 
 #[inline]
 fn try_encode(write: Write<'_>, out: &mut Vec<u8>, levels: DepthBudget) -> Result<()> {
-    let (names, queried_readable) = (Names::take(), Cell::new(false));
+    let names = Names::take();
+    let queried_readable = Cell::new(false);
     let mut writer = Writer { out, names, levels, is_readable: false, queried_readable };
     let written = write(&mut writer);
     if writer.levels.is_exceeded() {
@@ -69,7 +70,8 @@ impl<'w> Writer<'w> {
     #[inline(always)]
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         locks::check_type(type_name::<T>());
-        let (start, levels) = (self.out.len(), self.levels);
+        let start = self.out.len();
+        let levels = self.levels;
         let outer = self.queried_readable.replace(false);
         let written = value.serialize(&mut *self);
         match self.queried_readable.replace(outer) {
@@ -94,7 +96,8 @@ impl<'w> Writer<'w> {
             self.out.truncate(start);
         }
         let middle = self.out.len();
-        (self.levels, self.is_readable) = (levels, true);
+        self.levels = levels;
+        self.is_readable = true;
         let readable = write(self);
         self.is_readable = false;
         if self.levels.is_exceeded() {

@@ -41,7 +41,9 @@ pub(crate) fn of<T: DeserializeOwned>() -> Shape {
 
 fn probe_shape(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
     let mut seen = Observations::default();
-    let (mut walks, mut walk, mut is_accepted) = (1, 0, true);
+    let mut walks = 1;
+    let mut walk = 0;
+    let mut is_accepted = true;
     let _quiet = PanicSilencer::begin();
     while walk < walks {
         let mut state =
@@ -301,7 +303,8 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Stop> {
-        let (of, Self { walk, depth, part }) = (type_name::<V>(), self);
+        let of = type_name::<V>();
+        let Self { walk, depth, part } = self;
         let elements = Probe { walk: &mut *walk, depth, part }.elements(of, len, len)?;
         let value = visitor.visit_seq(elements)?;
         // serde lists aliases among a struct's fields. They are never visited, so count them as reached.
@@ -322,7 +325,8 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
         self.step()?;
         self.saw("map", "", &[]);
-        let (of, left) = (type_name::<V>(), usize::from(!self.is_deep()));
+        let of = type_name::<V>();
+        let left = usize::from(!self.is_deep());
         self.record_parts(of, 2);
         visitor.visit_map(Elements { walk: self.walk, depth: self.depth + 1, left, next: (of, 0) })
     }

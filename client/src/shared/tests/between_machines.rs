@@ -17,7 +17,8 @@ const MIB: usize = 1 << 20;
 #[test]
 fn worker_fetches_data_from_another_worker_after_the_program_drops_it() {
     let cluster = TestCluster::start(1);
-    let (one, two) = (cluster.worker("one"), cluster.worker("two"));
+    let one = cluster.worker("one");
+    let two = cluster.worker("two");
     let client = cluster.client();
     let holdings = holdings(&client);
     for bytes in [0, 1, MIB, 20 * MIB + 7] {
@@ -63,7 +64,8 @@ fn only_requested_parts_of_a_file_are_transferred() {
 #[test]
 fn file_truncated_during_use_is_reported_as_changed() {
     let cluster = TestCluster::start(1);
-    let (one, two) = (cluster.worker("one"), cluster.worker("two"));
+    let one = cluster.worker("one");
+    let two = cluster.worker("two");
     let client = cluster.client();
     let path = cluster.dir.path().join("array");
     let content = content(10 * MIB);
@@ -86,7 +88,9 @@ fn file_truncated_during_use_is_reported_as_changed() {
 #[test]
 fn download_uses_another_worker_if_one_with_a_copy_is_killed() {
     let cluster = TestCluster::start(1);
-    let (one, two, three) = (cluster.worker("one"), cluster.worker("two"), cluster.worker("three"));
+    let one = cluster.worker("one");
+    let two = cluster.worker("two");
+    let three = cluster.worker("three");
     let client = cluster.client();
     let content = content(12 * MIB);
     let offered = holdings(&client).put_bytes(&content).unwrap();
@@ -104,7 +108,8 @@ fn download_uses_another_worker_if_one_with_a_copy_is_killed() {
 #[ignore = "slow"]
 fn fetching_data_that_no_machine_has_is_an_error() {
     let cluster = TestCluster::start(1);
-    let (worker, _other) = (cluster.worker("one"), cluster.worker("two"));
+    let worker = cluster.worker("one");
+    let _other = cluster.worker("two");
     let error = worker.fetch(BlobId([9; 32]), MIB).unwrap_err();
     assert!(matches!(error, FetchError::NobodyHasIt { .. }), "{error}");
     assert!(error.to_string().contains("cannot find blob 0909"), "{error}");
@@ -129,10 +134,12 @@ fn waiting_download_resumes_when_a_copy_becomes_available() {
 #[test]
 fn waiting_download_survives_a_leader_change() {
     let mut cluster = TestCluster::start(3);
-    let (one, two) = (cluster.worker("one"), cluster.worker("two"));
+    let one = cluster.worker("one");
+    let two = cluster.worker("two");
     let client = cluster.client();
     let holdings = holdings(&client);
-    let (held, offered_later) = (content(2 * MIB), content(4 * MIB + 1));
+    let held = content(2 * MIB);
+    let offered_later = content(4 * MIB + 1);
     // One worker has the first blob, of which the next leader learns by its registration.
     let guard = holdings.put_bytes(&held).unwrap();
     let first = guard.blob();

@@ -105,7 +105,8 @@ pub(crate) fn named_files() -> BTreeSet<PathBuf> {
 
 /// The subdirectories of `outputs`, in breadth-first order.
 fn subdirectories(outputs: &[PathBuf]) -> Vec<PathBuf> {
-    let (mut all, mut next) = (outputs.to_vec(), 0);
+    let mut all = outputs.to_vec();
+    let mut next = 0;
     while let Some(directory) = all.get(next).filter(|_| all.len() < OUTPUT_DIRECTORIES_MAX) {
         // On most file systems, a directory without subdirectories has two links. Skip listing it, since it may have many files.
         let listed =
@@ -158,7 +159,8 @@ fn select(paths: &[PathBuf]) -> io::Result<Selection> {
 }
 
 fn add_scanned(scan: Scan) -> TreeId {
-    let (id, selection) = (TreeId(digest(&scan.listing)), scan.listing.selection.clone());
+    let id = TreeId(digest(&scan.listing));
+    let selection = scan.listing.selection.clone();
     add(Source { id, selection, scan: Ok(scan).into() });
     id
 }

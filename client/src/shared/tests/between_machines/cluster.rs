@@ -96,7 +96,8 @@ impl TestCluster {
 
     /// `None`: somebody has taken a port before its coordinator could.
     fn start_at(addresses: &[SocketAddr]) -> Option<Self> {
-        let (authority, dir) = (Authority::create(CLUSTER).unwrap(), tempfile::tempdir().unwrap());
+        let authority = Authority::create(CLUSTER).unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let ids = (1..).map(CoordinatorId);
         let places = addresses.iter().map(|address| HostPort::new(&address.to_string()).unwrap());
         let members: Vec<_> = ids.zip(places).collect();
@@ -187,7 +188,8 @@ impl TestCluster {
         let identity = identity(&self.authority, Role::Admin, "admin");
         let endpoint = Endpoint::bind_to_dial(identity, &self.places).unwrap();
         for address in self.places.clone() {
-            let (endpoint, purpose) = (endpoint.clone(), Purpose::Admin);
+            let endpoint = endpoint.clone();
+            let purpose = Purpose::Admin;
             let dialler = Dialler { endpoint, address, purpose, build: "test" };
             let dialled: Result<(Link<AdminRequest, AdminResponse>, _), _> = dialler.dial().await;
             let Ok((link, _connection)) = dialled else { continue };
@@ -223,7 +225,8 @@ impl TestCluster {
             std::fs::create_dir_all(dir.join(part)).unwrap();
         }
         let identity = identity(&self.authority, Role::Worker, name);
-        let (places, name) = (self.places.clone(), name.to_owned());
+        let places = self.places.clone();
+        let name = name.to_owned();
         let store = Store::open(&dir.join("blobs"), CLUSTER, quota_bytes).unwrap();
         let (begun, begins) = mpsc::channel();
         let (end, ended) = oneshot::channel();
@@ -260,7 +263,8 @@ impl TestCluster {
             .unwrap();
         });
         let fetcher = begins.recv().unwrap();
-        let (end, drain) = (Some(end), Some(drain));
+        let end = Some(end);
+        let drain = Some(drain);
         TestWorker { fetcher, store, end, drain, thread: Some(thread) }
     }
 

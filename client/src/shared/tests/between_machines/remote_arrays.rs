@@ -87,7 +87,8 @@ fn worker_with_a_full_store_evicts_an_array_only_after_its_last_handle_is_droppe
     let worker = cluster.worker_with("one", Vec::new(), 30 << 20);
     let client = cluster.client();
     let (blob, _) = made(&worker, 16 * MIB);
-    let (array, other) = (handle(&client, blob, 1), handle(&client, blob, 1));
+    let array = handle(&client, blob, 1);
+    let other = handle(&client, blob, 1);
     let is_kept = |kept: bool| {
         let pinned = |info: &BlobInfo| info.id == blob.id && !info.owners.is_empty();
         eventually("the pin is as wanted", || worker.store.list().iter().any(pinned) == kept);
@@ -106,7 +107,8 @@ fn worker_with_a_full_store_evicts_an_array_only_after_its_last_handle_is_droppe
 #[ignore = "slow"]
 fn array_is_replicated_again_after_a_worker_with_a_copy_is_lost() {
     let cluster = TestCluster::start(1);
-    let (one, two) = (cluster.worker("one"), cluster.worker("two"));
+    let one = cluster.worker("one");
+    let two = cluster.worker("two");
     let client = cluster.client();
     let (blob, content) = made(&one, 5 * MIB + 1);
     let array = handle(&client, blob, 2);
