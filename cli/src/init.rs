@@ -277,7 +277,8 @@ impl Display for InitReport {
         let addresses = self.addresses();
         let members: Vec<String> =
             addresses.iter().enumerate().map(|(n, at)| format!("{}={at}", n + 1)).collect();
-        let (members, all) = (members.join(","), addresses.join(","));
+        let members = members.join(",");
+        let all = addresses.join(",");
         writeln!(f, "cluster {} in {dir}\n", self.cluster)?;
         writeln!(f, "Copy each folder, as a whole, to its machine, and start there:")?;
         for (number, (one, at)) in self.with_role(Role::Coordinator).zip(&addresses).enumerate() {

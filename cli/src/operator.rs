@@ -216,8 +216,10 @@ impl Operator {
             let mut follower = None;
             let mut pending = JoinSet::new();
             for place in &places {
-                let (endpoint, place) = (self.endpoint.clone(), place.clone());
-                let (name, request) = (place.name().to_owned(), request.clone());
+                let endpoint = self.endpoint.clone();
+                let place = place.clone();
+                let name = place.name().to_owned();
+                let request = request.clone();
                 pending.spawn(async move { (name, request_one(endpoint, place, request).await) });
             }
             while let Ok(Some(Ok((name, response)))) =

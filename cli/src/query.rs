@@ -77,8 +77,8 @@ pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
         let AdminResponse::Jobs(jobs) = source.request(&AdminRequest::Jobs).await? else {
             return Err(AdminError::Unexpected.into());
         };
-        let (running, over) =
-            (Progress::fetch_all(source).await, FinishedJobsView::fetch(source).await);
+        let running = Progress::fetch_all(source).await;
+        let over = FinishedJobsView::fetch(source).await;
         output::print(&JobsView::new(jobs, running, over), query.json)
     })
 }
@@ -105,7 +105,8 @@ pub(crate) fn job(command: &QueryJob) -> anyhow::Result<()> {
     if *timeline || *graph {
         return with_source(query, async |source| {
             let record = &fetch_record(source, *job).await?;
-            let (columns, rows) = (output::width(), *rows);
+            let columns = output::width();
+            let rows = *rows;
             match graph {
                 true => output::print_as(record, &Graph(record), query.json),
                 false => output::print_as(record, &Timeline { record, columns, rows }, query.json),
@@ -150,7 +151,8 @@ async fn fetch_record(source: &Source<'_>, job: JobId) -> Result<Record, AdminEr
 }
 
 async fn fetch_pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AdminError> {
-    let (mut pages, mut next) = (Vec::new(), Some(0));
+    let mut pages = Vec::new();
+    let mut next = Some(0);
     while let Some(from) = next {
         let AdminResponse::Record(page) =
             source.request(&AdminRequest::Record { job, from }).await?
@@ -217,7 +219,8 @@ pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
         Cache::Ls(of) | Cache::Stat(of) => (CacheRequest::Functions, of),
         Cache::Clear(clear) => (clear.request()?, &clear.of),
     };
-    let (query, json) = (&cache.query, cache.query.json);
+    let query = &cache.query;
+    let json = cache.query.json;
     let response = match cache.directory()? {
         Some(directory) => query_directory(&directory, request)?,
         None => with_operator(query, async |operator| {

@@ -17,14 +17,16 @@ use crate::args::Recover;
 use crate::{directory, operator, output};
 
 pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
-    let (from, identity_dir) = (&command.from, &command.identity);
+    let from = &command.from;
+    let identity_dir = &command.identity;
     let identity =
         Identity::load(identity_dir).context("cannot load the identity (certificate and key)")?;
     check_owner(from)?;
     let _lock = directory::lock(from, "lock", "a coordinator")?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let survivor = Survivor::open(from, identity_dir, &identity).await?;
-        let (own, (term, index)) = (survivor.id(), survivor.last());
+        let own = survivor.id();
+let (term, index) = survivor.last();
         let others = survivor.others();
         ensure!(!others.is_empty(), "coordinator {own} is already the cluster's only coordinator, so there is nothing to recover: start it");
 

@@ -21,7 +21,8 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// after it is ready.
 pub(crate) async fn report_coordinator(observer: Observer) {
     let poll = || async {
-        let (health, part) = (observer.health().await, observer.raft_status());
+        let health = observer.health().await;
+        let part = observer.raft_status();
         let status = match (health, part.leader) {
             (Err(why), _) => format!("waits: {why}"),
             (Ok(()), _) if part.is_leader => "leads".to_owned(),

@@ -178,7 +178,8 @@ fn config(
     }
     let output = output::to_log()
         .context("cannot start the thread that logs the output of task processes")?;
-    let (launch, scratch) = (Launch::Daemon(stored), scratch.join("x"));
+    let launch = Launch::Daemon(stored);
+    let scratch = scratch.join("x");
     Ok(Config {
         agent,
         launch,

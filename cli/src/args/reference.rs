@@ -22,7 +22,8 @@ fn page() -> String {
     let mut root = Arguments::command().disable_help_subcommand(true);
     root.build();
     let index = visible(&root).map(|command| {
-        let (name, about) = (command.get_name(), command.get_about().unwrap());
+        let name = command.get_name();
+        let about = command.get_about().unwrap();
         format!("| [`{name}`](#allhands-{name}) | {about} |")
     });
     // Most commands have these, so they are described once.

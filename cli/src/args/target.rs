@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn job_and_task_ids_parse_in_every_form_that_is_printed() {
-        let (whole, short) = (Batch::Full(BatchId([0x11; 16])), Batch::Prefix([0xab, 0xcd, 1, 2]));
+        let whole = Batch::Full(BatchId([0x11; 16]));
+        let short = Batch::Prefix([0xab, 0xcd, 1, 2]);
         let tasks = |batch, range| Ok(Target::Tasks(Tasks { batch, range }));
         assert_eq!("17".parse(), Ok(Target::Job(JobId(17))));
         assert_eq!("12345678".parse(), Ok(Target::Job(JobId(12_345_678))));

@@ -57,7 +57,8 @@ pub(super) fn call(
 
 async fn send(request: Request<String>) -> anyhow::Result<Value> {
     let variable = |name| env::var(name).with_context(|| format!("cannot read {name}"));
-    let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT")?;
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(read_account_file("ca.crt")?.as_bytes()) {
         roots.add(root?)?;

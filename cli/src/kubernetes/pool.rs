@@ -46,7 +46,8 @@ pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> an
 
 /// The name of a Job that is older than `timeout`, and neither ready nor ended.
 fn overdue_job_name(job: &Value, timeout: Duration) -> Option<&str> {
-    let (metadata, status) = (&job["metadata"], &job["status"]);
+    let metadata = &job["metadata"];
+    let status = &job["status"];
     let age =
         humantime::parse_rfc3339(metadata["creationTimestamp"].as_str()?).ok()?.elapsed().ok()?;
     let is_waiting = status["ready"] != 1 && status["succeeded"] != 1 && status["failed"] != 1;

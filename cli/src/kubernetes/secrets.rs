@@ -82,7 +82,8 @@ pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
 }
 
 pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
-    let (release, issuer) = (Release::load(dir)?, Issuer::load(dir, days)?);
+    let release = Release::load(dir)?;
+    let issuer = Issuer::load(dir, days)?;
     release.check_secrets_writable(&issuer.cluster())?;
     for (role, name) in init::initial_identities(release.coordinators, 0) {
         issuer.reissue(role, &name)?;
@@ -173,7 +174,8 @@ impl Release {
 
     /// Checks that Secrets can be written, and that none of another cluster would be overwritten.
     fn check_secrets_writable(&self, cluster: &str) -> anyhow::Result<()> {
-        let (Self { name, namespace, .. }, selector) = (self, self.selector());
+        let Self { name, namespace, .. } = self;
+        let selector = self.selector();
         let others = format!("--selector={selector},allhands/cluster!={cluster}");
         ensure!(
             self.kubectl(&["get", "secrets", "--output=name", &others], "")?.trim().is_empty(),

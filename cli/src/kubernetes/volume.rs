@@ -29,7 +29,8 @@ pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> a
         directory::write_private(&identity.join(file.file_name()), &fs::read(file.path())?)?;
     }
     directory::create(dir, PRIVATE_MODE)?;
-    let (record, key) = (format!("secrets/{volumes}"), annotation(&own.own().name));
+    let record = format!("secrets/{volumes}");
+    let key = annotation(&own.own().name);
     guard_founding(dir, identity, |incarnation| {
         // Only this pod writes this key.
         if let Some(first) =

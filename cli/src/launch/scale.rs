@@ -247,8 +247,9 @@ impl Pool<'_> {
     async fn start(&mut self, waiting: u64) -> anyhow::Result<()> {
         let Scale { pool, max, .. } = self.command;
         let name = format!("{pool}-{:0SUFFIX_DIGITS$x}", u32::from_le_bytes(random::bytes()?));
-        let (role, expires_at, validity_days) =
-            (Role::Worker, expiry_after(self.command.start_timeout()), IDENTITY_DAYS);
+        let role = Role::Worker;
+        let expires_at = expiry_after(self.command.start_timeout());
+        let validity_days = IDENTITY_DAYS;
         let token = Token { role, name: Some(name.clone()), uses: 1, expires_at, validity_days };
         let token = add_token(self.operator, token).await?;
         // Another process may be serving the same pool.
@@ -275,7 +276,8 @@ impl Pool<'_> {
     }
 
     fn spawn(&self, name: &str, token: &JoinToken) -> anyhow::Result<Child> {
-        let (path, words) = (self.script_path(name), &self.command.command);
+        let path = self.script_path(name);
+        let words = &self.command.command;
         directory::write_private(&path, self.script(name, token)?.as_bytes())?;
         let arguments =
             words[1..].iter().map(|word| word.replace(PLACEHOLDER, &path.to_string_lossy()));
@@ -298,7 +300,8 @@ impl Pool<'_> {
             ("resource", (!resources.is_empty()).then(|| resources.clone().into())),
         ];
         let flags = flags.into_iter().filter_map(|(flag, value)| Some((flag.to_owned(), value?)));
-        let (coordinators, mut flags) = (self.operator.addresses(), toml::Table::from_iter(flags));
+        let coordinators = self.operator.addresses();
+        let mut flags = toml::Table::from_iter(flags);
         if *cloud {
             let script = join::script(&coordinators, token, archive.as_deref(), *spot, flags);
             return Ok(script.replacen('\n', concat!("\n", include_str!("scale/cloud.sh")), 1));
@@ -306,8 +309,8 @@ impl Pool<'_> {
         flags.insert("coordinators".into(), coordinators.into());
         flags.insert("token".into(), token.to_string().into());
         let command = std::env::current_exe().context("cannot find the path of this executable")?;
-        let (command, configuration) =
-            (quote(&command.to_string_lossy()), quote(&flags.to_string()));
+        let command = quote(&command.to_string_lossy());
+        let configuration = quote(&flags.to_string());
         let script = include_str!("scale/batch.sh");
         Ok(format!("#!/bin/sh\ncommand={command}\nconfiguration={configuration}\n{script}"))
     }

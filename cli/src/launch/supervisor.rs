@@ -242,7 +242,8 @@ impl Exited {
 
 impl fmt::Display for Exited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (daemon, pid) = (&self.process.daemon, self.process.child.id());
+        let daemon = &self.process.daemon;
+        let pid = self.process.child.id();
         write!(
             f,
             "{} (pid {pid}) has ended: {}; its log is {}; to start it again: {}",

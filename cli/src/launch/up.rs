@@ -132,7 +132,8 @@ fn add_hosts(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u
     for (Destination { name, address }, gpus) in nodes.chain(hosts) {
         let at = saved.hosts.iter().position(|host| host.name == name).unwrap_or_else(|| {
             saved.numbers += 1;
-            let (number, job) = (saved.numbers, job.clone());
+            let number = saved.numbers;
+            let job = job.clone();
             let base = command.host_dir.clone();
             saved.hosts.push(Host { number, name, job, gpus, base, ..Host::default() });
             saved.hosts.len() - 1
@@ -193,7 +194,8 @@ fn decide_membership(
             |one| one.info.has_plan,
         )
     };
-    let (exists, had) = (saved.coordinators.iter().any(has_coordinator), saved.coordinators.len());
+    let exists = saved.coordinators.iter().any(has_coordinator);
+    let had = saved.coordinators.len();
     if !exists && !named.is_empty() {
         saved.dedicated = command.dedicated;
         // The other hosts of the cluster that has ended clean up by themselves.

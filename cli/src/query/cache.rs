@@ -191,7 +191,8 @@ mod tests {
         for word in ["app::rate", "fx", "ann", "300", "1.5", " 6", "and 2 more"] {
             assert!(list.contains(word), "{word}: {list}");
         }
-        let (owner, namespace) = ("ann".into(), "fx".into());
+        let owner = "ann".into();
+        let namespace = "fx".into();
         let hits = 1234;
         let space = CachedNamespace { owner, namespace, hits, ..CachedNamespace::default() };
         let totals = TotalsView::new(vec![space], 7).to_string();

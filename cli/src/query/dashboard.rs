@@ -94,8 +94,8 @@ async fn forwarding_route(
         return Ok(Some((*id, gateway)));
     }
     // `allhands up` and the playbooks list the coordinators' hosts as gateways, in the order of their ids.
-    let (mut gateways, members) =
-        (Gateway::load_all(operator.identity(), drop), operator.request(&AdminRequest::Members));
+    let mut gateways = Gateway::load_all(operator.identity(), drop);
+    let members = operator.request(&AdminRequest::Members);
     match members.await? {
         AdminResponse::Members(members) if members.all.len() == gateways.len() => {
             let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();
@@ -118,8 +118,8 @@ fn forward(
     const READY: &str = "allhands-forwards";
     let remote = address_in(link)?;
     let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-    let (ports, login) =
-        (format!("{local}:{remote}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));
+    let ports = format!("{local}:{remote}");
+    let login = format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs());
     // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not exit on a failed forward, and a failure of ours is detected in its output.
     let mut ssh =
         ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
@@ -156,7 +156,8 @@ fn forward_by_command(
     gateway: &Gateway,
     show: impl FnOnce(String) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (remote, local) = (address_in(link)?, TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?);
+    let remote = address_in(link)?;
+    let local = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     announce(&gateway.name());
     show(link.replacen(remote, &local.local_addr()?.to_string(), 1))?;
     loop {

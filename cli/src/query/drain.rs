@@ -23,8 +23,8 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
             return Err(AdminError::Unexpected.into());
         };
         let WorkerView { worker, name, .. } = find_worker(&status.workers, worker)?;
-        let (request, until) =
-            (AdminRequest::Drain { worker: *worker, now: *now }, Instant::now() + DRAIN_TIMEOUT);
+        let request = AdminRequest::Drain { worker: *worker, now: *now };
+        let until = Instant::now() + DRAIN_TIMEOUT;
         loop {
             match operator.request(&request).await? {
                 AdminResponse::Done(what) => {

@@ -27,7 +27,8 @@ type Nodes<'a> = BTreeMap<TaskId, Node<'a>>;
 
 impl Display for Graph<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (run, nodes) = (&self.0.run, nodes(self.0));
+        let run = &self.0.run;
+        let nodes = nodes(self.0);
         let mut arrows = BTreeSet::new();
         for Edge { from, to, tasks, relation, is_handle } in edges(run) {
             let style = match relation {
@@ -103,7 +104,8 @@ mod tests {
     #[test]
     fn graph_output_has_tasks_as_nodes_and_dependencies_as_edges() {
         let text = Graph(&record()).to_string();
-        let (b, c) = ("bb".repeat(16), "cc".repeat(16));
+        let b = "bb".repeat(16);
+        let c = "cc".repeat(16);
         for line in [
             "digraph \"job 3\" {".to_owned(),
             format!("  \"{b}:0\" [label=\"load \\\"all\\\" ×8\\nfailed\", fillcolor=salmon];"),

@@ -51,7 +51,8 @@ async fn details_if_leader_changed(source: &Source<'_>, job: JobId) -> Option<Ve
 
 /// All that the history has of a job.
 async fn fetch_details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AdminError> {
-    let (mut details, mut next) = (Vec::new(), Some(0));
+    let mut details = Vec::new();
+    let mut next = Some(0);
     while let Some(from) = next {
         let excerpt = fetch_excerpt(source, job, from).await?;
         details.extend(excerpt.details);

@@ -52,7 +52,9 @@ pub(crate) fn member(command: &Member) -> anyhow::Result<()> {
 fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
         let request = AdminRequest::ChangeMembers(change);
-        let (mut last, mut awaited, mut since) = (String::new(), false, Instant::now());
+        let mut last = String::new();
+        let mut awaited = false;
+        let mut since = Instant::now();
         let mut last_printed: Option<Instant> = None;
         loop {
             let (now, awaits) = match operator.request(&request).await? {
@@ -75,7 +77,8 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
                 notice(&now);
                 last_printed = Some(Instant::now());
             }
-            (last, awaited) = (now, awaits);
+            last = now;
+            awaited = awaits;
             sleep(POLL_INTERVAL).await;
         }
     })
@@ -134,7 +137,8 @@ fn check_safe_to_stop(
     members: &Members,
     names: &[String],
 ) -> Result<String, AdminError> {
-    let (mut coordinators, mut workers) = (BTreeSet::new(), BTreeSet::new());
+    let mut coordinators = BTreeSet::new();
+    let mut workers = BTreeSet::new();
     for name in names {
         let number = name.strip_prefix("coordinator-").and_then(|id| id.parse().ok());
         let number = number.map(CoordinatorId).filter(|id| members.get(*id).is_some());

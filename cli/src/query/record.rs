@@ -57,7 +57,8 @@ impl Serialize for Record {
             self.rows().into_iter().partition(|span| is_waiting(span));
         let [waiting, attempts] = [waiting, attempts]
             .map(|spans| spans.into_iter().map(|span| Row::new(run, span)).collect());
-        let (job, now_us) = (run.summary.job.0, run.end);
+        let job = run.summary.job.0;
+        let now_us = run.end;
         RecordJson { job, now_us, forgotten, attempts, waiting, more_waiting }.serialize(serializer)
     }
 }

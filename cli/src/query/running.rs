@@ -102,8 +102,8 @@ struct Stacks<'a>(&'a RunningTasksView);
 impl Display for Stacks<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for task in &self.0.running_now {
-            let (head, stack) =
-                (task.cells().join("  "), task.stack.as_deref().unwrap_or(NO_STACK));
+            let head = task.cells().join("  ");
+            let stack = task.stack.as_deref().unwrap_or(NO_STACK);
             writeln!(f, "{}\n    {}\n", printable(head.trim_end()), hanging_indent(stack))?;
         }
         match self.0 {

@@ -36,7 +36,8 @@ pub(crate) struct Timeline<'a> {
 impl Display for Timeline<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Record { run, forgotten, more_waiting, .. } = self.record;
-        let (job, all) = (run.summary.job, self.record.rows());
+        let job = run.summary.job;
+        let all = self.record.rows();
         writeln!(
             f,
             "job {job}  {WAITING_GLYPH} not ready to start  {QUEUED_GLYPH} queued  {RUNNING_GLYPH} runs  {BLOCKED_GLYPH} paused for another task"
@@ -82,7 +83,8 @@ impl Display for Timeline<'_> {
 
 /// The text columns of a row: task, function, worker and state.
 fn cells(run: &Run, span: &Span) -> [String; 4] {
-    let (stretch, range) = (&span.stretch, span.stretch.range);
+    let stretch = &span.stretch;
+    let range = span.stretch.range;
     let batch = &stretch.batch.to_string()[..BATCH_DIGITS];
     let (task, many) = match range.len() {
         1 => (format!("{batch}:{}", range.start), String::new()),
@@ -108,8 +110,8 @@ struct Scale {
 impl Scale {
     /// The column of time `at`, rounded down, or up if `up`.
     fn column(&self, at: u64, up: bool) -> usize {
-        let (past, whole) =
-            (u128::from(at.saturating_sub(self.start)), u128::from(self.end - self.start));
+        let past = u128::from(at.saturating_sub(self.start));
+        let whole = u128::from(self.end - self.start);
         let scaled = past * self.columns as u128;
         let column = if up { scaled.div_ceil(whole) } else { scaled / whole };
         usize::try_from(column).unwrap_or(self.columns).min(self.columns)

@@ -86,7 +86,9 @@ pub(crate) async fn add_token(
 pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
     let JoinScript { uses, ttl, archive, spot, query } = command;
     with_operator(query, async |operator| {
-        let (role, expires_at, validity_days) = (Role::Worker, expiry_after(*ttl), IDENTITY_DAYS);
+        let role = Role::Worker;
+        let expires_at = expiry_after(*ttl);
+        let validity_days = IDENTITY_DAYS;
         let token = add_token(
             operator,
             TokenRecord { role, name: None, uses: *uses, expires_at, validity_days },
@@ -121,7 +123,10 @@ impl Display for Script {
 fn create(create: &CreateToken) -> anyhow::Result<()> {
     let CreateToken { role, name, ttl, uses, days, query } = create;
     with_operator(query, async |operator| {
-        let (role, name, uses, validity_days) = (*role, name.clone(), *uses, *days);
+        let role = *role;
+        let name = name.clone();
+        let uses = *uses;
+        let validity_days = *days;
         let token = TokenRecord { role, name, uses, expires_at: expiry_after(*ttl), validity_days };
         let secret = add_token(operator, token.clone()).await?;
         let line = join::command_line(role, &operator.addresses(), &secret);
@@ -173,7 +178,8 @@ impl TokenView {
         id: TokenId,
         TokenRecord { role, name, uses, expires_at, validity_days }: &TokenRecord,
     ) -> Self {
-        let (name, role) = (name.clone(), role.as_str());
+        let name = name.clone();
+        let role = role.as_str();
         Self {
             id: id.to_string(),
             role,

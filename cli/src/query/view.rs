@@ -186,7 +186,9 @@ impl Display for StatusView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, leader, term, protocol, .. } = self;
         writeln!(f, "cluster {cluster}  leader {leader}  term {term}  protocol {protocol}")?;
-        let (jobs, pending, running) = (self.jobs, self.pending, self.running);
+        let jobs = self.jobs;
+        let pending = self.pending;
+        let running = self.running;
         writeln!(f, "jobs {jobs}  tasks pending {pending}  assigned {running}\n")?;
         let mut table = Table::new(["coordinator", "address", "state", "last seen", "lag"]);
         for one in &self.coordinators {
@@ -202,7 +204,8 @@ impl Display for StatusView {
         writeln!(f, "{table}")?;
         let mut table = Table::new(["worker", "id", "state", "slots", "tasks", "details"]);
         for one in &self.workers {
-            let (slots, tasks) = (one.slots.to_string(), one.tasks.to_string());
+            let slots = one.slots.to_string();
+            let tasks = one.tasks.to_string();
             table.row([
                 one.name.clone(),
                 one.id.clone(),

@@ -61,7 +61,8 @@ enum UnmappedIds {
 
 /// Which of the `wanted` ids are not `mapped`. The kernel lets no two of those ranges overlap.
 fn unmapped_ids(wanted: &RangeInclusive<u32>, mapped: &[Range<u64>]) -> Option<UnmappedIds> {
-    let (start, end) = (u64::from(*wanted.start()), u64::from(*wanted.end()) + 1);
+    let start = u64::from(*wanted.start());
+    let end = u64::from(*wanted.end()) + 1;
     match mapped.iter().map(|ids| ids.end.min(end).saturating_sub(ids.start.max(start))).sum() {
         0u64 => Some(UnmappedIds::All),
         count => (count < end - start).then_some(UnmappedIds::Some),

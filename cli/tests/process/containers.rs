@@ -78,7 +78,8 @@ fn standing_token_gives_each_worker_an_identity_and_admits_no_client() {
     fs::write(dev.dir().join("coordinator-1/token-id"), token.id().to_string()).unwrap();
     kill_9(dev.pid("coordinator-1"));
     let _coordinator = dev.start_again("coordinator-1");
-    let (at, token) = (fs::read_to_string(dev.dir().join("cluster")).unwrap(), token.to_string());
+    let at = fs::read_to_string(dev.dir().join("cluster")).unwrap();
+    let token = token.to_string();
     let _workers = ["a", "b"].map(|name| {
         let mut worker = allhands([
             "worker",
@@ -164,7 +165,8 @@ fn tunnel_forwards_a_tcp_connection_without_waiting_for_lines() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut tunnel = allhands(["tunnel", "--tcp", &listener.local_addr().unwrap().to_string()]);
     let mut tunnel = tunnel.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut far, mut bytes) = (listener.accept().unwrap().0, [0; 8]);
+    let mut far = listener.accept().unwrap().0;
+    let mut bytes = [0; 8];
     tunnel.stdin.as_mut().unwrap().write_all(b"ping").unwrap();
     far.read_exact(&mut bytes[..4]).unwrap();
     far.write_all(b"pong").unwrap();

@@ -33,7 +33,8 @@ impl Coordinators {
     }
 
     fn command(&self, id: usize) -> Command {
-        let (listen, name) = (&self.addresses[id - 1], id.to_string());
+        let listen = &self.addresses[id - 1];
+        let name = id.to_string();
         let mut command = allhands(["coordinator", "--id", &name, "--listen", listen]);
         command.args(["--members", &self.members()]);
         command.arg("--identity").arg(self.dir.join(format!("coordinator-{id}")));
@@ -103,7 +104,8 @@ fn coordinator_waits_for_its_peers_at_first_start_and_rejects_a_changed_member_l
 fn unresponsive_coordinator_is_logged_periodically() {
     let temporary = tempfile::tempdir().unwrap();
     let three = Coordinators::new(temporary.path().join("x"), 3);
-    let (_first, _second) = (three.start(1), three.start(2));
+    let _first = three.start(1);
+    let _second = three.start(2);
     let third = three.start(3);
     three.until_founded();
 

@@ -33,7 +33,8 @@ fn names(dev: &Dev, state: &str) -> Vec<String> {
 fn worker_can_rejoin_with_the_same_command_until_its_certificate_is_revoked() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "0"]);
     let temporary = tempfile::tempdir().unwrap();
-    let (dir, log) = (temporary.path().join("new/data"), temporary.path().join("log"));
+    let dir = temporary.path().join("new/data");
+    let log = temporary.path().join("log");
     let mut worker = line(&dev, &["--role", "worker"], &dir);
     worker.args(["--name", "Rack-7", "--slots", "1"]);
     for _ in 0..2 {
@@ -136,7 +137,8 @@ fn init_can_add_an_intermediate_certificate_authority_to_an_existing_cluster() {
 #[test]
 fn coordinator_addresses_can_come_from_the_output_of_a_shell_command() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "0"]);
-    let (dir, admin) = (dev.dir().display(), dev.dir().join("admin"));
+    let dir = dev.dir().display();
+    let admin = dev.dir().join("admin");
     // As a cloud's own tool: one a line.
     let list = format!("exec:tr , '\\n' < '{dir}/cluster'");
     let mut status = allhands(["status", "--json", "--patience", "60", "--cluster", &list]);

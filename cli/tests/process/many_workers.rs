@@ -37,7 +37,8 @@ fn thousand_workers_connect_at_once_without_causing_a_leader_change() {
         let bind = |_| Endpoint::bind_to_dial(identity.clone(), &places).unwrap();
         let endpoints: Vec<Endpoint> = (0..SOCKETS).map(bind).collect();
         // Unbounded, so that a slow test holds back no dial. The number of dials bounds it.
-        let ((tell, mut events), mut links) = (mpsc::unbounded_channel(), JoinSet::new());
+        let (tell, mut events) = mpsc::unbounded_channel();
+        let mut links = JoinSet::new();
         for number in 0..WORKERS {
             let endpoint = endpoints[number % SOCKETS].clone();
             let address = places[before[0] as usize - 1].clone();
@@ -47,7 +48,8 @@ fn thousand_workers_connect_at_once_without_causing_a_leader_change() {
             links.spawn(async move { dialler.maintain::<FromWorker, ToWorker, _>(tell).await });
         }
         // A link stays open while its queue is kept. It counts once the leader's loop has greeted it.
-        let (mut queues, mut admitted) = (Vec::new(), [false; WORKERS]);
+        let mut queues = Vec::new();
+        let mut admitted = [false; WORKERS];
         while admitted.contains(&false) {
             match events.recv().await.unwrap() {
                 (_, Event::Up { out, .. }) => queues.push(out),

@@ -202,7 +202,8 @@ fn worker_warns_without_cap_sys_ptrace_which_its_unit_grants() {
     let granted = unit.lines().find_map(|line| line.strip_prefix("CapabilityBoundingSet="));
     let granted = format!("-all,{}", granted.unwrap().replace("CAP_", "+").replace(' ', ","));
     for (set, warns) in [("-sys_ptrace", true), (&granted.to_lowercase(), false)] {
-        let (dir, mut worker) = (tempfile::tempdir().unwrap(), Command::new("setpriv"));
+        let dir = tempfile::tempdir().unwrap();
+        let mut worker = Command::new("setpriv");
         worker.args(["--bounding-set", set, crate::COMMAND]).env_remove("RUST_LOG");
         worker.args(["worker", "--join=127.0.0.1:1", "--user=7:7", "--dir"]).arg(dir.path());
         let (_, _, error) = run(&mut worker);

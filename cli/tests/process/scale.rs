@@ -25,7 +25,8 @@ fn worker_exits_at_its_idle_timeout_or_wall_time_limit() {
     let workers =
         [("idle-timeout", "because it is idle"), ("wall-time", "wall time is nearly over")];
     let workers = workers.map(|(flag, why)| {
-        let (dir, log) = (dev.dir().join(flag), dev.dir().join(flag).with_extension("log"));
+        let dir = dev.dir().join(flag);
+        let log = dev.dir().join(flag).with_extension("log");
         let mut command = allhands(line.split(' ').skip(1).take_while(|word| *word != "--dir"));
         command.args([&format!("--{flag}=1s"), "--name", flag, "--dir"]).arg(dir);
         (Again::start(&mut command, &log), log, why)

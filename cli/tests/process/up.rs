@@ -247,7 +247,8 @@ fn down_command_does_not_take_a_running_slurm_job_for_ended() {
 
 #[test]
 fn worker_in_a_slurm_job_has_the_memory_of_its_node_and_the_time_of_its_array_task() {
-    let (laptop, dev) = (Laptop::new(), Dev::start(&["--coordinators", "1", "--workers", "0"]));
+    let laptop = Laptop::new();
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     output(allhands(["init"]).arg(dev.dir()).args(["--add", "worker:node"]));
     let addresses = fs::read_to_string(dev.dir().join("cluster")).unwrap();
     let worker = || {

@@ -58,8 +58,8 @@ pub(crate) fn with_stand_in(command: &mut Command, dir: &Path, name: &str, scrip
 pub(crate) fn kill_9(pid: Pid) {
     let process = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
-    let (mut end, second) =
-        ([PollFd::new(&process, PollFlags::IN)], Timespec { tv_sec: 1, tv_nsec: 0 });
+    let mut end = [PollFd::new(&process, PollFlags::IN)];
+    let second = Timespec { tv_sec: 1, tv_nsec: 0 };
     eventually("the end of a killed process", || {
         (poll(&mut end, Some(&second)) == Ok(1)).then_some(())
     });
@@ -98,7 +98,9 @@ fn hide(command: Command, directories: &[PathBuf]) -> Command {
     }
     let cover = r#"while [ "$1" != -- ]; do mount -t tmpfs none "$1" || exit; shift; done
         shift; cd /; exec "$@""#;
-    let (mut hiding, user, group) = (Command::new("unshare"), geteuid(), getegid());
+    let mut hiding = Command::new("unshare");
+    let user = geteuid();
+    let group = getegid();
     hiding.args((!user.is_root()).then_some("--map-root-user"));
     hiding.args(["--mount", "sh", "-c", cover, "sh"]).args(directories).arg("--");
     if !user.is_root() {
@@ -129,7 +131,8 @@ impl Dev {
     /// They see neither this process's directory nor the [laptop](Self::laptop), if the system [can hide](hide) those.
     pub(crate) fn start(arguments: &[&str]) -> Self {
         let temporary = tempfile::tempdir().unwrap();
-        let (dir, laptop) = (temporary.path().join("dev"), temporary.path().join("laptop"));
+        let dir = temporary.path().join("dev");
+        let laptop = temporary.path().join("laptop");
         std::fs::create_dir(&laptop).unwrap();
         let hidden = vec![laptop, std::env::current_dir().unwrap()];
         let mut dev = Self::start_hiding(&dir, &[arguments, &["--apart"]].concat(), hidden);

@@ -40,7 +40,9 @@ pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<StopReason> 
         ),
     };
     let operator = operator(dir, plan, name)?;
-    let (mut last_needed_at, mut unused, mut last_job) = (Instant::now(), Duration::ZERO, None);
+    let mut last_needed_at = Instant::now();
+    let mut unused = Duration::ZERO;
+    let mut last_job = None;
     loop {
         sleep(poll_interval(timeout)).await;
         let is_needed = match coordinates {

@@ -89,16 +89,20 @@ impl Login {
             anyhow!("cannot run `{program}` on this machine: {error}; is it installed?")
         })?;
         drop(command);
-        let (name, is_slurm_step) = (host.name.clone(), host.job.is_some());
-        let (machine, stream) = (String::new(), BufReader::new(ours));
+        let name = host.name.clone();
+        let is_slurm_step = host.job.is_some();
+        let machine = String::new();
+        let stream = BufReader::new(ours);
         let mut login = Self { name, machine, is_slurm_step, process, stream, log };
         let name = format!(".allhands-{id}-{}", host.number);
-        let (base, job) = (host.base.as_deref(), host.job.as_deref());
+        let base = host.base.as_deref();
+        let job = host.job.as_deref();
         let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
         let set =
             own.iter().chain(variables).map(|(name, value)| format!("{name}={}\n", quote(value)));
         // One compound command: `sh` has read all of it before any of it runs, and never reads what follows.
-        let (set, common) = (set.collect::<String>(), include_str!("common.sh"));
+        let set = set.collect::<String>();
+        let common = include_str!("common.sh");
         login.write(format!("{{\n{set}{common}{script}exit\n}}\n").as_bytes());
         while !login.machine.starts_with("machine ") {
             login.machine = login.next_line()?;

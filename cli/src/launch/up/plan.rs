@@ -49,7 +49,8 @@ impl ClusterDir {
     pub(super) fn plan(&self, host: &Host, info: &HostInfo, command: &str) -> anyhow::Result<Plan> {
         let issuer = Issuer::load(&self.dir, IDENTITY_DAYS)?;
         issuer.issue_missing(vec![(Certified::Worker, worker_name(host.number))])?;
-        let (mut files, mut daemons) = (BTreeMap::new(), Vec::new());
+        let mut files = BTreeMap::new();
+        let mut daemons = Vec::new();
         let state = info.dir.join(STATE_DIR).to_string_lossy().into_owned();
         let mut add = |role: Role, flags: Vec<(&str, String)>, more: &[String]| {
             let name = role.subcommand();

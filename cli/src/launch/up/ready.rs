@@ -36,7 +36,8 @@ pub(super) fn wait(
         let identity = Identity::load(&cluster_dir.dir.join(ADMIN_IDENTITY))?;
         let places = host_port::parse(&cluster_dir.addresses().join(","))?;
         let operator = Operator::new(identity, places, REQUEST_TIMEOUT)?;
-        let (start, mut joined) = (Instant::now(), 0);
+        let start = Instant::now();
+let mut joined = 0;
         let mut coordinators_left = cluster_dir.saved.coordinators.len();
         loop {
             let status = match operator.request(&AdminRequest::Status).await {
@@ -44,7 +45,8 @@ pub(super) fn wait(
                 Ok(_) => Err(AdminError::Unexpected),
                 Err(error) => Err(error),
             };
-            let (is_slow, is_late) = (start.elapsed() >= REQUEST_TIMEOUT, start.elapsed() >= JOIN_TIMEOUT);
+            let is_slow = start.elapsed() >= REQUEST_TIMEOUT;
+let is_late = start.elapsed() >= JOIN_TIMEOUT;
             waiting.retain_mut(|connected| {
                 let daemons = status.as_ref().ok().and_then(|status| describe_daemons(cluster_dir, &connected.host, status));
                 let coordinates = cluster_dir.coordinator_on(&connected.host).is_some();
