@@ -47,7 +47,8 @@ fn assign(centres: &[Point], points: &[Point]) -> Sums {
         let distance = |at: &usize| (centres[*at][0] - x).hypot(centres[*at][1] - y);
         let nearest = (0..centres.len()).min_by(|a, b| distance(a).total_cmp(&distance(b)));
         if let Some((sum, count)) = nearest.map(|at| &mut sums[at]) {
-            (*sum, *count) = ([sum[0] + x, sum[1] + y], *count + 1);
+            *sum = [sum[0] + x, sum[1] + y];
+            *count = *count + 1;
         }
     }
     sums

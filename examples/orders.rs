@@ -65,7 +65,8 @@ fn create_order_of(
 #[allhands::task]
 fn order_of(user: u64, product: u64) -> Result<Execution<Order>, String> {
     let submitted = (|| {
-        let (user, product) = (load_user::submit(user)?, load_product::submit(product)?);
+        let user = load_user::submit(user)?;
+        let product = load_product::submit(product)?;
         create_order::submit(&user, &product)
     })();
     submitted.map_err(|error| error.to_string())
@@ -78,7 +79,8 @@ fn notify(order: Order) {
 
 #[allhands::main]
 fn main() -> allhands::Result<()> {
-    let (user, product) = (load_user::submit(7)?, load_product::submit(42)?);
+    let user = load_user::submit(7)?;
+    let product = load_product::submit(42)?;
 
     let by_value = create_order::submit(&user, &product)?;
     // Nobody waits for what comes of it; it runs all the same.

@@ -58,7 +58,9 @@ fn echo(text: String) -> String {
 fn readers_agree(meanwhile: impl FnOnce() -> allhands::Result<bool>) -> allhands::Result<bool> {
     let values = (0..PARTS).map(|_| random::submit()).collect::<allhands::Result<Vec<_>>>()?;
     let read = || values.iter().map(echo::submit).collect::<allhands::Result<Vec<_>>>();
-    let (early, mut is_right, late) = (read()?, meanwhile()?, read()?);
+    let early = read()?;
+    let mut is_right = meanwhile()?;
+    let late = read()?;
     for (value, seen) in values.iter().cycle().zip(early.iter().chain(&late)) {
         is_right &= seen.result()? == value.result()?;
     }
@@ -123,7 +125,9 @@ fn main() -> anyhow::Result<()> {
     let is_on = move |_: &u64| runs.exists();
     let (tell, told) = mpsc::channel();
 
-    let (begin, end, goes_on) = (tell.clone(), tell.clone(), is_on.clone());
+    let begin = tell.clone();
+    let end = tell.clone();
+    let goes_on = is_on.clone();
     std::thread::spawn(move || {
         let begin = move |n: &u64| _ = begin.send((0, *n as usize, Event::Begun));
         let calls = (0..).take_while(goes_on).inspect(begin).map(|n| delayed(next)(text(n, 10)));
@@ -142,7 +146,9 @@ fn main() -> anyhow::Result<()> {
     });
 
     let mut all = [Tally::default(), Tally::default()];
-    let (mut pause, mut last, mut line) = (Duration::ZERO, Instant::now(), Instant::now());
+    let mut pause = Duration::ZERO;
+    let mut last = Instant::now();
+    let mut line = Instant::now();
     for (kind, index, event) in told {
         if matches!(event, Event::Ended { .. }) {
             pause = pause.max(last.elapsed());
@@ -151,7 +157,8 @@ fn main() -> anyhow::Result<()> {
         all[kind].add(index, event);
         if line.elapsed() > LINE {
             println!("{}", report(&all, pause));
-            (pause, line) = (Duration::ZERO, Instant::now());
+            pause = Duration::ZERO;
+            line = Instant::now();
         }
     }
     println!("{}", report(&all, pause));
@@ -164,7 +171,8 @@ fn main() -> anyhow::Result<()> {
 fn report(all: &[Tally; 2], pause: Duration) -> String {
     let sum = |of: fn(&Tally) -> usize| all.iter().map(of).sum::<usize>();
     let ended = all.each_ref().map(|tally| tally.seen.len() - tally.open);
-    let (twice, wrong) = (sum(|tally| tally.twice), sum(|tally| tally.wrong));
+    let twice = sum(|tally| tally.twice);
+    let wrong = sum(|tally| tally.wrong);
     format!(
         "calls {}, sums {}, open {}, twice {twice}, wrong {wrong}, pause_ms {}",
         ended[0],

@@ -26,7 +26,8 @@ fn make(mebibytes: usize, seed: u32) -> Result<Shared<[u8]>, Failure> {
 #[allhands::main]
 fn main() -> Result<(), Failure> {
     let size: usize = std::env::args().nth(1).map_or(Ok(64), |text| text.parse())?;
-    let (seed, other) = (std::process::id(), !std::process::id());
+    let seed = std::process::id();
+    let other = !std::process::id();
     // The program travels first.
     Parallel::new().map(0..100, |n: u32| n)?;
     let report = |way: &str, started: Instant| {

@@ -13,7 +13,8 @@ const STEPS: usize = 1 << 19;
 /// Where a walk leads: one row a step, written as it goes.
 fn walk(seed: u64) -> Result<Shared<[f64]>, Failure> {
     let mut places = ArrayWriter::of_rows(&[2])?;
-    let (mut state, mut place) = (2 * seed + 1, [0.0f64; 2]);
+    let mut state = 2 * seed + 1;
+    let mut place = [0.0f64; 2];
     for _ in 0..STEPS {
         for axis in &mut place {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

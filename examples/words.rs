@@ -36,7 +36,8 @@ fn main() -> anyhow::Result<()> {
         text.push('\n');
     }
     let ignored = BTreeSet::from(["the", "and", "that", "for", "with"].map(String::from));
-    let (parallel, lines) = (Parallel::new().with(&ignored), borrowed(text.lines()));
+    let parallel = Parallel::new().with(&ignored);
+    let lines = borrowed(text.lines());
     let counts = parallel.fold(lines, Counts::new(), count, |_, all, more| merge(all, more))?;
     println!("{} words, {} different", counts.values().sum::<u64>(), counts.len());
     let mut counts = Vec::from_iter(counts);

@@ -101,7 +101,8 @@ impl Nodes {
     /// Starts another node, on an address of its own.
     pub(crate) fn start(&mut self) -> anyhow::Result<Node> {
         self.started += 1;
-        let (number, name) = (self.started, format!("node-{}", self.started));
+        let number = self.started;
+        let name = format!("node-{}", self.started);
         let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 1, number));
         Node::start(self.directory.path(), name, ip)
     }

@@ -73,7 +73,8 @@ fn executor() -> u32 {
 /// Starts the executors. Only `startup` includes their start in its measurement.
 fn warm(measured: &Measured, workers: u32) -> anyhow::Result<()> {
     // A run does not wait for a worker that still fetches the program.
-    let (mut executors, slots) = (BTreeSet::new(), measured.cluster.slots());
+    let mut executors = BTreeSet::new();
+    let slots = measured.cluster.slots();
     while executors.len() < slots as usize {
         let calls = (0..slots).map(|_| delayed(executor)());
         executors.extend(Parallel::new().on(&measured.cluster).batch_size(1).run(calls)?);

@@ -22,7 +22,8 @@ pub fn run_with(name: &str, arguments: &[&str]) -> (String, String) {
         directory.pop();
     }
     let program = directory.join("examples").join(name);
-    let (directory, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let cache = tempfile::tempdir().unwrap();
     let output = Command::new(&program)
         .args(arguments)
         .env_remove("ALLHANDS_CLUSTER")

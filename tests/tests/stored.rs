@@ -75,7 +75,9 @@ async fn stored_programs_run_as_they_should() {
     let program = Program { id, bytes: 1, platform, name: "my-program".into() };
     let executor = ExecutorId(1);
     let env = vec![("JOB".to_owned(), "mine".to_owned())];
-    let (owner, threads, cpus) = (String::new(), 1, 1);
+    let owner = String::new();
+    let threads = 1;
+    let cpus = 1;
     pool.spawn(Spawn {
         first_job: Default::default(),
         executor,
@@ -106,7 +108,9 @@ async fn stored_programs_run_as_they_should() {
         policy: Policy::default(),
         options: Default::default(),
     };
-    let (batch, job, context) = (BatchId([1; 16]), JobId(1), Bulk::default());
+    let batch = BatchId([1; 16]);
+    let job = JobId(1);
+    let context = Bulk::default();
     let load = Load {
         attempt: AttemptId::default(),
         range: TaskRange::new(0, 1),

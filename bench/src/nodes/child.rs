@@ -43,7 +43,8 @@ struct Inside {
 
 fn run(words: &[String]) -> anyhow::Result<()> {
     let [directory, name, ip] = words else { bail!("a node needs a folder, a name, an address") };
-    let (directory, ip): (&Path, IpAddr) = (Path::new(directory), ip.parse()?);
+    let directory: &Path = Path::new(directory);
+    let ip: IpAddr = ip.parse()?;
     let authority = Authority::load(&directory.join("authority"))?;
     let files = issue(&authority, name)?;
     let store = Store::open(&directory.join(name), authority.cluster(), u64::MAX / 2)?;
@@ -118,7 +119,8 @@ impl Inside {
             }
             Order::Traffic => {
                 let traffic = self.transfer.traffic();
-                let (sent_bytes, received_bytes) = (traffic.sent_bytes, traffic.received_bytes);
+                let sent_bytes = traffic.sent_bytes;
+                let received_bytes = traffic.received_bytes;
                 Ok(Reply::Traffic { sent_bytes, received_bytes })
             }
             Order::Serve { raw, bytes } => {

@@ -153,7 +153,9 @@ pub(super) async fn keep_quinn(
     replica: Replica,
 ) -> anyhow::Result<Duration> {
     let Replica { chunks, bytes, threads } = replica;
-    let (mut index, mut room, mut pieces) = (0, CHUNK_BYTES as usize, Vec::new());
+    let mut index = 0;
+    let mut room = CHUNK_BYTES as usize;
+    let mut pieces = Vec::new();
     let mut received = 0;
     let begun = read_quinn(endpoint, address, |mut piece| {
         received += piece.len() as u64;
@@ -164,7 +166,8 @@ pub(super) async fn keep_quinn(
             if room == 0 || received == bytes && piece.is_empty() {
                 // Blocking is harmless here: the runtime has other threads.
                 chunks.send((index, std::mem::take(&mut pieces)))?;
-                (index, room) = (index + 1, CHUNK_BYTES as usize);
+                index = index + 1;
+                room = CHUNK_BYTES as usize;
             }
         }
         Ok(())
@@ -236,7 +239,8 @@ pub(super) fn take_tls(
     stream.conn.complete_io(&mut stream.sock)?;
     let begun = Instant::now();
     stream.write_all(b"?")?;
-    let (mut received, mut buffer) = (0, vec![0; READ_BYTES]);
+    let mut received = 0;
+    let mut buffer = vec![0; READ_BYTES];
     while received < bytes {
         let read = stream.read(&mut buffer)?;
         anyhow::ensure!(read > 0, "{received} of {bytes} bytes have come");

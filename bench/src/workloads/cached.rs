@@ -62,7 +62,8 @@ fn map(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
     let hit = |_| {
         let begun = Instant::now();
         let array = cluster.submit(numbers::delayed(7.0))?.ok()?;
-        let (first, took) = (array[0], begun.elapsed());
+        let first = array[0];
+        let took = begun.elapsed();
         anyhow::ensure!(first.to_bits() == 7.0f64.to_bits(), "a result is wrong");
         Ok(took)
     };

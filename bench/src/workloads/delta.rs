@@ -14,8 +14,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let bytes = arguments.mib.unwrap_or(MIB) << 20;
     for rep in 0..arguments.repeats {
         let mut nodes = Nodes::new()?;
-        let (mut source, mut sink) = (nodes.start()?, nodes.start()?);
-        let (old, new) = (source.put(bytes, 0)?, source.put(bytes, CHANGED)?);
+        let mut source = nodes.start()?;
+        let mut sink = nodes.start()?;
+        let old = source.put(bytes, 0)?;
+        let new = source.put(bytes, CHANGED)?;
         sink.begin_fetch(old, None, &[source.holder()])?;
         sink.took()?;
         let before = sink.traffic()?.received_bytes;

@@ -99,7 +99,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let begun = Instant::now();
         fan(cluster)?;
         line("fan", FAN + 2, begun).print()?;
-        let (begun, mut edges) = (Instant::now(), Vec::new());
+        let begun = Instant::now();
+        let mut edges = Vec::new();
         for _ in 0..LONG_CHAINS {
             let begun = Instant::now();
             chains(cluster, 1, EDGES)?;

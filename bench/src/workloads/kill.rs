@@ -40,8 +40,9 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let dev = measured.dev.as_ref().context("the cluster is not of processes")?;
         let victim = if arguments.worker { worker(dev)? } else { leader(dev)? };
         let begun = Instant::now();
-        let (mut seen, mut last, mut gap) =
-            (vec![false; usize::try_from(tasks)?], begun, Duration::ZERO);
+        let mut seen = vec![false; usize::try_from(tasks)?];
+        let mut last = begun;
+        let mut gap = Duration::ZERO;
         let results = Parallel::new().on(&measured.cluster).run_unordered((0..tasks).map(call));
         let mut count = 0;
         for (index, result) in results {

@@ -50,8 +50,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             let times: Vec<Duration> =
                 found.nanoseconds.into_iter().map(Duration::from_nanos).collect();
             let line = Line::new("allhands", "cached-many", entries, rep, times.iter().sum());
-            let (anonymous, resident) = (found.anonymous_bytes, found.resident_bytes);
-            let (anonymous_bytes, resident_bytes) = (Some(anonymous), Some(resident));
+            let anonymous = found.anonymous_bytes;
+            let resident = found.resident_bytes;
+            let anonymous_bytes = Some(anonymous);
+            let resident_bytes = Some(resident);
             Line { anonymous_bytes, resident_bytes, ..line.spread(times) }.print()?;
         }
     }
@@ -85,7 +87,8 @@ pub(crate) fn be_seeker(words: &[String]) -> ExitCode {
         };
         let nanoseconds = (0..SOUGHT).map(seek).collect::<anyhow::Result<_>>()?;
         let own = std::process::id();
-        let (anonymous_bytes, resident_bytes) = (anonymous(own)?, resident(own)?);
+        let anonymous_bytes = anonymous(own)?;
+        let resident_bytes = resident(own)?;
         let found = Found { nanoseconds, anonymous_bytes, resident_bytes };
         serde_json::to_writer(std::io::stdout(), &found).context("nobody reads")
     };

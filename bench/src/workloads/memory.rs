@@ -93,7 +93,8 @@ fn calls(coordinator: u32, tasks: u64) -> Result<(u64, f64), String> {
     };
     let grown = || resident(coordinator).map_err(|error| error.to_string());
     call_all(0, WARM)?;
-    let (before, begun) = (grown()?, Instant::now());
+    let before = grown()?;
+    let begun = Instant::now();
     call_all(WARM, WARM + tasks)?;
     Ok((grown()?.saturating_sub(before), begun.elapsed().as_secs_f64()))
 }

@@ -22,7 +22,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let bytes = arguments.mib.unwrap_or(MIB) << 20;
     for rep in 0..arguments.repeats {
         let mut nodes = Nodes::new()?;
-        let (mut source, mut sink) = (nodes.start()?, nodes.start()?);
+        let mut source = nodes.start()?;
+        let mut sink = nodes.start()?;
         let print = |system: &str, took: Duration| {
             let mut line = Line::new(system, "transfer", bytes >> 20, rep, took);
             line.bytes_per_s = Some(bytes as f64 / took.as_secs_f64());
@@ -35,7 +36,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             print(system, sink.take(raw, address, bytes)?)?;
         }
         // A small blob first: the baselines do not count the handshake either.
-        let (small, put) = (source.put(1, 0)?, source.put(bytes, 0)?);
+        let small = source.put(1, 0)?;
+        let put = source.put(bytes, 0)?;
         sink.begin_fetch(small, None, &[source.holder()])?;
         sink.took()?;
         nodes.touch_memory(bytes)?;

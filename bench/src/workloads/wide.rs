@@ -25,7 +25,8 @@ fn length(text: String) -> usize {
 
 /// Calls that sleep. The line says which share of the slots' time they got.
 pub(super) fn naps(arguments: &Arguments) -> anyhow::Result<()> {
-    let (tasks, ms) = (arguments.tasks.unwrap_or(25_600), arguments.ms);
+    let tasks = arguments.tasks.unwrap_or(25_600);
+    let ms = arguments.ms;
     let slots = Cluster::from_env()?.slots();
     for rep in 0..arguments.repeats {
         let begun = Instant::now();
@@ -69,7 +70,8 @@ fn bulk(
 ) -> anyhow::Result<()> {
     let tasks = arguments.tasks.unwrap_or(3_000);
     for rep in 0..arguments.repeats {
-        let (first, begun) = (u64::from(rep) * tasks, Instant::now());
+        let first = u64::from(rep) * tasks;
+        let begun = Instant::now();
         run(first..first + tasks, arguments.bytes)?;
         let mut line = Line::new("allhands", name, tasks, rep, begun.elapsed());
         line.bytes_per_s = Some(tasks as f64 * arguments.bytes as f64 / line.seconds);

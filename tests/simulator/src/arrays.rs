@@ -46,7 +46,8 @@ struct Here {
 impl Arrays {
     /// Drops the arrays that are not needed, and returns their ids.
     fn tidy(&mut self, now: u64) -> Vec<BlobId> {
-        let (round, in_grace) = (self.round, now < self.grace);
+        let round = self.round;
+        let in_grace = now < self.grace;
         let is_needed = |here: &Here| {
             !here.left.is_empty()
                 || here.kept.is_some_and(|kept_round| in_grace || kept_round == round)
@@ -144,7 +145,8 @@ impl World {
         match message {
             ToWorker::Registered { .. } => {
                 let arrays = &mut self.workers[number].arrays;
-                (arrays.round, arrays.grace) = (arrays.round + 1, now + PIN_GRACE_MS * MS);
+                arrays.round = arrays.round + 1;
+                arrays.grace = now + PIN_GRACE_MS * MS;
             }
             ToWorker::Orders { orders, .. } => {
                 for order in orders {

@@ -95,7 +95,8 @@ impl World {
         let rest = TaskRange::new(until, range.end);
         let range = TaskRange::new(range.start, rest.start);
         let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
-        let (mut keys, mut found) = (Vec::new(), BTreeMap::new());
+        let mut keys = Vec::new();
+        let mut found = BTreeMap::new();
         for index in range.start..range.end {
             let key = key(index).and_then(|key| own(&replica.state, batch, key));
             keys.push(key);

@@ -178,7 +178,8 @@ impl Client {
             let part = rng.chance(250);
             if part && !batches[sequence].is_kept() && !batches[sequence - 1].is_kept() {
                 let before = &batches[sequence - 1];
-                let (call, n_jobs) = (before.call, before.plan.n_jobs());
+                let call = before.call;
+                let n_jobs = before.plan.n_jobs();
                 let batch = &mut batches[sequence];
                 batch.call = call;
                 Rc::make_mut(&mut batch.plan).set_n_jobs(n_jobs);
@@ -387,7 +388,8 @@ impl World {
     }
 
     fn work_on_batch(&mut self, number: usize, at: usize, events: &mut Vec<Event>) {
-        let (steps, takes) = (self.rng.within(0..4), self.rng.chance(500));
+        let steps = self.rng.within(0..4);
+        let takes = self.rng.chance(500);
         let client = &mut self.clients[number];
         let mut before = client.batches[..at].iter().filter(|batch| batch.is_kept());
         let waits = before.any(|batch| batch.given == 0 && !batch.cancelled);

@@ -138,7 +138,8 @@ impl World {
     /// Checks that replicas at the same index have the same state, and that this one has exactly the segments that it names.
     pub(crate) fn check_digest(&mut self, number: usize) -> Result<(), Violation> {
         let replica = &self.replicas[number];
-        let (index, digest) = (replica.state.applied.0, replica.state.digest());
+        let index = replica.state.applied.0;
+        let digest = replica.state.digest();
         let first = *self.digests.entry(index).or_insert(digest);
         self.trace.mix(&[index, u64::from(digest[0])]);
         self.trace.state(&replica.state);
@@ -161,7 +162,8 @@ impl World {
             return;
         };
         self.stats.count("fault: leader changes");
-        let (term, replica) = (leader.term, leader.replica);
+        let term = leader.term;
+        let replica = leader.replica;
         leader.deposed = true;
         let survive = self.rng.within(0..self.in_flight.len() as u64 + 1) as usize;
         self.stats.add(
@@ -230,7 +232,8 @@ impl World {
         }
         self.stats.count("fault: snapshots installed");
         let newest = self.newest();
-        let (bytes, segments) = (newest.state.to_snapshot(), newest.segments.clone());
+        let bytes = newest.state.to_snapshot();
+        let segments = newest.segments.clone();
         let state = State::from_snapshot(&bytes).map_err(|error| Violation {
             rule: "a snapshot can be read",
             what: error.to_string(),

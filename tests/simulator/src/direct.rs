@@ -111,7 +111,8 @@ impl World {
             return;
         }
         let is_broken = self.workers[worker].agent.is_none() || self.rng.chance(UNREACHABLE);
-        let (id, start) = (self.links.all.len(), self.workers[worker].start);
+        let id = self.links.all.len();
+        let start = self.workers[worker].start;
         let last = [self.now + self.rng.skewed(100..SECOND); 2];
         self.links.all.push(Link { client, worker, start, name, is_broken, last });
         if is_broken {

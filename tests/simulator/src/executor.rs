@@ -252,7 +252,8 @@ impl World {
         let worker = &mut self.workers[number];
         let Some(executor) = worker.executors.get_mut(&id) else { return };
         executor.last_news = (executor.last_news + 1).max(self.now + delay);
-        let (at, start) = (executor.last_news, worker.start);
+        let at = executor.last_news;
+        let start = worker.start;
         self.plan(at, Happening::Executor(number, start, id, Moment::News(event)));
     }
 
@@ -278,7 +279,8 @@ impl World {
         id: ExecutorId,
         load: Load,
     ) -> Result<(), Violation> {
-        let (mut arguments, mut first) = (Vec::new(), load.range.start);
+        let mut arguments = Vec::new();
+        let mut first = load.range.start;
         for bytes in &load.segments {
             let Ok(segment) = Segment::parse(bytes.clone()) else { continue };
             let tasks = segment.tasks();
@@ -298,11 +300,14 @@ impl World {
                 what,
             });
         }
-        let (next, limit) = (load.range.start, load.range.end);
+        let next = load.range.start;
+        let limit = load.range.end;
         if load.chained {
             self.stats.count("chains");
         }
-        let (ended, last, closed) = (Vec::new(), None, TaskRange::default());
+        let ended = Vec::new();
+        let last = None;
+        let closed = TaskRange::default();
         executor.loads.push_back(Loaded { load, arguments, next, limit, ended, last, closed });
         self.take_tasks(number, id)
     }
@@ -326,14 +331,16 @@ impl World {
             };
             let index = loaded.next;
             loaded.next += 1;
-            let (batch, attempt) = (loaded.load.shared.batch, loaded.load.attempt);
+            let batch = loaded.load.shared.batch;
+            let attempt = loaded.load.attempt;
             if let Some(strings) = loaded.strings(index)
                 && strings.get(..8) != Some(&argument(batch, index).to_le_bytes()[..])
             {
                 let what = format!("task {batch}:{index} got {strings:?}");
                 return Err(Violation { rule: "a task gets its own argument", what });
             }
-            let (shared, handed) = (loaded.load.shared.clone(), loaded.last.clone());
+            let shared = loaded.load.shared.clone();
+            let handed = loaded.last.clone();
             let is_sick = number == 0 && self.now < self.climate.faults_end;
             let sickness = self.climate.sickness.filter(|_| is_sick);
             if sickness.is_some() {
@@ -350,7 +357,8 @@ impl World {
             if shared.spec.policy.delay_ms.is_some() {
                 self.stats.count("tasks that were delayed");
             }
-            let (late, made) = (false, Made::Nothing);
+            let late = false;
+            let made = Made::Nothing;
             let running = Running { execution, batch, attempt, index, status, run_us, late, made };
             let given = loaded.load.inputs.clone();
             let start = worker.start;
@@ -405,7 +413,8 @@ impl World {
         };
         if running.status == Status::Death {
             self.stats.count("fault: executors killed by their task");
-            let (signal, exit) = (Some(11), None);
+            let signal = Some(11);
+            let exit = None;
             let cause = Cause::ExecutorDied { signal, exit, stderr_tail: String::new(), deaths: 1 };
             self.kill(number, id, None, cause);
             return Ok(());
@@ -429,7 +438,8 @@ impl World {
         if flush {
             self.flush(number, id);
         } else if !std::mem::replace(&mut executor.flush_planned, true) {
-            let (at, start) = (self.now + FLUSH, self.workers[number].start);
+            let at = self.now + FLUSH;
+            let start = self.workers[number].start;
             self.plan(at, Happening::Executor(number, start, id, Moment::Flush));
         }
         self.take_tasks(number, id)
@@ -445,7 +455,8 @@ impl World {
             ended.sort_by_key(|running| running.index);
             for run in ended.chunk_by(|one, next| one.index + 1 == next.index) {
                 let range = TaskRange::new(run[0].index, run[0].index + run.len() as u32);
-                let (mut builder, mut dependencies) = (SegmentBuilder::new(1), Vec::new());
+                let mut builder = SegmentBuilder::new(1);
+                let mut dependencies = Vec::new();
                 run.iter().for_each(|running| running.write(&mut builder, worker_id));
                 run.iter().for_each(|running| dependencies.extend(running.dependency()));
                 news.push(ExecutorEvent::Outcomes {
@@ -530,7 +541,8 @@ impl World {
     }
 
     pub(crate) fn stop_executor(&mut self, number: usize, id: ExecutorId) {
-        let (signal, exit) = (None, Some(0));
+        let signal = None;
+        let exit = Some(0);
         let cause = Cause::ExecutorDied { signal, exit, stderr_tail: String::new(), deaths: 1 };
         self.kill(number, id, None, cause);
     }

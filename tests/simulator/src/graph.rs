@@ -81,7 +81,8 @@ impl Node {
             (0, DEPTH_MAX..) => 0,
             (0, _) => rng.pick(&[0, 0, 0, 1, 2]),
         };
-        let (mut steps, mut others) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut others = Vec::new();
         others.extend((0..names.len()).map(Whom::Named));
         for number in 0..calls {
             if chain == 0 && rng.chance(150) {
@@ -97,7 +98,8 @@ impl Node {
         }
         if rng.chance(300) {
             let whom: Vec<Whom> = others.iter().copied().filter(|_| rng.chance(500)).collect();
-            let (follow, all) = (!rng.chance(100), !rng.chance(200));
+            let follow = !rng.chance(100);
+            let all = !rng.chance(200);
             steps.extend((!whom.is_empty()).then_some(Step::Wait { whom, follow, all }));
         }
         let forwards = !others.is_empty() && rng.chance(150);
@@ -109,7 +111,8 @@ impl Node {
     fn link(&self, batch: BatchId, index: u32) -> Rc<Self> {
         let before = index.checked_sub(1).map(|index| TaskId { batch, index });
         let names = before.map(|on| Named { on, need: DependencyKind::Value, sure: true });
-        let (steps, forward) = (Vec::new(), None);
+        let steps = Vec::new();
+        let forward = None;
         Rc::new(Self { names: names.into_iter().collect(), steps, forward, chain: 0, ..*self })
     }
 
@@ -119,7 +122,9 @@ impl Node {
             0 if self.depth > 0 && self.chain == 0 => 1 + self.seed % 5,
             _ => 0,
         };
-        let (names, steps, forward) = (Vec::new(), Vec::new(), None);
+        let names = Vec::new();
+        let steps = Vec::new();
+        let forward = None;
         let idle = Self { names, steps, forward, ..*self };
         (1..=others).map(|number| Self { seed: mix(self.seed ^ number), ..idle.clone() }).collect()
     }

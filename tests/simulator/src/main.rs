@@ -86,7 +86,8 @@ fn many(&Options { seeds: (from, to), all: all_of_them, once, .. }: &Options) ->
                     all.1.entry(violation.rule).or_insert_with(|| (0, seed, outcome.clone()));
                 broken.0 += 1;
                 if seed < broken.1 {
-                    (broken.1, broken.2) = (seed, outcome);
+                    broken.1 = seed;
+                    broken.2 = outcome;
                 }
             }
         }
@@ -99,7 +100,8 @@ fn many(&Options { seeds: (from, to), all: all_of_them, once, .. }: &Options) ->
     });
     let Ok((stats, failed)) = all.into_inner() else { return ExitCode::FAILURE };
     print!("{stats}");
-    let (seconds, seeds) = (began.elapsed().as_secs_f64(), to - from);
+    let seconds = began.elapsed().as_secs_f64();
+    let seeds = to - from;
     for (count, seed, outcome) in failed.values() {
         report(*seed, outcome);
         println!("  {count} seeds");
@@ -107,7 +109,8 @@ fn many(&Options { seeds: (from, to), all: all_of_them, once, .. }: &Options) ->
     if !failed.is_empty() {
         return ExitCode::FAILURE;
     }
-    let (each, rate) = (if once { "once" } else { "twice" }, seeds as f64 / seconds);
+    let each = if once { "once" } else { "twice" };
+    let rate = seeds as f64 / seconds;
     println!("{seeds} seeds, each {each}, in {seconds:.1} s: {rate:.0} seeds/s");
     ExitCode::SUCCESS
 }

@@ -23,7 +23,8 @@ impl World {
 
     /// Gives each worker a sample. The last one finds all memory free.
     pub(crate) fn sample(&mut self, seed: u64) -> Result<(), Violation> {
-        let (mut rng, has_faults) = (Rng::new(seed), self.now < self.climate.faults_end);
+        let mut rng = Rng::new(seed);
+        let has_faults = self.now < self.climate.faults_end;
         // A task that is killed for memory does not become a straggler.
         let is_short = has_faults && self.climate.sickness != Some(Sickness::Stalls);
         if has_faults {
@@ -32,7 +33,8 @@ impl World {
         for number in 0..self.workers.len() {
             let worker = &self.workers[number];
             let total_bytes = worker.resources.memory_bytes;
-            let (mut free_bytes, mut executors) = (total_bytes, Vec::new());
+            let mut free_bytes = total_bytes;
+            let mut executors = Vec::new();
             for (id, executor) in &worker.executors {
                 let wanted = if is_short { rng.within(0..total_bytes * 3 / 2) } else { 0 };
                 let memory_bytes = wanted.min(free_bytes);
@@ -50,7 +52,9 @@ impl World {
             if let Some(id) = largest.filter(|_| is_short && rng.chance(100)) {
                 self.stats.count("fault: executors killed by the kernel");
                 self.news(number, id, ExecutorEvent::OutOfMemory);
-                let (signal, exit, stderr_tail) = (Some(9), None, String::new());
+                let signal = Some(9);
+                let exit = None;
+                let stderr_tail = String::new();
                 self.kill(
                     number,
                     id,

@@ -223,8 +223,10 @@ impl Oracle {
                         let what = format!("{batch}");
                         return Err(broken("what a task calls is opened once", what));
                     }
-                    (model.committed, model.committed_at) = (model.plan.tasks(), now);
-                    (model.opened, model.sealed) = (true, true);
+                    model.committed = model.plan.tasks();
+                    model.committed_at = now;
+                    model.opened = true;
+                    model.sealed = true;
                 }
                 Effect::BatchEnded { batch } => {
                     let Some(model) = self.batches.get_mut(batch) else { continue };
@@ -252,7 +254,8 @@ impl Oracle {
                         let what = format!("{batch}, which has {} tasks", model.committed);
                         return Err(broken("a batch is opened once", what));
                     }
-                    (model.committed, model.committed_at) = (*tasks, now);
+                    model.committed = *tasks;
+                    model.committed_at = now;
                     model.opened = true;
                 }
                 Effect::Sealed { batch } => {
@@ -266,7 +269,8 @@ impl Oracle {
                         let what = format!("{range} of {batch} after {}", model.committed);
                         return Err(broken("a batch grows at its end", what));
                     }
-                    (model.committed, model.committed_at) = (range.end, now);
+                    model.committed = range.end;
+                    model.committed_at = now;
                 }
                 Effect::Started { attempt, .. } => {
                     self.starts.insert(*attempt);

@@ -184,7 +184,8 @@ impl World {
 
     /// Whether a value may be lost with this worker, because its other replica is gone or leaves. No promise covers that.
     pub(crate) fn has_last_copy(&self, number: usize) -> bool {
-        let (own, state) = (self.process(number), &self.newest().state);
+        let own = self.process(number);
+        let state = &self.newest().state;
         let goes = |it: &Replica| {
             !self.is_alive(*it) || *it != own && self.workers[number_of(it.worker)].arrays.leaves
         };

@@ -63,7 +63,8 @@ impl World {
             seen.insert(of, self.see(task, &node, given)?);
         }
         let pace = running.run_us / (node.steps.len() as u64 + 1);
-        let (first, waiting) = (self.oracle.is_first(task), Vec::new());
+        let first = self.oracle.is_first(task);
+        let waiting = Vec::new();
         let act = Act { node, task, first, step: 0, pace, seen, waiting };
         if let Some(executor) = self.workers[number].executors.get_mut(&id) {
             executor.acts.insert(running.execution, act);
@@ -88,7 +89,8 @@ impl World {
     }
 
     fn plan_step(&mut self, number: usize, id: ExecutorId, execution: ExecutionId, after: u64) {
-        let (at, start) = (self.now + after.max(1), self.workers[number].start);
+        let at = self.now + after.max(1);
+        let start = self.workers[number].start;
         let moment = Moment::Step { execution };
         self.plan(at, Happening::Executor(number, start, id, moment));
     }
@@ -104,7 +106,8 @@ impl World {
         let on_lane = |one: &Option<Running>| one.is_some_and(|one| one.execution == execution);
         let Some(lane) = executor.lanes.iter().position(on_lane) else { return Ok(()) };
         let Some(act) = executor.acts.get_mut(&execution) else { return Ok(()) };
-        let (node, pace) = (act.node.clone(), act.pace);
+        let node = act.node.clone();
+        let pace = act.pace;
         while let Some(step) = node.steps.get(act.step) {
             let called = match step {
                 Step::Call(child) => Some(*child),
@@ -151,7 +154,8 @@ impl World {
         let Some(executor) = self.workers[number].executors.get(&id) else { return };
         let Some(running) = executor.lanes[lane] else { return };
         let Some(act) = executor.acts.get(&running.execution) else { return };
-        let (parent, attempt) = (act.task, running.attempt);
+        let parent = act.task;
+        let attempt = running.attempt;
         let batch = child_of(parent, child).batch;
         let node = act.node.child(child, parent);
         let dependencies = node.dependencies(0).collect();

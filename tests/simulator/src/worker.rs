@@ -193,7 +193,8 @@ impl World {
                 self.respond_to_peer(number, link, message)
             }
             AgentAction::FetchProgram(program) => {
-                let (start, nobody) = (self.workers[number].start, ExecutorId(u32::MAX));
+                let start = self.workers[number].start;
+                let nobody = ExecutorId(u32::MAX);
                 let at = self.now + self.rng.skewed(100..500 * MS);
                 let moment = Moment::Fetched(program.id);
                 self.plan(at, Happening::Executor(number, start, nobody, moment));

@@ -93,7 +93,9 @@ impl Plan {
         let bad = rng.chance(climate.bad_tasks);
         let mut rate =
             |max: u64| if bad && rng.chance(400) { rng.within(0..max) as u32 } else { 0 };
-        let (panics, errs, deadly) = (rate(300), rate(300), rate(100));
+        let panics = rate(300);
+        let errs = rate(300);
+        let deadly = rate(100);
         let hangs = if policy.timeout_ms.is_some() { rate(200) } else { 0 };
         let tasks: u32 = appends.iter().sum();
         let slow = if rng.chance(200) { 20 } else { 0 };
@@ -162,7 +164,9 @@ impl Plan {
         plan.nodes = graph::nodes(rng, batch, plan.tasks(), from);
         let policy = &mut plan.spec.policy;
         // The oracle does not model these limits for tasks that are blocked or wait for dependencies.
-        (policy.timeout_ms, policy.queue_timeout_ms, policy.fail_after) = (None, None, None);
+        policy.timeout_ms = None;
+        policy.queue_timeout_ms = None;
+        policy.fail_after = None;
         // The values of these tasks depend on the tasks that they name.
         policy.caching = None;
         policy.n_jobs = -1;
@@ -171,7 +175,8 @@ impl Plan {
         // On a draining worker, waiting tasks that must not run twice would stay until the worker is killed.
         policy.idempotent |= climate.has(Fault::WorkerDrain);
         // A task makes different calls in each round, and scripts do not model rounds.
-        (policy.recurs, plan.behaviour.rounds) = (None, 0);
+        policy.recurs = None;
+        plan.behaviour.rounds = 0;
         plan.behaviour.hangs = 0;
         plan.behaviour.run_max = plan.behaviour.run_max.min(30 * MS);
         if let Some(chain) = graph::chain(batch, &plan.nodes) {
@@ -181,7 +186,9 @@ impl Plan {
             // Cancel a task: the state must discard outcomes that were computed from its value.
             plan.unwanted = Some(TaskRange::new(0, 1));
             let policy = &mut plan.spec.policy;
-            (policy.prefer, policy.batch_size, policy.delay_ms) = (Prefer::Processes, None, None);
+            policy.prefer = Prefer::Processes;
+            policy.batch_size = None;
+            policy.delay_ms = None;
         }
         let tasks = plan.tasks();
         plan.unwanted = plan.unwanted.map(|_| {
@@ -196,7 +203,8 @@ impl Plan {
     pub(crate) fn child(&self, node: Node) -> Self {
         let mut plan = self.clone();
         plan.behaviour.seed = mix(self.behaviour.seed ^ node.seed());
-        (plan.cancel_after, plan.unwanted) = (None, None);
+        plan.cancel_after = None;
+        plan.unwanted = None;
         plan.spec.policy.deadline_ms = None;
         plan.context = Bytes::new();
         let others = node.company();
@@ -331,7 +339,8 @@ pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<SegmentNee
         return None;
     }
     // Slices of one blob, or of a few, longer ones and shorter ones; some tasks map nothing.
-    let (each, blobs) = (rng.skewed(1..64) as u32, rng.within(1..4));
+    let each = rng.skewed(1..64) as u32;
+    let blobs = rng.within(1..4);
     let mut runs = Vec::new();
     let mut left = tasks;
     while left > 0 && runs.len() < RUNS_MAX {

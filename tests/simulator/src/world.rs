@@ -169,7 +169,9 @@ impl World {
             world.plan(at, Happening::WorkerStarts(number));
         }
         for number in 0..world.rng.within(1..4) as usize {
-            let (rng, climate, others) = (&mut world.rng, &world.climate, &world.clients);
+            let rng = &mut world.rng;
+            let climate = &world.climate;
+            let others = &world.clients;
             let client = Client::new(number, rng, climate, &biggest, others, None);
             world.oracle.truths.wild |= client.wild;
             world.clients.push(client);
@@ -314,7 +316,8 @@ impl World {
         }
         self.trace.mix(&[self.now, id.0 as u64, u64::from(end == End::Peer)]);
         self.trace.say(self.now, format_args!("{id:?} to {end:?}: {message:?}"));
-        let (peer, term) = (self.connections[id.0].peer, self.connections[id.0].term);
+        let peer = self.connections[id.0].peer;
+        let term = self.connections[id.0].term;
         if let Peer::Worker(0) | Peer::Client(0) = peer {
             self.trace.hears(&message);
         }
@@ -340,7 +343,8 @@ impl World {
         self.trace.mix(&[self.now, id.0 as u64, 7]);
         self.trace.say(self.now, format_args!("{id:?} is broken for {end:?}"));
         self.close(id, end);
-        let (peer, term) = (self.connections[id.0].peer, self.connections[id.0].term);
+        let peer = self.connections[id.0].peer;
+        let term = self.connections[id.0].term;
         match (end, peer) {
             (End::Leader, _) => self.leader_loses(term, id, peer),
             (End::Peer, Peer::Worker(worker)) => self.worker_loses(worker, id),
@@ -410,7 +414,8 @@ impl World {
     pub(crate) fn outcome(self, violation: Option<Violation>) -> Outcome {
         let mut stats = self.stats;
         stats.add("virtual seconds", self.now / SECOND);
-        let (trace, Trace { lines, talk, snapshot, .. }) = (self.trace.hash(), self.trace);
+        let trace = self.trace.hash();
+        let Trace { lines, talk, snapshot, .. } = self.trace;
         Outcome { trace, stats, violation, lines, talk: talk.0, snapshot }
     }
 }

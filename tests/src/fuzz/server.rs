@@ -16,7 +16,8 @@ const MESSAGES_MAX: usize = 1024;
 
 /// Nothing that they say ends it.
 pub fn server(bytes: &[u8]) {
-    let (dir, runtime) = (directory(), runtime());
+    let dir = directory();
+    let runtime = runtime();
     LocalSet::new().block_on(&runtime, async {
         let cache = cache::Config {
             directory: dir.path().join("cache"),

@@ -43,7 +43,8 @@ fn call(value: Sample) -> Delayed<Sample> {
 /// Reads an argument, and returns it. What was read can be written, and read again.
 pub fn values(bytes: &[u8]) {
     let call = call(Sample::Unit);
-    let (parts, mut result) = (parts(&call), Vec::new());
+    let parts = parts(&call);
+    let mut result = Vec::new();
     if parts.entry.call()(parts.codec, &[bytes], &mut result) == CallStatus::Done {
         (parts.decode)(parts.codec, &result).expect("a result can be read");
     }

@@ -62,7 +62,8 @@ pub fn within_bound<T, L: PollResult<T>>(mut poll: impl FnMut() -> L) -> Option<
 
 /// The pauses between polls, until the bound. They grow, since a poll may start a process.
 fn pauses() -> impl Iterator<Item = Duration> {
-    let (start, [least, most]) = (Instant::now(), [1, 20].map(Duration::from_millis));
+    let start = Instant::now();
+    let [least, most] = [1, 20].map(Duration::from_millis);
     let waited = std::iter::repeat_with(move || start.elapsed());
     waited.take_while(|waited| *waited < BOUND).map(move |waited| (waited / 10).clamp(least, most))
 }

@@ -110,7 +110,8 @@ fn sum_when_cut(part: Shared<[u64]>, marks: PathBuf) -> u64 {
 pub(crate) fn truncating_a_file_fails_only_tasks_that_lack_its_data() {
     let dev = cluster();
     let cluster = connect(&dev);
-    let (path, marks) = (dev.dir().join("array"), dev.dir().to_owned());
+    let path = dev.dir().join("array");
+    let marks = dev.dir().to_owned();
     let numbers = numbers();
     let bytes: Vec<u8> = numbers.iter().flat_map(|n| n.to_ne_bytes()).collect();
     std::fs::write(&path, bytes).unwrap();

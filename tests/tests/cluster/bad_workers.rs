@@ -80,7 +80,8 @@ fn pid_of(dev: &Dev, worker: &str) -> u32 {
 
 pub(crate) fn function_can_ask_for_speculation() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
-    let (cluster, pid) = (connect(&dev), pid_of(&dev, "worker-1"));
+    let cluster = connect(&dev);
+    let pid = pid_of(&dev, "worker-1");
     warm_up(&dev, &cluster);
     let calls = || (0..CALLS).map(|n| speculating::delayed(pid, n));
     assert_eq!(Parallel::new().on(&cluster).run(calls()).unwrap(), Vec::from_iter(0..CALLS));
@@ -101,7 +102,8 @@ fn gated(directory: PathBuf) -> u32 {
 
 pub(crate) fn operator_drains_workers_from_afar() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "3", "--slots", "1"]);
-    let (cluster, directory) = (connect(&dev), dev.dir().to_owned());
+    let cluster = connect(&dev);
+    let directory = dev.dir().to_owned();
     let pids = ["worker-1", "worker-2", "worker-3"].map(|name| pid_of(&dev, name));
     let calls = (0..9).map(|_| delayed(gated)(directory.clone()));
     let batch = Parallel::new().on(&cluster).batch_size(1).start(calls).unwrap();

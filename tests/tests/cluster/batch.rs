@@ -85,7 +85,8 @@ pub(crate) fn all_results_come(dev: &Dev, something: impl FnOnce()) -> Came {
 
     let mut something = Some(something);
     let start = Instant::now();
-    let (mut last, mut gap) = (start, Duration::ZERO);
+    let mut last = start;
+    let mut gap = Duration::ZERO;
     let mut seen = vec![false; usize::try_from(TASKS).unwrap()];
     let results = Parallel::new().on(&cluster).run_unordered((0..TASKS).map(delayed(nap)));
     for (count, (index, result)) in (1..).zip(results) {

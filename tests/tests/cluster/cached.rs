@@ -250,7 +250,8 @@ pub(crate) fn cached_results_leave_room_for_tasks() {
 /// Programs without a cluster leave results in a directory, which the command reads and clears itself.
 pub(crate) fn local_cache_can_be_listed_and_cleared() {
     let temporary = tempfile::tempdir().unwrap();
-    let (directory, tally) = (temporary.path().join("cache"), temporary.path().join("tally"));
+    let directory = temporary.path().join("cache");
+    let tally = temporary.path().join("tally");
     let embedded = || Cluster::embedded().slots(1).cache(&directory).start().unwrap();
     let compute = |cluster: &Cluster| {
         let calls = (0..3).map(|seed| long::delayed(seed, &tally));

@@ -202,7 +202,8 @@ pub(crate) fn be_giver(directory: &str, gate: &str) {
     std::fs::write(&path, array(2).iter().flat_map(|n| n.to_ne_bytes()).collect::<Vec<u8>>())
         .unwrap();
     let opened = Shared::<[u64]>::open(&path).unwrap().slice(WORDS..2 * WORDS);
-    let (put, gate) = (job.put(&array(1)).unwrap(), PathBuf::from(gate));
+    let put = job.put(&array(1)).unwrap();
+    let gate = PathBuf::from(gate);
     job.submit(delayed(compare)(put.clone(), opened, array(3), gate.clone())).unwrap();
     job.submit(delayed(hand_on)(put, gate)).unwrap();
     println!("{}", job.leave().unwrap());
@@ -262,7 +263,8 @@ pub(crate) fn detach_reports_data_that_no_worker_can_keep() {
     eventually("it is back", || (dev.workers_ready() == 1).then_some(()));
     let cluster = connect(&dev);
     let job = cluster.detached("large", Duration::from_secs(60)).unwrap();
-    let (small, large) = (job.put(&array(1)[..WORDS]).unwrap(), job.put(&array(2)).unwrap());
+    let small = job.put(&array(1)[..WORDS]).unwrap();
+    let large = job.put(&array(2)).unwrap();
     let gate = dev.dir().join("gate");
     job.submit(delayed(hand_on)(small, gate.clone())).unwrap();
     job.submit(delayed(hand_on)(large, gate)).unwrap();

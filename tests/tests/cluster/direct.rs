@@ -30,7 +30,8 @@ fn next_text(n: u64, argument: String) -> Result<(String, u32), String> {
 /// Makes `calls` calls, checks their outcomes, and passes each call's number to `after`. Returns the workers that ran them.
 fn run(cluster: &Cluster, calls: u64, mut after: impl FnMut(u64)) -> BTreeSet<u32> {
     let all = (0..calls).map(|n| delayed(next_text)(n, text(n)));
-    let (mut workers, mut n) = (BTreeSet::new(), 0);
+    let mut workers = BTreeSet::new();
+    let mut n = 0;
     for outcome in Parallel::new().on(cluster).run_iter(all) {
         match outcome.unwrap() {
             Ok((value, worker)) => {
@@ -54,7 +55,8 @@ pub(crate) fn until_it_bypasses_the_log<T>(dev: &Dev, bytes: usize, round: impl 
         counts.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
     };
     eventually("a round that bypasses the log", || {
-        let (before, made) = (written(), round());
+        let before = written();
+        let made = round();
         (written() - before < bytes as u64 / 5).then_some(made)
     })
 }
@@ -83,14 +85,16 @@ pub(crate) fn large_task_data_bypasses_the_replicated_log() {
 }
 
 pub(crate) fn coordinator_relays_task_data_for_an_unreachable_worker() {
-    let (dev, (_socket, address)) = (with_workers("1"), silent());
+    let dev = with_workers("1");
+    let (_socket, address) = silent();
     let _worker = restart(&dev, "worker-1", ["--data-address", &address]);
     bypass_the_log(&dev);
 }
 
 /// The other worker's link keeps the arguments out of the log.
 pub(crate) fn a_worker_that_reaches_only_the_leader_gets_its_arguments() {
-    let (dev, (_socket, address)) = (with_workers("2"), silent());
+    let dev = with_workers("2");
+    let (_socket, address) = silent();
     let _coordinator = block_relay(&dev, &address);
     let _worker = restart(&dev, "worker-1", ["--data-address", &address]);
     run_on_both_workers(&dev);

@@ -282,7 +282,8 @@ pub(crate) fn rendered_frames_survive_a_killed_worker_and_leader() {
     else {
         return;
     };
-    let (alone, project) = (Project::new(&dev), Project::new(&dev));
+    let alone = Project::new(&dev);
+    let project = Project::new(&dev);
     let render = |project: &Project<'_>| {
         let program = Path::new(crate::COMMAND).with_file_name("examples/render");
         let mut command = project.enter(Command::new(program));

@@ -76,7 +76,8 @@ fn node(number: usize) -> Node {
     if number < 16 {
         return Node::Start;
     }
-    let (a, b) = (random(1) % number, random(2) % number);
+    let a = random(1) % number;
+    let b = random(2) % number;
     match random(3) % 10 {
         0..3 => Node::Start,
         3..9 => Node::Values(a, b),
@@ -138,7 +139,8 @@ pub(crate) fn graph_survives_leader_changes() {
     let all = submit(&cluster, &directory);
     let expected = evaluate();
     // One that was started again is killed when it is dropped.
-    let (mut kills, mut again) = (0, BTreeMap::new());
+    let mut kills = 0;
+    let mut again = BTreeMap::new();
     for (count, (number, result)) in as_completed(&all).enumerate() {
         assert_eq!(result.unwrap(), expected[number], "task {number}");
         if count >= (kills + 1) * TASKS / (KILLS + 2) && kills < KILLS {

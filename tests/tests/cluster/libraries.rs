@@ -45,7 +45,9 @@ pub(crate) fn tasks_use_the_libraries_that_the_program_has_loaded() {
             command.args(project.command("linked").get_args());
             output(command.env("LD_LIBRARY_PATH", &project.directory))
         };
-        let (first, again, other) = (run_with(1), run_with(1), run_with(2));
+        let first = run_with(1);
+        let again = run_with(1);
+        let other = run_with(2);
         assert!(first.starts_with("1 ") && other.starts_with("2 "), "{first}, {other}");
         assert_eq!(first, again);
     });

@@ -109,7 +109,8 @@ pub(crate) fn tasks_can_read_an_array_after_the_program_drops_its_handles() {
     for leader_dies in [false, true] {
         let dev = cluster();
         let cluster = connect(&dev);
-        let (array, to) = (cluster.put(&numbers(7)).unwrap(), dev.dir().join("sum"));
+        let array = cluster.put(&numbers(7)).unwrap();
+        let to = dev.dir().join("sum");
         let later = cluster.submit(delayed(have_summed)(array, to.clone())).unwrap();
         eventually("its caller has ended", || later.done().then_some(()));
         if leader_dies {

@@ -37,7 +37,8 @@ pub(crate) fn results_larger_than_memory_wait_for_a_slow_reader() {
         let limit = Rlimit { current: Some(mebibytes << 20), maximum: Some(mebibytes << 20) };
         prlimit(Some(dev.pid(name)), Resource::Data, limit).unwrap();
     }
-    let (late, tally) = (connect(&dev), tempfile::NamedTempFile::new().unwrap());
+    let late = connect(&dev);
+    let tally = tempfile::NamedTempFile::new().unwrap();
     let numbers = |batch: u64| batch..batch + RESULTS;
     let start = |batch| {
         let calls = numbers(batch).map(|n| delayed(counted_long)(n, tally.path().to_owned()));

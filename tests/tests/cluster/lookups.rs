@@ -112,7 +112,8 @@ pub(crate) fn program_is_told_of_the_files_of_a_task_that_ends_during_an_electio
     else {
         return;
     };
-    let (project, mark) = (Project::new(&dev), dev.dir().join("mark"));
+    let project = Project::new(&dev);
+    let mark = dev.dir().join("mark");
     let mut command = project.command("latecomer");
     command.env("MARK", &mark);
     let running = std::thread::spawn(move || run(&mut command));
@@ -188,8 +189,8 @@ pub(crate) fn program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_ow
         }
         let read = |names: &str| {
             let project = Project::new(dev);
-            let (program, mut command) =
-                (project.command("reader"), project.enter(Command::new("unshare")));
+            let program = project.command("reader");
+            let mut command = project.enter(Command::new("unshare"));
             let own = r#"mount -t tmpfs none "$0" && cd "$0" && exec "$@""#;
             command.args(["--map-root-user", "--mount", "sh", "-c", own]).arg(directory.path());
             command.arg(program.get_program()).args(program.get_args()).env("NAMES", names);

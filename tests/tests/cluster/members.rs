@@ -28,10 +28,13 @@ pub(crate) struct Load {
 impl Load {
     pub(crate) fn start(dev: &Dev) -> Self {
         let cluster = connect(dev);
-        let (ends, checked) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
-        let (is_over, count) = (Arc::clone(&ends), Arc::clone(&checked));
+        let ends = Arc::<AtomicBool>::default();
+        let checked = Arc::<AtomicU64>::default();
+        let is_over = Arc::clone(&ends);
+        let count = Arc::clone(&checked);
         let program = std::thread::spawn(move || {
-            let (mut last, mut gap) = (Instant::now(), Duration::ZERO);
+            let mut last = Instant::now();
+            let mut gap = Duration::ZERO;
             while !is_over.load(Ordering::Relaxed) {
                 let first = count.load(Ordering::Relaxed);
                 let numbers = first..first + 100;

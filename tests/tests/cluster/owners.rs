@@ -74,7 +74,8 @@ fn fails(secret: String) -> Result<(), String> {
 
 pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
-    let (ann, bob) = (join(&dev, "ann"), join(&dev, "bob"));
+    let ann = join(&dev, "ann");
+    let bob = join(&dev, "bob");
     let program = connect_to(&ann);
     let failed = program.submit(delayed(fails)("a secret".into())).unwrap();
     let failed_id = failed.error().unwrap().execution().unwrap();

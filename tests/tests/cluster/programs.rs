@@ -43,7 +43,8 @@ pub(crate) fn workers_that_cannot_reach_each_other_get_a_program_from_the_relay(
 }
 
 pub(crate) fn workers_that_reach_only_the_leader_download_the_executable_from_it() {
-    let (dev, (_socket, address)) = (cluster(), silent());
+    let dev = cluster();
+    let (_socket, address) = silent();
     let _coordinator = block_relay(&dev, &address);
     assert_eq!(sources(&dev, ["--data-address", &address]), ["the leader"; 2]);
 }

@@ -263,7 +263,8 @@ pub(crate) fn operator_sees_the_job_timeline() {
     assert_eq!(ready["dependencies"].as_array().unwrap().len(), 2, "{ready}");
     assert_eq!(of(&record, "fails")[0]["state"], "failed");
     let pause = &done["blocked"][0];
-    let (since, until) = (pause["since_us"].as_u64().unwrap(), pause["until_us"].as_u64().unwrap());
+    let since = pause["since_us"].as_u64().unwrap();
+    let until = pause["until_us"].as_u64().unwrap();
     assert!(since < until && text(&done["worker"]).starts_with("worker-"), "{done}");
     let child = format!("{}:{}", text(&called[0]["batch"]), called[0]["start"]);
     assert_eq!(pause["on"][0], *child, "it waited for what it had called");

@@ -80,7 +80,8 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
 /// The steps of docs/operations/backup.md.
 pub(crate) fn cluster_is_restored_from_a_backup() {
     let dev = cluster();
-    let (kept_before, directory) = (kept(&dev), tempfile::tempdir().unwrap());
+    let kept_before = kept(&dev);
+    let directory = tempfile::tempdir().unwrap();
     let tar = |words: &[&str]| {
         let mut tar = std::process::Command::new("tar");
         output(
@@ -89,7 +90,8 @@ pub(crate) fn cluster_is_restored_from_a_backup() {
     };
     // The leader has all that was committed.
     let saved = eventually("a leader", || dev.leader());
-    let (identity, data) = (name(saved), format!("data/{}", name(saved)));
+    let identity = name(saved);
+    let data = format!("data/{}", name(saved));
     kill_9(dev.pid(&identity));
     tar(&["-c", "ca.key", &identity, &data]);
     let again = dev.start_again(&identity);

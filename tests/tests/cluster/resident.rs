@@ -134,7 +134,8 @@ pub(crate) fn value_that_has_lost_both_replicas_is_an_error_and_never_another_va
 }
 
 pub(crate) fn readers_need_no_link_to_a_replica() {
-    let (dev, (_socket, address)) = (with_workers("2"), silent());
+    let dev = with_workers("2");
+    let (_socket, address) = silent();
     let _coordinator = block_relay(&dev, &address);
     let _worker = restart(&dev, "worker-1", ["--data-address", &address]);
     let cluster = connect(&dev);

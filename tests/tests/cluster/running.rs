@@ -34,7 +34,8 @@ fn oversleep(_: u8) {
 
 pub(crate) fn operator_sees_the_arguments_resource_usage_and_stack_of_a_running_task() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1", "--http"]);
-    let (cluster, file) = (connect(&dev), dev.dir().join("enough"));
+    let cluster = connect(&dev);
+    let file = dev.dir().join("enough");
     let execution = cluster.submit(delayed(churn_until)(file.clone())).unwrap();
     let first = |command| {
         let view: Value =
@@ -117,7 +118,8 @@ pub(crate) fn program_without_a_cluster_is_seen_while_it_runs_and_afterwards() {
     });
     let (address, login) = link.split_at(link.find('/').unwrap());
     let get = |path: &str, cookie: &str| {
-        let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+        let mut stream = TcpStream::connect(address).unwrap();
+        let mut response = String::new();
         let head = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close");
         write!(stream, "GET {path} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
         stream.read_to_string(&mut response).map(|_| response).unwrap()

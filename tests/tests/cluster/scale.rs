@@ -63,7 +63,8 @@ impl Pool {
 pub(crate) fn scaling_workers_up_and_down_preserves_the_last_copy_of_an_array() {
     let dev = without_workers();
     let pool = Pool::start(&dev, "--max 2 --slots 1 --idle-timeout 2s", &["sh"]);
-    let (cluster, gate) = (connect(&dev), dev.dir().join("gate"));
+    let cluster = connect(&dev);
+    let gate = dev.dir().join("gate");
     let calls = (0..6).map(|n| cluster.submit(delayed(stamped)(gate.clone(), n)).unwrap());
     let calls: Vec<_> = calls.collect();
     eventually("two tasks run", || {
@@ -101,8 +102,8 @@ pub(crate) fn restarted_autoscaler_counts_workers_that_are_still_starting() {
     let cluster = connect(&dev);
     let calls: Vec<_> =
         (0..6u64).map(|n| cluster.submit(delayed(u64::isqrt)(n * n)).unwrap()).collect();
-    let (flags, queue) =
-        ("--max 2 --slots 1 --idle-timeout 2s", ["sh", "-c", "cat >new && mv new queued-$$"]);
+    let flags = "--max 2 --slots 1 --idle-timeout 2s";
+    let queue = ["sh", "-c", "cat >new && mv new queued-$$"];
     let queued = || {
         let all = fs::read_dir(dev.dir()).unwrap().map(|entry| entry.unwrap().path());
         all.filter(|path| path.to_string_lossy().contains("/queued-")).collect::<Vec<_>>()
@@ -143,7 +144,8 @@ pub(crate) fn autoscaler_reports_a_worker_that_fails_to_start() {
 /// A container signals only the script, and Slurm all its processes.
 pub(crate) fn sigterm_to_the_script_of_the_autoscaler_drains_its_worker() {
     let dev = without_workers();
-    let (cluster, script) = (connect(&dev), dev.dir().join("script"));
+    let cluster = connect(&dev);
+    let script = dev.dir().join("script");
     let pool = Pool::start(&dev, "--max 1", &["sh", "-c", "cat >new && mv new script"]);
     for (n, kill) in (0..).zip([kill_process, kill_process_group]) {
         let [gate, log, taken] =

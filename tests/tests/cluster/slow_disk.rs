@@ -104,7 +104,8 @@ pub(crate) fn leader_steps_down_if_its_disk_or_those_of_its_followers_hang() {
 
 pub(crate) fn worker_takes_no_tasks_while_its_disk_hangs() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
-    let (library, stall) = (library(&dev), stall_file(&dev, 1));
+    let library = library(&dev);
+    let stall = stall_file(&dev, 1);
     let (worker, _) = restart_as(&dev, "worker-1", |mut command| {
         command.env("LD_PRELOAD", &library).env("STALL", &stall);
         command

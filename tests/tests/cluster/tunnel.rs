@@ -78,7 +78,8 @@ pub(crate) fn program_using_an_ssh_tunnel_survives_losing_the_leader_and_the_tun
 
     let mut far = without_network(std::env::current_exe().unwrap());
     with_ssh(far.arg(AS_FAR).arg(dir), dir, SSH);
-    let (mut far, mut exits) = (Again::start(&mut far, &dir.join("far.log")), Vec::new());
+    let mut far = Again::start(&mut far, &dir.join("far.log"));
+    let mut exits = Vec::new();
     eventually("the first results", || {
         serve(&mut exits);
         dir.join("halfway").exists().then_some(())

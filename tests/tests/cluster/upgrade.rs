@@ -64,7 +64,8 @@ fn gated(n: u64, starts: PathBuf, gate: PathBuf) -> u64 {
 /// The tasks that the worker has not started go back, and run under the next release. No task starts twice.
 pub(crate) fn a_running_task_ends_before_its_worker_is_replaced() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
-    let (starts, gate) = (dev.dir().join("starts"), dev.dir().join("gate"));
+    let starts = dev.dir().join("starts");
+    let gate = dev.dir().join("gate");
     std::fs::create_dir(&starts).unwrap();
     let started = || std::fs::read_dir(&starts).unwrap().count();
     let calls = (0..5).map(|n| delayed(gated)(n, starts.clone(), gate.clone()));

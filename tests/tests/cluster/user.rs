@@ -105,7 +105,8 @@ pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
         std::fs::set_permissions(directory.path(), PermissionsExt::from_mode(0o700)).unwrap();
         let table = directory.path().join("table");
         std::fs::write(&table, "secret").unwrap();
-        let (ann, bob) = (connect(dev), connect_to(crate::owners::join(dev, "bob")));
+        let ann = connect(dev);
+        let bob = connect_to(crate::owners::join(dev, "bob"));
         let array = ann.put(&[7u8; 1 << 16][..]).unwrap();
         let parallel = Parallel::new().on(&ann).files([&table]).env("SECRET", "secret");
         let places =

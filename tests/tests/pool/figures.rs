@@ -45,7 +45,8 @@ async fn per_task(rig: &mut Rig) {
     let calls = calls((0..u64::from(TASKS)).map(delayed(no_op)));
     for number in 100..106 {
         rig.load(ExecutorId(9), number, &calls);
-        let (start, mut run_us) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut run_us = 0;
         loop {
             match rig.event().await.1 {
                 ExecutorEvent::Outcomes { run_us: us, .. } => run_us += us,

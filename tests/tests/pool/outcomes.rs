@@ -69,8 +69,8 @@ fn executor_runs_a_range_of_tasks_whose_arguments_are_split_across_two_buffers()
         "outcomes::executor_runs_a_range_of_tasks_whose_arguments_are_split_across_two_buffers",
         async |rig| {
             let executor = rig.executor(1).await;
-            let (first, second) =
-                (calls((0..10).map(delayed(square))), calls((10..30).map(delayed(square))));
+            let first = calls((0..10).map(delayed(square)));
+            let second = calls((10..30).map(delayed(square)));
             rig.pool.load(
                 executor,
                 Load {

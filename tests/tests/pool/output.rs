@@ -60,7 +60,8 @@ fn executor_whose_output_is_not_read_does_not_block_other_executors() {
     with_pool(
         "output::executor_whose_output_is_not_read_does_not_block_other_executors",
         async |rig| {
-            let (loud, quiet) = (rig.executor(1).await, rig.executor(2).await);
+            let loud = rig.executor(1).await;
+            let quiet = rig.executor(2).await;
             rig.load(loud, 1, &calls([delayed(flood)(100)]));
             rig.load(quiet, 2, &calls((0..100).map(delayed(ends))));
             assert_eq!(rig.finish(2).await.len(), 100);

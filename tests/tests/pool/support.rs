@@ -81,7 +81,8 @@ pub(crate) fn with_launch(launch: Launch, test: impl AsyncFnOnce(&mut Rig)) {
 
 /// What the executors of a pool in `directory` may borrow.
 pub(crate) fn blobs(directory: &Path) -> Blobs {
-    let (dir, cluster) = (directory.join("blobs"), ClusterId::default());
+    let dir = directory.join("blobs");
+    let cluster = ClusterId::default();
     Blobs::embedded(StoreConfig { dir, cluster, quota_bytes: 64 << 20 })
 }
 
@@ -100,7 +101,8 @@ impl Rig {
 
     pub(crate) fn spawn(&mut self, executor: ExecutorId, threads: u16) {
         let env = vec![("ALLHANDS_TEST_VARIABLE".to_owned(), "here".to_owned())];
-        let (program, owner) = (program(), String::new());
+        let program = program();
+        let owner = String::new();
         self.pool.spawn(Spawn {
             first_job: Default::default(),
             executor,

@@ -59,7 +59,8 @@ fn short_tasks_on_several_threads_each_return_exactly_once() {
         let executor = rig.executor_of(1, LANES).await;
         let calls = calls((0..2000).map(delayed(same)));
         // Two at a time; the later one may end first.
-        let (mut given, mut ended) = (2, 0);
+        let mut given = 2;
+        let mut ended = 0;
         rig.load(executor, 1, &calls);
         rig.load(executor, 2, &calls);
         let mut outcomes: BTreeMap<AttemptId, Outcomes> = BTreeMap::new();

@@ -31,7 +31,8 @@ fn parsers_never_panic_on_mutated_input() {
 #[test]
 fn encoded_task_data_whose_length_overflows_is_refused() {
     const HALF: u32 = 1 << 31;
-    let (header, run) = ([1, HALF, 1], [u32::from_le_bytes([0, 0, 4, 1]), HALF, 0]);
+    let header = [1, HALF, 1];
+    let run = [u32::from_le_bytes([0, 0, 4, 1]), HALF, 0];
     let words = header.into_iter().chain(run).chain([HALF; 4]);
     let parsed = Segment::parse(words.flat_map(u32::to_le_bytes).collect());
     assert_eq!(parsed.err(), Some(SegmentError::Field("payload length")));

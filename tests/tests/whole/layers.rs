@@ -67,7 +67,8 @@ impl Import {
     fn is_allowed(&self) -> bool {
         let top = |directory: &Path| directory.iter().next().unwrap().to_str().unwrap().to_owned();
         let layer = |top: &str| LAYERS.iter().position(|layer| layer.contains(&top)).unwrap();
-        let (by, of) = (top(&self.by), top(&self.of));
+        let by = top(&self.by);
+        let of = top(&self.of);
         let goes_down = by == of || layer(&by) > layer(&of);
         self.by != Path::new(SUPPORT)
             && (goes_down || self.is_for_tests && self.of == Path::new(SUPPORT))

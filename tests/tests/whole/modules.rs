@@ -32,7 +32,8 @@ fn module_imports_have_no_cycles() {
 
 /// The shortest way from a module by its imports back to itself.
 fn circle(imports: &Imports, from: &str) -> Option<Vec<String>> {
-    let (mut seen, mut ways) = (BTreeSet::new(), VecDeque::from([vec![from.to_owned()]]));
+    let mut seen = BTreeSet::new();
+    let mut ways = VecDeque::from([vec![from.to_owned()]]);
     while let Some(way) = ways.pop_front() {
         for next in &imports[way.last()?] {
             let longer = || way.iter().chain([next]).cloned().collect();
@@ -84,7 +85,9 @@ fn names(text: &str, depth: usize) -> BTreeSet<String> {
 fn heads(tree: &str) -> Vec<String> {
     let name = |text: &str| text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
     let Some(list) = tree.strip_prefix('{') else { return vec![name(tree)] };
-    let (mut heads, mut depth, mut begins) = (Vec::new(), 1, true);
+    let mut heads = Vec::new();
+    let mut depth = 1;
+    let mut begins = true;
     for (at, c) in list.char_indices() {
         match c {
             '{' => depth += 1,

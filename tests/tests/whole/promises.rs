@@ -44,15 +44,18 @@ fn checker_finds_mistakes_in_the_promises_page() {
 /// How many promises a page has, and what is wrong with it. A test without a file is of the first file that the last
 /// line of prose with any has named.
 fn check(page: &str) -> (usize, Vec<String>) {
-    let (mut promises, mut mistakes) = (0, Vec::new());
-    let (mut file, mut column) = ("", None);
+    let mut promises = 0;
+    let mut mistakes = Vec::new();
+    let mut file = "";
+    let mut column = None;
     for (number, line) in (1..).zip(page.lines()) {
         let paths = || spans(line).filter(|span| is_path(span));
         let gone = paths().filter(|path| !root().join(path).exists());
         let mut found: Vec<String> = gone.map(|path| format!("there is no {path}")).collect();
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         if !line.starts_with('|') {
-            (file, column) = (paths().next().unwrap_or(file), None);
+            file = paths().next().unwrap_or(file);
+            column = None;
         } else if column.is_none() {
             column = cells.iter().position(|cell| *cell == COLUMN);
         } else if let Some(column) = column.filter(|_| !line.starts_with("|-")) {
@@ -65,7 +68,8 @@ fn check(page: &str) -> (usize, Vec<String>) {
 }
 
 fn check_cell<'a>(cell: &'a str, mut file: &'a str) -> Vec<String> {
-    let (mut has_test, mut mistakes) = (false, Vec::new());
+    let mut has_test = false;
+    let mut mistakes = Vec::new();
     for span in spans(cell) {
         if is_path(span) {
             file = span;

@@ -45,7 +45,8 @@ fn measure(workers: u32, slots: u32, task: Duration, rep: u32) -> anyhow::Result
     }
     tick(&mut leader);
     let tasks = workers * slots * WORK.div_duration_f64(task).round() as u32;
-    let (begun, commands_before) = (leader.world.now, leader.applied_commands);
+    let begun = leader.world.now;
+    let commands_before = leader.applied_commands;
     leader.open_batch(tasks, None);
     let mut spent = Duration::ZERO;
     while !leader.over {
@@ -216,9 +217,12 @@ impl Executor {
         }
         let (attempt, left) = self.loads.front_mut()?;
         let range = TaskRange::new(left.start, left.start + tasks);
-        (left.start, self.since) = (range.end, at);
-        let (segment, run_us) = (segments.of(tasks), (self.task * tasks).as_micros() as u64);
-        let (attempt, dependencies) = (*attempt, Vec::new());
+        left.start = range.end;
+        self.since = at;
+        let segment = segments.of(tasks);
+        let run_us = (self.task * tasks).as_micros() as u64;
+        let attempt = *attempt;
+        let dependencies = Vec::new();
         Some(ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies })
     }
 

@@ -57,7 +57,8 @@ impl<W: World> Leader<W> {
     }
 
     pub(super) fn open_batch(&mut self, tasks: u32, batch_size: Option<u32>) {
-        let (session, batch) = (SESSION, BATCH);
+        let session = SESSION;
+        let batch = BATCH;
         self.step(say(FromClient::Attach {
             session,
             low_water_mark: RequestId(0),

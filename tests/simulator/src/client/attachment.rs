@@ -166,7 +166,8 @@ impl World {
             self.come(number);
             return Ok(());
         }
-        let (takes, polls) = (self.rng.chance(500), self.rng.chance(50));
+        let takes = self.rng.chance(500);
+        let polls = self.rng.chance(50);
         let Some(attachment) = self.attachment(number) else { return Ok(()) };
         let mut events = vec![Event::Tick];
         if let Some(job) = attachment.job {
@@ -251,7 +252,8 @@ impl World {
     /// Asks for the job, once it is time to.
     fn come(&mut self, number: usize) {
         let now = self.now;
-        let (session, owner) = (self.clients[number].session, self.clients[number].owner.clone());
+        let session = self.clients[number].session;
+        let owner = self.clients[number].owner.clone();
         let Some(attachment) = self.attachment(number) else { return };
         let Attachment { of, comes, asks_at, .. } = *attachment;
         if asks_at > now {
@@ -285,7 +287,8 @@ impl World {
     /// Records that a client is about to ask for a job.
     pub(super) fn note_asked(&mut self, number: usize) {
         if let Some(attachment) = self.attachment(number) {
-            (attachment.asked, attachment.asks) = (true, true);
+            attachment.asked = true;
+            attachment.asks = true;
         }
     }
 
@@ -343,11 +346,13 @@ impl World {
     fn come_again(&mut self, number: usize) -> Result<(), Violation> {
         self.stats.count("attached: somebody was there");
         self.drive(number, vec![Event::Detach])?;
-        let (at, session) =
-            (self.now + self.rng.within(50 * MS..2 * SECOND), session(&mut self.rng));
+        let at = self.now + self.rng.within(50 * MS..2 * SECOND);
+        let session = session(&mut self.rng);
         let client = &mut self.clients[number];
-        (client.session, client.half) = (session, None);
-        (client.last_heard, client.longest_silence) = (None, 0);
+        client.session = session;
+        client.half = None;
+        client.last_heard = None;
+        client.longest_silence = 0;
         // Queued events belong to the old session.
         client.waiting.clear();
         client.awaiting.clear();
@@ -355,7 +360,8 @@ impl World {
             self.close(id, End::Peer);
         }
         if let Some(attachment) = self.attachment(number) {
-            (attachment.asked, attachment.asks_at) = (false, at);
+            attachment.asked = false;
+            attachment.asks_at = at;
             // If it had read before its lease expired, the new session starts over.
             attachment.begun = false;
             attachment.waiting.clear();
@@ -366,9 +372,11 @@ impl World {
 
     /// After its lease has expired, a client asks for the job with a new session, and reads on.
     pub(super) fn attached_is_renamed(&mut self, number: usize) {
-        let (session, owner) = (self.clients[number].session, self.clients[number].owner.clone());
+        let session = self.clients[number].session;
+        let owner = self.clients[number].owner.clone();
         let Some(attachment) = self.attachment(number) else { return };
-        (attachment.job, attachment.asked) = (None, false);
+        attachment.job = None;
+        attachment.asked = false;
         let of = attachment.of;
         if let Some(job) = self.oracle.job_of_client(self.clients[of].session) {
             self.oracle.asks_to_attach(session, job, &owner);

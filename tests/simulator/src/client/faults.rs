@@ -21,7 +21,8 @@ impl World {
         }
         client.left = client.attachment.is_none();
         client.session = next;
-        (client.last_heard, client.longest_silence) = (None, 0);
+        client.last_heard = None;
+        client.longest_silence = 0;
         self.attached_is_renamed(number);
         self.stats.count("sessions expired");
         Ok(())

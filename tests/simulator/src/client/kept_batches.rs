@@ -132,7 +132,8 @@ impl World {
 
     /// Checks that the state has none of a client's batches, although its job is open.
     fn check_nothing_left(&self, number: usize) -> Result<(), Violation> {
-        let (state, session) = (&self.newest().state, self.clients[number].session);
+        let state = &self.newest().state;
+        let session = self.clients[number].session;
         let mine = state
             .batches
             .iter()

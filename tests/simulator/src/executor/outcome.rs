@@ -32,7 +32,8 @@ impl Running {
     }
 
     pub(super) fn dependency(&self) -> Option<Dependency> {
-        let (index, need) = (self.index, DependencyKind::Handle);
+        let index = self.index;
+        let need = DependencyKind::Handle;
         match (self.status, self.made) {
             (Status::Value, Made::Value(_, Some(on)) | Made::Forward(on)) => {
                 Some(Dependency { index, on, need })

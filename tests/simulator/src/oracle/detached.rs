@@ -110,7 +110,8 @@ impl Oracle {
         let quiet = (state.at, now);
         match effect {
             Effect::JobOpened { session, job, .. } if self.jobs.openers.contains_key(session) => {
-                let (opener, attached) = (*session, Some(*session));
+                let opener = *session;
+                let attached = Some(*session);
                 self.jobs.by_opener.insert(opener, *job);
                 self.jobs.of.entry(*job).or_insert(Job {
                     opener,
@@ -128,7 +129,8 @@ impl Oracle {
             }
             Effect::BatchEnded { batch } => {
                 if let Some(job) = self.job_of(*batch).and_then(|job| self.jobs.of.get_mut(&job)) {
-                    (job.open, job.quiet) = (job.open.saturating_sub(1), quiet);
+                    job.open = job.open.saturating_sub(1);
+                    job.quiet = quiet;
                 }
             }
             Effect::SessionClosed { session } => {
@@ -236,7 +238,8 @@ impl Oracle {
         if job.open > 0 || job.attached.is_some() {
             return wrong(format!("job {id}: {job:?}"));
         }
-        let (kept, since) = (state.at.0 - job.quiet.0.0, job.quiet.1);
+        let kept = state.at.0 - job.quiet.0.0;
+        let since = job.quiet.1;
         if kept < *retention_ms {
             return wrong(format!("job {id}: forgotten after {kept} ms of {retention_ms}"));
         }

@@ -49,11 +49,11 @@ fn probes_of_an_excluded_worker_fail_no_call() {
     let behaviour = |worker, _, _| if worker == 1 { Try::Fails(0) } else { GOOD };
     let mut fleet = Fleet::new((2, 1), 200, retries(0), behaviour);
     fleet.run_until(20_000);
-    let (failed, on_it) = (fleet.failed(), |fleet: &Fleet| {
-        fleet.tries.values().flatten().filter(|worker| **worker == 1).count()
-    });
-    let (before, status) =
-        (on_it(&fleet), fleet.leader.dispatcher.status(fleet.leader.now, &fleet.leader.state));
+    let failed = fleet.failed();
+    let on_it =
+        |fleet: &Fleet| fleet.tries.values().flatten().filter(|worker| **worker == 1).count();
+    let before = on_it(&fleet);
+    let status = fleet.leader.dispatcher.status(fleet.leader.now, &fleet.leader.state);
     let why = status.workers[0].refusal_reason.as_ref().unwrap();
     assert!(why.starts_with("job 0 has excluded it: "), "{why}");
     let details = fleet.leader.dispatcher.worker_details(status.workers[0].worker);

@@ -220,7 +220,8 @@ fn worker_that_sent_a_corrupt_blob_is_used_as_a_source_only_if_no_other_remains(
 fn worker_that_sent_several_corrupt_blobs_is_avoided_for_other_blobs_too() {
     let mut leader = with_workers(4);
     for (by, blob) in [(3, 7), (4, 8)] {
-        let (node, blob) = (holder(1).node, BlobId([blob; 32]));
+        let node = holder(1).node;
+        let blob = BlobId([blob; 32]);
         leader.worker(by, FromWorker::CorruptData { node, blob });
         // Also when it has registered anew.
         register(&mut leader, 1, &[(BLOB, true)]);
@@ -292,7 +293,8 @@ fn leader_forgets_the_blobs_that_a_restarted_worker_no_longer_reports() {
     let mut leader = with_workers(2);
     have(&mut leader, 2, true);
     let mut new = registration(2, Resources::cpus(1), Vec::new());
-    (new.boot, *new.store_info) = (BootId([2; 16]), store_info(2, &[]));
+    new.boot = BootId([2; 16]);
+    *new.store_info = store_info(2, &[]);
     leader.worker(2, FromWorker::Register(new));
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![])]);
 }

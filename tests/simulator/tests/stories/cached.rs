@@ -57,7 +57,8 @@ impl Leader {
         keys: Vec<Option<CacheKey>>,
         found: Option<TaskRange>,
     ) -> Vec<Action> {
-        let (batch, tasks) = (batch(sequence), range(0, keys.len() as u32));
+        let batch = batch(sequence);
+        let tasks = range(0, keys.len() as u32);
         if let Some(found) = found {
             let segment = values(found).into();
             self.proposed.push(Command::CacheHit { batch, range: found, segment });
@@ -97,7 +98,8 @@ fn leader_accepts_the_response_to_a_cache_lookup_in_several_parts() {
     // The first two are there; nothing is asked again for the others.
     let actions = leader.respond(0, vec![key(1), key(2)], Some(range(0, 2)));
     assert_eq!((looked_for(&actions), runs(&actions)), (vec![], vec![]));
-    let (keys, hits) = (vec![key(3), key(3)], RangeSet::new());
+    let keys = vec![key(3), key(3)];
+    let hits = RangeSet::new();
     let rest = Event::CacheResponse { batch: batch(0), range: range(2, 4), keys, hits };
     let given: Vec<TaskRange> =
         runs(&leader.step(rest)).into_iter().map(|(_, _, range)| range).collect();
@@ -219,7 +221,8 @@ fn published_with(
     dependencies: Vec<Dependency>,
 ) -> Vec<TaskRange> {
     let segment = outcomes(tasks, &[]).into();
-    let (attempt, worker) = (attempt(0), allhands_common::id::WorkerId(1));
+    let attempt = attempt(0);
+    let worker = allhands_common::id::WorkerId(1);
     let finish = Command::Finish {
         batch: batch(0),
         attempt,
@@ -304,7 +307,8 @@ fn result_of_a_call_started_before_the_cache_was_cleared_is_not_cached() {
             leader.attach(&[]);
             leader.open_job(0);
             leader.submit(0, 2, cached());
-            let (owner, selection) = (Some(owner.to_owned()), which.clone());
+            let owner = Some(owner.to_owned());
+            let selection = which.clone();
             let clears =
                 is_theirs && limits == CacheLimits::NONE && owner.as_deref() == Some("ann");
             leader.apply(vec![Command::ReduceCache { owner, selection, limits, request_id: 0 }]);
@@ -316,7 +320,8 @@ fn result_of_a_call_started_before_the_cache_was_cleared_is_not_cached() {
 #[test]
 fn call_made_after_clearing_the_cache_does_not_share_an_older_computation() {
     let one = |number| {
-        let (namespace, function) = (String::new(), "f".to_owned());
+        let namespace = String::new();
+        let function = "f".to_owned();
         CacheSelection::Call { namespace, function, key: key(number).unwrap() }
     };
     for (selection, owner, waits) in [
@@ -329,7 +334,8 @@ fn call_made_after_clearing_the_cache_does_not_share_an_older_computation() {
         let mut leader = Leader::with_workers(1, 4);
         leader.submit(0, 1, cached());
         leader.respond(0, vec![key(7)], None);
-        let (owner, limits) = (Some(owner.to_owned()), CacheLimits::NONE);
+        let owner = Some(owner.to_owned());
+        let limits = CacheLimits::NONE;
         let cleared =
             leader.apply(vec![Command::ReduceCache { owner, selection, limits, request_id: 0 }]);
         leader.step(Event::Applied(cleared));
@@ -417,12 +423,15 @@ fn cached_calls_that_would_deadlock_are_computed_separately() {
         leader.respond(sequence, vec![key(number)], None);
     }
     let mut call_of = |caller: u32, number| {
-        let (parent, attempt) = (task(caller, 0), attempt(caller.into()));
+        let parent = task(caller, 0);
+        let attempt = attempt(caller.into());
         let call = ChildCall { spec: spec(cached()).into(), ..call(parent, attempt, 0) };
         let called = TaskId { batch: call.batch, index: 0 };
         leader.call(1, vec![call]);
         leader.tell(1, attempt, parent, blocked(&[called]));
-        let (batch, keys, hits) = (called.batch, vec![key(number)], RangeSet::new());
+        let batch = called.batch;
+        let keys = vec![key(number)];
+        let hits = RangeSet::new();
         let looked_up = Event::CacheResponse { batch, range: range(0, 1), keys, hits };
         let given = full_runs(&leader.step(looked_up)).into_iter();
         given.map(|(_, run)| run.batch == called.batch).collect::<Vec<_>>()

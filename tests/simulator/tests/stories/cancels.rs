@@ -144,7 +144,8 @@ fn non_idempotent_task_still_runs_if_a_task_assigned_with_it_is_cancelled() {
 /// A client's task, which has returned what it has called.
 fn returns_its_call(leader: &mut Leader, sequence: u32, policy: Policy) -> (TaskId, TaskId) {
     let (worker, run) = full_runs(&leader.keep(sequence, 1, true, &[], policy)).remove(0);
-    let (parent, called) = (task(sequence, 0), child(task(sequence, 0), 0));
+    let parent = task(sequence, 0);
+    let called = child(task(sequence, 0), 0);
     leader.call(worker, vec![call(parent, run.attempt, 0)]);
     leader.tell(worker, run.attempt, parent, forwarded(0, called));
     assert_eq!(leader.state.follow(parent), (called, TaskStatus::Unfinished));
@@ -177,7 +178,8 @@ fn cancelling_a_task_cancels_the_child_whose_handle_it_returned() {
 fn cancellation_reaches_a_grandchild_after_the_child_has_returned_a_handle_to_it() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
-    let (top, between) = (task(0, 0), child(task(0, 0), 0));
+    let top = task(0, 0);
+    let between = child(task(0, 0), 0);
     let last = child(between, 0);
     leader.call(1, vec![call(top, attempt(0), 0)]);
     leader.call(1, vec![call(between, attempt(1), 0)]);

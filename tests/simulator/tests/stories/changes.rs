@@ -204,9 +204,11 @@ fn batch_id_of_another_client_is_rejected() {
     let before = leader.state.batches.clone();
     let other = SessionId([8; 16]);
     let say = |message| Event::Client { session: other, owner: "eve".into(), message };
-    let (low_water_mark, batches) = (RequestId(0), Vec::new());
+    let low_water_mark = RequestId(0);
+    let batches = Vec::new();
     leader.step(say(FromClient::Attach { session: other, low_water_mark, batches }));
-    let (request, name) = (RequestId(0), "job".into());
+    let request = RequestId(0);
+    let name = "job".into();
     leader.step(say(FromClient::OpenJob {
         request,
         program: program(),

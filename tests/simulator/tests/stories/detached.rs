@@ -16,8 +16,9 @@ const JOB: JobId = JobId(1);
 /// tasks, and one of one.
 fn detached() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
-    let (request, name, detached_retention_ms) =
-        (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    let request = RequestId(1);
+    let name = "nightly".into();
+    let detached_retention_ms = Some(RETENTION_MS);
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     assert_eq!(runs(&leader.submit_in(JOB, 0, 4, policy.clone())).len(), 4);
@@ -27,12 +28,15 @@ fn detached() -> Leader {
 
 /// What another process of `owner` says, whose session has this number.
 fn says(leader: &mut Leader, number: u8, owner: &str, message: FromClient) -> Vec<Action> {
-    let (session, owner) = (SessionId([number; 16]), owner.into());
+    let session = SessionId([number; 16]);
+    let owner = owner.into();
     leader.step(Event::Client { session, owner, message })
 }
 
 fn comes(leader: &mut Leader, number: u8, owner: &str) {
-    let (session, low_water_mark, batches) = (SessionId([number; 16]), RequestId(0), Vec::new());
+    let session = SessionId([number; 16]);
+    let low_water_mark = RequestId(0);
+    let batches = Vec::new();
     says(leader, number, owner, FromClient::Attach { session, low_water_mark, batches });
 }
 
@@ -162,13 +166,15 @@ fn retention_period_of_a_finished_job_starts_when_its_last_reader_leaves() {
 #[test]
 fn unread_results_do_not_block_a_detached_job() {
     let mut leader = Leader::with_workers(1, 1);
-    let (request, name, detached_retention_ms) =
-        (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    let request = RequestId(1);
+    let name = "nightly".into();
+    let detached_retention_ms = Some(RETENTION_MS);
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit_in(JOB, 0, 300, policy));
     leaves(&mut leader);
-    let (mut made, large) = (0u64, vec![0; 1 << 20]);
+    let mut made = 0u64;
+    let large = vec![0; 1 << 20];
     while let Some((worker, attempt, range)) = given.pop() {
         let how = RangeEnd::Ran {
             segment: value_of(range, &large).into(),

@@ -190,7 +190,8 @@ fn error_shared_by_a_million_tasks_is_stored_once() {
 
 #[test]
 fn report_from_before_a_worker_restart_is_ignored() {
-    let (worker, boots) = (WorkerId(1), [1, 2, 3].map(|boot| BootId([boot; 16])));
+    let worker = WorkerId(1);
+    let boots = [1, 2, 3].map(|boot| BootId([boot; 16]));
     let mut leader = Leader::new();
     for boot in boots {
         assert!(!leader.dispatcher.is_replaced(worker, boot));

@@ -129,12 +129,16 @@ fn task_fails_at_once_if_its_dependency_is_missing_from_a_fully_submitted_batch(
 fn client_cannot_read_the_results_of_another_user() {
     let mut leader = waiting(&[]);
     let bob = |leader: &mut Leader, message| {
-        let (session, owner) = (SessionId([4; 16]), "bob".into());
+        let session = SessionId([4; 16]);
+        let owner = "bob".into();
         leader.step(Event::Client { session, owner, message })
     };
-    let (session, low_water_mark) = (SessionId([4; 16]), RequestId(0));
+    let session = SessionId([4; 16]);
+    let low_water_mark = RequestId(0);
     bob(&mut leader, FromClient::Attach { session, low_water_mark, batches: Vec::new() });
-    let (request, name, detached_retention_ms) = (RequestId(0), "job".into(), None);
+    let request = RequestId(0);
+    let name = "job".into();
+    let detached_retention_ms = None;
     bob(
         &mut leader,
         FromClient::OpenJob { request, program: program(), name, detached_retention_ms },
@@ -307,7 +311,8 @@ fn leader_answers_a_poll_at_once_whether_or_not_the_task_has_finished() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let poll = |leader: &mut Leader| {
-        let (owner, awaited) = ("ann".into(), of(task(0, 0)));
+        let owner = "ann".into();
+        let awaited = of(task(0, 0));
         leader.worker(1, FromWorker::Poll { owner, awaited })
     };
     let actions = poll(&mut leader);

@@ -82,8 +82,10 @@ fn hear(worker: &mut TestWorker, event: ExecutorEvent) {
 }
 
 fn outcome(index: u32) -> ExecutorEvent {
-    let (attempt, range) = (attempt(0), range(index, index + 1));
-    let (segment, dependencies) = (values(range), Vec::new());
+    let attempt = attempt(0);
+    let range = range(index, index + 1);
+    let segment = values(range);
+    let dependencies = Vec::new();
     ExecutorEvent::Outcomes { attempt, range, segment, run_us: 1, dependencies }
 }
 
@@ -146,7 +148,9 @@ fn worker_keeps_blobs_of_a_crashed_task_until_the_leader_has_its_child_calls() {
     let mut worker = working(Policy::default());
     worker.other.clear();
     hear(&mut worker, ExecutorEvent::Called(call(task(0, 0), attempt(0), 0)));
-    let (signal, exit, stderr_tail) = (Some(9), None, String::new());
+    let signal = Some(9);
+    let exit = None;
+    let stderr_tail = String::new();
     let cause = Cause::ExecutorDied { signal, exit, stderr_tail, deaths: 1 };
     let running = vec![(attempt(0), 0)];
     hear(&mut worker, ExecutorEvent::Died { running, culprit: None, cause });
@@ -259,7 +263,8 @@ fn heartbeat_lists_blocked_tasks_and_what_they_wait_for() {
     });
     // Both since the beginning.
     let mut expected = held_blocked(attempt(0), parent, &[child(parent, 0)]);
-    (expected.age_us, expected.blocked[0].waited_us) = (1_000_000, 1_000_000);
+    expected.age_us = 1_000_000;
+    expected.blocked[0].waited_us = 1_000_000;
     assert_eq!(held, Some(vec![expected]));
 }
 
@@ -274,7 +279,9 @@ fn heartbeat_that_lists_many_tasks_is_split_and_reassembled() {
         let number = u64::from(index);
         order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
         let (executor, _) = worker.loads.pop_back().unwrap();
-        let (attempt, on, returned) = (attempt(number), on.clone(), TaskRange::default());
+        let attempt = attempt(number);
+        let on = on.clone();
+        let returned = TaskRange::default();
         let blocked = ExecutorEvent::Blocked { attempt, index, on, returned, run_us: None };
         for event in [blocked, ExecutorEvent::Finished { attempt }] {
             worker.step(Instant(0), AgentEvent::Executor(executor, event));
@@ -424,7 +431,8 @@ fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends
     let mut worker = working(Policy::default());
     let all: Vec<Awaited> = (0..3 * WATCHED_MAX as u32).map(|index| of(task(9, index))).collect();
     for of in all.chunks(WATCHED_MAX) {
-        let (attempt, of) = (attempt(0), of.to_vec());
+        let attempt = attempt(0);
+        let of = of.to_vec();
         hear(&mut worker, ExecutorEvent::Watches { attempt, index: 0, of });
     }
     assert_eq!(watched(&mut worker), all);
@@ -441,7 +449,9 @@ fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends
     worker.step(Instant(2_000_000), AgentEvent::Tick);
     assert_eq!(watched(&mut worker)[0], all[few.len() + 1], "the next ones");
     let one = range(0, 1);
-    let (segment, run_us, dependencies) = (values(one), 1, Vec::new());
+    let segment = values(one);
+    let run_us = 1;
+    let dependencies = Vec::new();
     let attempt = attempt(0);
     hear(
         &mut worker,
@@ -606,9 +616,11 @@ fn heartbeats_list_many_blocked_tasks_only_when_the_leader_may_not_know_them() {
     tell(&mut worker, 0, ToWorker::Reader(ToReader::Allow));
     order(&mut worker, 1, 1, vec![shared(0, Policy::default())]);
     for index in 0..20 {
-        let (number, returned) = (u64::from(index), range(index + 1, index + 1));
+        let number = u64::from(index);
+        let returned = range(index + 1, index + 1);
         order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
-        let (attempt, on) = (attempt(number), vec![of(task(1, 0))]);
+        let attempt = attempt(number);
+        let on = vec![of(task(1, 0))];
         hear(&mut worker, ExecutorEvent::Blocked { attempt, index, on, returned, run_us: None });
         hear(&mut worker, ExecutorEvent::Finished { attempt });
     }

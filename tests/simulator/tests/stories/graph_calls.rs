@@ -81,7 +81,8 @@ fn blocked_parent_is_rerun_when_its_worker_is_lost() {
     let mut leader = Leader::with_workers(2, 1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
-    let (kept, dropped) = (child(parent, 0), child(parent, 1));
+    let kept = child(parent, 0);
+    let dropped = child(parent, 1);
     leader.call(1, (0..2).map(|number| call(parent, attempt(0), number)).collect());
     leader.tell(1, attempt(0), parent, blocked(&[kept]));
     let rerun = leader.live(&[2], 2100);
@@ -131,7 +132,8 @@ fn child_task_keeps_running_if_its_parent_finishes_on_a_worker_presumed_lost() {
 #[test]
 fn cancellation_of_a_task_reaches_its_children_and_grandchildren() {
     let (mut leader, parent) = with_parent();
-    let (on, deeper) = (child(parent, 0), child(child(parent, 0), 0));
+    let on = child(parent, 0);
+    let deeper = child(child(parent, 0), 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
     leader.call(1, vec![call(on, attempt(1), 0)]);
     assert_eq!(leader.state.batches[&deeper.batch].depth(), 2);
@@ -225,7 +227,8 @@ fn new_leader_learns_of_blocked_tasks_from_their_worker() {
 #[test]
 fn a_call_with_a_dependency_waits_for_it() {
     let (mut leader, parent) = with_parent();
-    let (first, second) = (child(parent, 0), child(parent, 1));
+    let first = child(parent, 0);
+    let second = child(parent, 1);
     let mut other = call(parent, attempt(0), 1);
     other.dependencies = vec![value(0, first)];
     // It is said before the one that it names.
@@ -268,7 +271,9 @@ fn task_can_cancel_its_group_and_its_job() {
         leader.state.task_status(task(sequence, 0)) == TaskStatus::Unfinished
     };
     let mut cancel = |group: Option<&str>| {
-        let (job, group, reason) = (JobId(0), group.map(Into::into), "enough".into());
+        let job = JobId(0);
+        let group = group.map(Into::into);
+        let reason = "enough".into();
         leader.worker(1, FromWorker::CancelJob { job, group, reason });
         [0, 1, 2].map(|sequence| is_open(&leader, sequence))
     };
@@ -280,7 +285,9 @@ fn task_can_cancel_its_group_and_its_job() {
 fn task_cannot_read_the_results_of_another_user() {
     let mut leader = Leader::with_workers(1, 2);
     leader.kept(0, 1, &[]);
-    let (eve, hers, anns) = (SessionId([7; 16]), BatchId([7; 16]), task(0, 0));
+    let eve = SessionId([7; 16]);
+    let hers = BatchId([7; 16]);
+    let anns = task(0, 0);
     let messages = [
         FromClient::Attach { session: eve, low_water_mark: RequestId(0), batches: Vec::new() },
         FromClient::OpenJob {
@@ -338,7 +345,9 @@ fn retried_task_is_told_which_of_its_earlier_child_calls_failed() {
     leader.done(worker, run.attempt, TaskId { batch: run.batch, index: 0 });
     let mut calls = (0..3).map(|number| child(parent, number));
     let cancelled = calls.rfind(|task| task.batch != run.batch).unwrap();
-    let (owner, batch, tasks) = ("ann".into(), cancelled.batch, range(0, 1));
+    let owner = "ann".into();
+    let batch = cancelled.batch;
+    let tasks = range(0, 1);
     leader.worker(1, FromWorker::Cancel { owner, batch, tasks });
     // Its process dies of something else.
     let rerun = leader.tell(1, attempt(0), parent, RangeEnd::Interrupted);

@@ -40,7 +40,9 @@ fn chain_of_ten_thousand_returned_task_handles_resolves_in_linear_time() {
     // Skip the checks after each step, because they visit all tasks.
     let mut tell = |index: u32, how: RangeEnd| {
         let RangeEnd::Ran { segment, dependencies, .. } = how else { panic!() };
-        let (batch, attempt, worker) = (batch(0), attempt(0), WorkerId(1));
+        let batch = batch(0);
+        let attempt = attempt(0);
+        let worker = WorkerId(1);
         let finish = Command::Finish {
             batch,
             attempt,
@@ -53,7 +55,8 @@ fn chain_of_ten_thousand_returned_task_handles_resolves_in_linear_time() {
             is_held: true,
         };
         let entry = Entry { at: ClusterTime(0), commands: vec![finish] };
-        let (mut effects, mut out) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut out = Vec::new();
         leader.state.apply(LogIndex(leader.state.applied.0 + 1), entry, &mut effects);
         let applied = [Event::Applied(effects)];
         leader.dispatcher.handle(leader.now, &leader.state, applied, &mut out);

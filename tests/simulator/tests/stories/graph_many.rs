@@ -104,7 +104,9 @@ fn batch_of_child_tasks_can_be_cancelled_directly_or_through_its_parent() {
     };
     let (mut leader, parent, _) = with_many(8, Policy::default());
     leader.call(1, vec![many(parent, 1, 8, Policy::default())]);
-    let (owner, batch, tasks) = ("ann".into(), child(parent, 0).batch, range(0, 8));
+    let owner = "ann".into();
+    let batch = child(parent, 0).batch;
+    let tasks = range(0, 8);
     leader.worker(1, FromWorker::Cancel { owner, batch, tasks });
     assert_eq!([open(&leader, parent, 0), open(&leader, parent, 1)], [false, true]);
     leader.client(FromClient::CancelTasks { batch: parent.batch, range: range(0, 1) });

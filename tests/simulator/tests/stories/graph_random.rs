@@ -142,7 +142,8 @@ impl World {
 
     fn say(&mut self, worker: u64) {
         self.heartbeats += 1;
-        let (number, held) = (self.heartbeats, self.held(worker));
+        let number = self.heartbeats;
+        let held = self.held(worker);
         let actions = self.leader.heartbeat(worker, number, u64::MAX, held);
         self.obey(&actions);
     }

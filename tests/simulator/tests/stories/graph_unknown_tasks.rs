@@ -50,7 +50,8 @@ fn repeated_wait_for_an_unknown_task_does_not_extend_the_grace_period() {
 /// named that dependency four seconds before the loss.
 fn bereaved() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
-    let (session, request) = (SessionId([8; 16]), RequestId(0));
+    let session = SessionId([8; 16]);
+    let request = RequestId(0);
     let mut other = |message| leader.step(Event::Client { session, owner: "ann".into(), message });
     other(FromClient::Attach { session, low_water_mark: request, batches: Vec::new() });
     other(FromClient::OpenJob {

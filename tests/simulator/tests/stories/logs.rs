@@ -131,7 +131,8 @@ fn of_too_many_findings_the_first_and_the_latest_are_repeated() {
 #[test]
 fn worker_forwards_log_lines_without_storing_them() {
     let mut worker = TestWorker::new(1);
-    let (now, term) = (Instant(0), Term(1));
+    let now = Instant(0);
+    let term = Term(1);
     worker.step(now, AgentEvent::Connected { term });
     worker.step(now, AgentEvent::Leader(ToWorker::Registered { term }));
     let notes = || ExecutorEvent::Notes(vec![note(task(0, 0), attempt(0), line("a"))]);

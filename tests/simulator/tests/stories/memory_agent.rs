@@ -54,7 +54,8 @@ impl Host {
 
     /// The leader sends a task. Returns whether an executor has got it.
     pub(crate) fn run(&mut self, index: u32) -> bool {
-        let (range, before) = (range(index, index + 1), self.worker.loads.len());
+        let range = range(index, index + 1);
+        let before = self.worker.loads.len();
         let run = Run {
             attempt: attempt(self.attempts),
             batch: batch(0),
@@ -87,7 +88,9 @@ impl Host {
             running: self.running(ExecutorId(id)),
         });
         let free = 2000 - others - held.iter().map(|(_, mebibytes)| mebibytes).sum::<u64>();
-        let (total_bytes, free_bytes, executors) = (2000 << 20, free << 20, executors.collect());
+        let total_bytes = 2000 << 20;
+        let free_bytes = free << 20;
+        let executors = executors.collect();
         self.step(AgentEvent::Sampled(Sample {
             total_bytes,
             free_bytes,

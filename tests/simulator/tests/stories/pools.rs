@@ -47,7 +47,8 @@ fn autoscaler_demand_excludes_tasks_held_back_by_the_n_jobs_limit() {
 
 #[test]
 fn task_that_no_worker_can_run_waits_while_an_autoscaler_could_start_one_for_it() {
-    let (mut leader, gpu) = (Leader::with_workers(1, 1), Resources::cpus(1).with("gpu", 1));
+    let mut leader = Leader::with_workers(1, 1);
+    let gpu = Resources::cpus(1).with("gpu", 1);
     leader.submit(0, 1, needing(gpu.clone()));
     let ten_seconds = |leader: &mut Leader| {
         leader.client(FromClient::Heartbeat);
@@ -65,7 +66,8 @@ fn program_waits_for_a_pool_with_its_processor_and_starts_no_other() {
     let mut leader = Leader::with_workers(1, 1);
     let platform = Platform { arch: "aarch64".into(), os: "linux".into(), glibc: None };
     let foreign = Program { id: ProgramId([8; 32]), platform, ..program() };
-    let (request, name) = (RequestId(1), "job".into());
+    let request = RequestId(1);
+    let name = "job".into();
     leader.client(FromClient::OpenJob {
         request,
         program: foreign,

@@ -24,7 +24,8 @@ fn record_of(leader: &Leader, job: u64) -> Page {
         let page = ask(from);
         all.stretches.extend(page.stretches);
         all.batches.extend(page.batches);
-        (all.waiting, all.next) = (page.waiting, page.next);
+        all.waiting = page.waiting;
+        all.next = page.next;
     }
     all
 }
@@ -111,7 +112,8 @@ fn blocked_periods_of_a_task_are_recorded() {
     let mut leader = Leader::with_workers(1, 2);
     let policy = Policy { batch_size: Some(3), ..Policy::default() };
     leader.keep(0, 3, true, &[], policy);
-    let (parent, on) = (task(0, 1), child(task(0, 1), 0));
+    let parent = task(0, 1);
+    let on = child(task(0, 1), 0);
     later(&mut leader, 10);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
     leader.tell(1, attempt(0), task(0, 0), ran_for(range(0, 1), 1000));
@@ -219,7 +221,8 @@ fn timeline_shows_attempts_lost_with_a_worker_or_inherited_from_an_old_leader() 
 
     let mut next = leader.succeed();
     let mut held: InventoryEntry = held_blocked(attempt(1), task(0, 0), &[task(9, 0)]);
-    (held.age_us, held.blocked[0].waited_us) = (900_000, 400_000);
+    held.age_us = 900_000;
+    held.blocked[0].waited_us = 400_000;
     next.register(2, Resources::cpus(1), vec![held]);
     let page = record(&next);
     let [adopted] = &page.stretches[..] else { panic!("{:?}", page.stretches) };

@@ -15,7 +15,8 @@ use crate::support::*;
 fn command() -> impl Strategy<Value = Command> {
     let place = (0u32..3, 0u32..6, 1u32..4, any::<u8>());
     (0u8..14, place).prop_map(|(kind, (sequence, first, tasks, detail))| {
-        let (id, worker) = (batch(sequence), WorkerId(u64::from(detail % 2)));
+        let id = batch(sequence);
+        let worker = WorkerId(u64::from(detail % 2));
         let tried = AttemptId { term: Term(1), number: u64::from(detail % 4) };
         let range = TaskRange::new(first, first + tasks);
         let policy = Policy {
@@ -94,7 +95,8 @@ fn command() -> impl Strategy<Value = Command> {
                     panic!()
                 };
                 let range = TaskRange::new(first, first + 1);
-                let (attempt, batch) = (tried, of);
+                let attempt = tried;
+                let batch = of;
                 Command::Finish {
                     batch,
                     attempt,

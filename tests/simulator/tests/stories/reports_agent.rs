@@ -49,11 +49,13 @@ fn reports(task_ms: u64, keeps_outcomes: bool) -> Vec<Vec<(u32, u32)>> {
     machine.ready(executor);
     let mut steps = Vec::new();
     for index in 0..6 {
-        let (attempt, range) = (attempt(0), range(index, index + 1));
+        let attempt = attempt(0);
+        let range = range(index, index + 1);
         let call = Observation::Call { task: TaskId { batch: batch(0), index }, text: "f".into() };
         let began = AgentEvent::Executor(executor, ExecutorEvent::Observed(attempt, call));
         assert_eq!(machine.step(began).sent.len(), usize::from(index == 0), "descriptions wait");
-        let (segment, dependencies) = (outcomes(range, &[3]), Vec::new());
+        let segment = outcomes(range, &[3]);
+        let dependencies = Vec::new();
         let ended = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, dependencies };
         steps.push(reported(machine.step(AgentEvent::Executor(executor, ended))));
         if index == 1 {

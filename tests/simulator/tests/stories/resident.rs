@@ -101,7 +101,8 @@ fn memo_is_computed_again_after_its_value_is_lost() {
 #[test]
 fn lost_parent_waits_until_the_value_of_its_call_is_stored_or_lost() {
     for is_stored in [false, true] {
-        let (mut leader, parent) = (cluster(3), task(0, 0));
+        let mut leader = cluster(3);
+        let parent = task(0, 0);
         leader.kept(0, 1, &[]);
         let (worker, run) = full_runs(&leader.call(1, vec![call(parent, attempt(0), 0)])).remove(0);
         let id = ValueId { task: TaskId { batch: run.batch, index: 0 }, attempt: run.attempt };

@@ -118,7 +118,9 @@ fn late_report_of_an_earlier_repetition_does_not_cancel_a_running_recurrent_task
     leader.tell(1, attempt(0), task(0, 0), again());
     let [(runs_on, next, _)] = runs(&leader.live(&[1, 2], 110))[..] else { panic!() };
     // The other worker has not heard that the first round is counted, and comes first.
-    let (mut leader, other, one) = (leader.succeed(), 3 - runs_on, [range(0, 1)]);
+    let mut leader = leader.succeed();
+    let other = 3 - runs_on;
+    let one = [range(0, 1)];
     let mut actions =
         leader.register(other, Resources::cpus(1), vec![held(attempt(0), batch(0), &[], &one)]);
     let running = vec![held(next, batch(0), &one, &[])];

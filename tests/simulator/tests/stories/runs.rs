@@ -54,7 +54,8 @@ fn worker_is_assigned_enough_tasks_at_once_to_keep_all_its_threads_busy() {
 #[test]
 fn submission_of_one_task_takes_one_message_and_one_raft_proposal() {
     let mut leader = Leader::with_workers(1, 1);
-    let (id, spec) = (batch(0), spec(Policy::default()).into());
+    let id = batch(0);
+    let spec = spec(Policy::default()).into();
     leader.slow = true;
     let open = leader.client(FromClient::OpenBatch {
         batch: id,
@@ -157,7 +158,8 @@ fn tasks_with_large_arguments_are_sent_to_a_worker_in_several_messages() {
         let mut builder = SegmentBuilder::new(0);
         let large = vec![0; 1 << 20];
         (0..3).for_each(|_| builder.push(0, [large.as_slice()].into_iter()));
-        let (batch, segment) = (batch(0), builder.finish().into());
+        let batch = batch(0);
+        let segment = builder.finish().into();
         leader.client(FromClient::Append {
             batch,
             first,
@@ -186,7 +188,8 @@ fn message_size_limit_overrides_a_fixed_batch_size() {
         let mut builder = SegmentBuilder::new(0);
         let large = vec![0; 100 << 10];
         (0..10).for_each(|_| builder.push(0, [large.as_slice()].into_iter()));
-        let (batch, segment) = (batch(0), builder.finish().into());
+        let batch = batch(0);
+        let segment = builder.finish().into();
         given.extend(leader.client(FromClient::Append {
             batch,
             first,
@@ -219,7 +222,8 @@ fn fits(leader: &Leader, number: u64, mut orders: Vec<Order>) {
         }
     }
     let mut message = ToWorker::Orders { term: leader.dispatcher.term(), number, orders };
-    let (mut bulk, mut head) = (0, Vec::new());
+    let mut bulk = 0;
+    let mut head = Vec::new();
     message.each_bulk(&mut |one| bulk += one.bytes.len());
     allhands_common::codec::encode(&message, &mut head).unwrap();
     Header::new(ToWorker::KIND, head.len(), bulk).unwrap();
@@ -229,7 +233,8 @@ fn fits(leader: &Leader, number: u64, mut orders: Vec<Order>) {
 fn batches_with_large_shared_data_fit_the_message_limit() {
     const BATCHES: u32 = 60;
     let mut leader = Leader::with_workers(0, 0);
-    let (kib, mib) = (|n: usize| vec![0; n << 10], 1 << 20);
+    let kib = |n: usize| vec![0; n << 10];
+    let mib = 1 << 20;
     for sequence in 0..BATCHES {
         // 40 KiB of head each, and of every third a context of almost all that an entry holds.
         let env = vec![("KEY".into(), "v".repeat(40 << 10))];

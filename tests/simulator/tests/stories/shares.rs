@@ -15,7 +15,9 @@ fn singly() -> Policy {
 }
 
 fn bob_submits(leader: &mut Leader, job: JobId) -> Vec<Action> {
-    let (session, low_water_mark, name) = (SessionId([99; 16]), RequestId(0), "short".into());
+    let session = SessionId([99; 16]);
+    let low_water_mark = RequestId(0);
+    let name = "short".into();
     let messages = [
         FromClient::Attach { session, low_water_mark, batches: Vec::new() },
         FromClient::OpenJob {

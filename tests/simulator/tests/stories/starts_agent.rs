@@ -58,7 +58,8 @@ impl Machine {
     }
 
     pub(crate) fn step(&mut self, event: AgentEvent) -> Did {
-        let (mut out, mut did) = (Vec::new(), Did::default());
+        let mut out = Vec::new();
+        let mut did = Did::default();
         self.agent.handle(self.now, [event], &mut out);
         self.agent.check().unwrap();
         for action in out {
@@ -119,8 +120,10 @@ impl Machine {
     }
 
     fn finish(&mut self, executor: ExecutorId, number: u64) -> Did {
-        let (attempt, range) = (attempt(number), range(number as u32, number as u32 + 1));
-        let (segment, dependencies) = (values(range), Vec::new());
+        let attempt = attempt(number);
+        let range = range(number as u32, number as u32 + 1);
+        let segment = values(range);
+        let dependencies = Vec::new();
         let outcomes =
             ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, dependencies };
         self.step(AgentEvent::Executor(executor, outcomes));

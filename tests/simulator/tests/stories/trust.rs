@@ -16,7 +16,8 @@ struct Log(State);
 
 impl Log {
     fn commit(&mut self, command: Command) -> Vec<Effect> {
-        let (index, mut effects) = (LogIndex(self.0.applied.0 + 1), Vec::new());
+        let index = LogIndex(self.0.applied.0 + 1);
+        let mut effects = Vec::new();
         self.0.apply(index, Entry { at: ClusterTime(0), commands: vec![command] }, &mut effects);
         self.0.check().unwrap();
         assert_eq!(State::from_snapshot(&self.0.to_snapshot()).unwrap(), self.0);
@@ -33,7 +34,8 @@ impl Log {
     }
 
     fn add(&mut self, role: Role, uses: u32, at: u64) {
-        let (name, expires_at) = (None, UnixSeconds(at + 100));
+        let name = None;
+        let expires_at = UnixSeconds(at + 100);
         let token = Token { role, name, uses, expires_at, validity_days: 1 };
         self.change(TrustChange::AddToken { id: ID, token, at: UnixSeconds(at) }).unwrap();
     }
@@ -72,7 +74,8 @@ fn invalid_token_error_gives_the_reason() {
     assert_eq!(log.issue("a", "1", Role::Worker, NOW.0), Err(TrustError::UnknownToken));
     assert_eq!(log.change(TrustChange::RemoveToken { id: ID }), Err(TrustError::UnknownToken));
     log.add(Role::Worker, 1, NOW.0);
-    let (theirs, ours) = (Role::Worker, Role::Client);
+    let theirs = Role::Worker;
+    let ours = Role::Client;
     assert_eq!(log.issue("a", "1", ours, NOW.0), Err(TrustError::WrongRole { theirs, ours }));
     assert_eq!(log.issue("a", "1", Role::Worker, NOW.0 + 100), Err(TrustError::Expired));
     log.change(TrustChange::RemoveToken { id: ID }).unwrap();

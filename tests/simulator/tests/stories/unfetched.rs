@@ -110,13 +110,16 @@ fn batch_pauses_until_its_client_reads_results() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 300, policy));
-    let (mut made, mut sent, large) = (0, 0, vec![0; 1 << 20]);
+    let mut made = 0;
+    let mut sent = 0;
+    let large = vec![0; 1 << 20];
     while let Some((worker, attempt, range)) = given.pop() {
         let segment = value_of(range, &large).into();
         let how = RangeEnd::Ran { segment, run_us: 1_000_000, dependencies: Vec::new() };
         let actions = leader.end(worker, attempt, 0, range, how);
         given.extend(runs(&actions));
-        (made, sent) = (made + 1, sent + delivered(&actions).len() as u32);
+        made = made + 1;
+        sent = sent + delivered(&actions).len() as u32;
     }
     // The ranges that were out at the limit go on.
     let limit = UNREAD_BYTES_MAX >> 20;

@@ -42,7 +42,8 @@ fn program_for_another_platform_fails_soon() {
     let mut leader = Leader::with_workers(1, 1);
     let platform = Platform { arch: "aarch64".into(), os: "linux".into(), glibc: None };
     let foreign = Program { id: ProgramId([8; 32]), platform, ..program() };
-    let (request, name) = (RequestId(1), "job".into());
+    let request = RequestId(1);
+    let name = "job".into();
     leader.client(FromClient::OpenJob {
         request,
         program: foreign,

@@ -68,9 +68,11 @@ fn stack_traces_are_taken_only_of_the_requested_job() {
 
 #[test]
 fn timeout_error_with_a_stack_trace_stays_readable_by_older_releases() {
-    let (mut host, cause) = (host(), Cause::TimedOut { limit_ms: 7 });
+    let mut host = host();
+    let cause = Cause::TimedOut { limit_ms: 7 };
     host.step(stack());
-    let (running, culprit) = (vec![(attempt(0), 0)], Some((attempt(0), 0)));
+    let running = vec![(attempt(0), 0)];
+    let culprit = Some((attempt(0), 0));
     host.step(AgentEvent::Executor(
         EXECUTOR,
         ExecutorEvent::Died { running, culprit, cause: cause.clone() },

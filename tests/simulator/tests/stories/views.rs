@@ -44,7 +44,8 @@ fn open(session: SessionId, job: u64, sequence: u32, tasks: u32) -> Command {
 /// A session with a job.
 fn job(number: u64) -> (SessionId, [Command; 2]) {
     let session = SessionId((number + 100).to_le_bytes().repeat(2).try_into().unwrap());
-    let (request, name) = (RequestId(0), long());
+    let request = RequestId(0);
+    let name = long();
     let open = Command::OpenJob {
         session,
         request,

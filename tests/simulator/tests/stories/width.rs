@@ -11,7 +11,8 @@ fn first_ranges(slots: u32, policy: Policy) -> usize {
 
 #[test]
 fn slots_of_a_large_cluster_share_ranges_unless_the_caller_sizes_them() {
-    let (narrow, wide) = (first_ranges(16, Policy::default()), first_ranges(64, Policy::default()));
+    let narrow = first_ranges(16, Policy::default());
+    let wide = first_ranges(64, Policy::default());
     assert!(wide <= narrow * 5 / 4, "{wide} and {narrow}");
     assert!(first_ranges(64, Policy { batch_size: Some(1), ..Policy::default() }) >= 32 * 64);
 }

@@ -50,7 +50,8 @@ pub(crate) fn run(
         if happening.iter().all(|(fault, _)| fault.is_of_one()) {
             longest = longest.max(report.pause_ms);
         }
-        let (after, pause) = (ended.elapsed().as_secs_f64(), report.pause_ms);
+        let after = ended.elapsed().as_secs_f64();
+        let pause = report.pause_ms;
         say(format!("all is well after {after:.1} s; the longest pause {pause} ms; {report}"));
     }
     let report = program.end(&mut cluster)?;

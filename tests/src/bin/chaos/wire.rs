@@ -50,7 +50,8 @@ impl Wire {
         let wire = Arc::new(Self { devices, weather: Mutex::default(), began: Instant::now() });
         let (delay, delayed) = mpsc::channel();
         for host in 0..hosts {
-            let (wire, delay) = (Arc::clone(&wire), delay.clone());
+            let wire = Arc::clone(&wire);
+            let delay = delay.clone();
             std::thread::spawn(move || wire.carry_from(host, &delay));
         }
         let late = Arc::clone(&wire);

@@ -10,7 +10,8 @@ use super::*;
 fn with_parent(workers: u64, detached_retention_ms: Option<u64>) -> (Leader, TaskId) {
     let mut leader = Leader::new();
     leader.attach(&[]);
-    let (request, name) = (RequestId(1), "job".into());
+    let request = RequestId(1);
+    let name = "job".into();
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     register(&mut leader, 1, &[]);
     assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);

@@ -20,8 +20,9 @@ const REFERENCE: BlobRef = BlobRef { id: BLOB, bytes: BYTES };
 /// A leader with ann, who has opened a job that goes on without her, and workers that hold nothing.
 fn opened(workers: u64) -> Leader {
     let mut leader = with_workers(workers);
-    let (request, name, detached_retention_ms) =
-        (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    let request = RequestId(1);
+    let name = "nightly".into();
+    let detached_retention_ms = Some(RETENTION_MS);
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     leader
 }

@@ -13,7 +13,8 @@ fn of_run(name: &str) -> Policy {
 /// Ann's run `sweep` has three calls, and the first runs.
 fn begun() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
-    let (request, name) = (RequestId(1), "sweep.py".into());
+    let request = RequestId(1);
+    let name = "sweep.py".into();
     leader.client(FromClient::OpenJob {
         request,
         program: program(),
@@ -27,8 +28,9 @@ fn begun() -> Leader {
 
 /// Another program of `owner` begins a run.
 fn begin_another(leader: &mut Leader, number: u8, owner: &str, run: &str) {
-    let (session, low_water_mark, name) =
-        (SessionId([number; 16]), RequestId(0), "sweep.py".into());
+    let session = SessionId([number; 16]);
+    let low_water_mark = RequestId(0);
+    let name = "sweep.py".into();
     let messages = [
         FromClient::Attach { session, low_water_mark, batches: Vec::new() },
         FromClient::OpenJob {

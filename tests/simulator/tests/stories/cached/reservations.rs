@@ -23,7 +23,8 @@ impl Callers {
     /// The step's task, and what follows when the cache has missed.
     fn step(&mut self, caller: u32, step: CacheStep) -> (TaskId, Vec<Action>) {
         self.steps += 1;
-        let (parent, attempt) = (task(caller, 0), self.attempts[caller as usize]);
+        let parent = task(caller, 0);
+        let attempt = self.attempts[caller as usize];
         let spec = spec_with(cached(), |it| it.cache_step = Some(step)).into();
         self.leader.call(1, vec![ChildCall { spec, ..call(parent, attempt, self.steps) }]);
         let step = child(parent, self.steps);
@@ -31,7 +32,8 @@ impl Callers {
     }
 
     fn miss(&mut self, step: TaskId) -> Vec<Action> {
-        let (keys, hits) = (vec![key(7)], RangeSet::new());
+        let keys = vec![key(7)];
+        let hits = RangeSet::new();
         self.leader.step(Event::CacheResponse { batch: step.batch, range: range(0, 1), keys, hits })
     }
 

@@ -9,7 +9,8 @@ use super::*;
 fn range_waits_for_its_other_arguments_if_the_client_has_dropped_some() {
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
-    let (ended, open) = (range(0, 2), range(2, 4));
+    let ended = range(0, 2);
+    let open = range(2, 4);
     let stubs = [ended, open].map(|tasks| Stub::segment(Origin::ARGUMENTS, tasks, 10_000));
     let Order::Run(mut both) = run(0, 0, range(0, 4)) else { unreachable!() };
     both.segments = stubs.clone().map(Bulk::from).into();

@@ -17,7 +17,9 @@ fn worker_resends_job_cancellations_but_not_group_cancellations_to_a_new_leader(
     let mut worker = working(Policy::default());
     let late = Some("late".to_owned());
     let ends = |group: &Option<String>| {
-        let (attempt, group, reason) = (attempt(0), group.clone(), "enough".into());
+        let attempt = attempt(0);
+        let group = group.clone();
+        let reason = "enough".into();
         ExecutorEvent::CancelsJob { attempt, group, reason }
     };
     let again = |worker: &mut TestWorker, term| {
@@ -43,12 +45,14 @@ fn cancellations_made_while_a_worker_is_disconnected_reach_the_next_leader() {
     worker.step(Instant(0), AgentEvent::Disconnected);
     let all = 0..200;
     for index in all.clone() {
-        let (batch, tasks) = (batch(7), range(index, index + 1));
+        let batch = batch(7);
+        let tasks = range(index, index + 1);
         hear(&mut worker, ExecutorEvent::Cancels { batch, tasks });
     }
     let mut again = |term, at| {
         worker.sent.clear();
-        let (term, at) = (Term(term), Instant(0) + Duration::from_secs(at));
+        let term = Term(term);
+        let at = Instant(0) + Duration::from_secs(at);
         worker.step(at, AgentEvent::Connected { term });
         worker.step(at, AgentEvent::Leader(ToWorker::Registered { term }));
         let sent = worker.sent.iter();
@@ -68,7 +72,8 @@ fn cancellation_of_a_child_call_is_sent_only_after_the_call_is_committed() {
     let parent = task(0, 0);
     let task = child(parent, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
-    let (batch, tasks) = (task.batch, range(0, 1));
+    let batch = task.batch;
+    let tasks = range(0, 1);
     hear(&mut worker, ExecutorEvent::Cancels { batch, tasks });
     let cancel = FromWorker::Cancel { owner: "ann".into(), batch, tasks };
     assert!(!worker.sent.contains(&cancel), "the leader would not know what is meant");
@@ -80,7 +85,9 @@ fn cancellation_of_a_child_call_is_sent_only_after_the_call_is_committed() {
 #[test]
 fn cancellation_of_a_task_group_is_sent_after_the_child_calls_that_preceded_it() {
     let mut worker = working(Policy::default());
-    let (attempt, group, reason) = (attempt(0), Some("late".into()), String::new());
+    let attempt = attempt(0);
+    let group = Some("late".into());
+    let reason = String::new();
     let events = [
         ExecutorEvent::Called(call(task(0, 0), attempt, 0)),
         ExecutorEvent::CancelsJob { attempt, group, reason },
@@ -101,7 +108,8 @@ fn reconnected_worker_sends_pending_calls_and_group_cancellations_in_order() {
     let call = |number| ExecutorEvent::Called(call(task(0, 0), attempt(0), number));
     hear(&mut worker, call(0));
     worker.step(Instant(0), AgentEvent::Disconnected);
-    let (group, reason) = (Some("late".into()), String::new());
+    let group = Some("late".into());
+    let reason = String::new();
     hear(&mut worker, call(1));
     hear(&mut worker, ExecutorEvent::CancelsJob { attempt: attempt(0), group, reason });
     hear(&mut worker, call(2));

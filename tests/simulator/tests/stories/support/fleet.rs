@@ -141,13 +141,15 @@ impl Fleet {
     }
 
     fn work(&mut self, worker: u64) {
-        let (now, machine) = (self.ms, self.machines.get_mut(&worker).unwrap());
+        let now = self.ms;
+        let machine = self.machines.get_mut(&worker).unwrap();
         let has_ended = |(_, since, how): &mut (Call, u64, Try)| match *how {
             Try::Takes(ms) | Try::Fails(ms) => *since + ms <= now,
             Try::Crashes => true,
         };
         let ends = machine.running.extract_if(.., has_ended).map(|(call, since, how)| {
-            let (one, run_us) = (range(call.index, call.index + 1), (now - since) * 1000);
+            let one = range(call.index, call.index + 1);
+            let run_us = (now - since) * 1000;
             let ran = |panicked: &[u32]| RangeEnd::Ran {
                 segment: outcomes(one, panicked).into(),
                 run_us,

@@ -47,7 +47,8 @@ impl Leader {
 
     pub(crate) fn configured(config: Config, state: State, now: Instant) -> Self {
         let dispatcher = Dispatcher::resume(config, now, &state);
-        let (segments, proposed) = (BTreeMap::new(), Vec::new());
+        let segments = BTreeMap::new();
+        let proposed = Vec::new();
         Self { state, dispatcher, now, segments, proposed, slow: false }
     }
 
@@ -70,7 +71,8 @@ impl Leader {
 
     /// Takes an event; what has to be done besides proposing.
     pub(crate) fn step(&mut self, event: Event) -> Vec<Action> {
-        let (mut out, mut done) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut done = Vec::new();
         self.dispatcher.handle(self.now, &self.state, [event], &mut out);
         self.sort(out, &mut done);
         if !self.slow {
@@ -136,7 +138,8 @@ impl Leader {
 
     /// Time passes in which these workers show that they are alive, and say nothing else.
     pub(crate) fn live(&mut self, workers: &[u64], ms: u64) -> Vec<Action> {
-        let (mut done, until) = (Vec::new(), self.now + Duration::from_millis(ms));
+        let mut done = Vec::new();
+        let until = self.now + Duration::from_millis(ms);
         while self.now < until {
             for worker in workers {
                 done.extend(self.heartbeat(*worker, self.now.0, 0, Vec::new()));
@@ -153,7 +156,8 @@ impl Leader {
 
     /// The client comes, with what it has received of its batches.
     pub(crate) fn attach(&mut self, batches: &[(BatchId, u32)]) -> Vec<Action> {
-        let (low_water_mark, batches) = (RequestId(0), batches.into());
+        let low_water_mark = RequestId(0);
+        let batches = batches.into();
         self.client(FromClient::Attach { session: SESSION, low_water_mark, batches })
     }
 
@@ -219,7 +223,9 @@ impl Leader {
         call: u32,
         policy: Policy,
     ) -> Vec<Action> {
-        let (batch, spec, empty) = (batch(sequence), spec(policy).into(), Bytes::new);
+        let batch = batch(sequence);
+        let spec = spec(policy).into();
+        let empty = Bytes::new;
         self.client(FromClient::OpenBatch {
             batch,
             sequence,
@@ -236,7 +242,9 @@ impl Leader {
     }
 
     pub(crate) fn append(&mut self, sequence: u32, range: TaskRange) -> Vec<Action> {
-        let (first, tasks, segment) = (range.start, range.len(), arguments(range).into());
+        let first = range.start;
+        let tasks = range.len();
+        let segment = arguments(range).into();
         self.client(FromClient::Append {
             batch: batch(sequence),
             first,

@@ -74,7 +74,8 @@ impl TestWorker {
     /// Runs the oldest load, if there is one.
     pub(crate) fn run_one(&mut self, now: Instant) -> bool {
         let Some((executor, load)) = self.loads.pop_front() else { return false };
-        let (attempt, range) = (load.attempt, load.range);
+        let attempt = load.attempt;
+        let range = load.range;
         let run_us = u64::from(range.len()) * 10;
         let done = ExecutorEvent::Outcomes {
             attempt,
@@ -110,7 +111,8 @@ impl TestWorker {
 
     /// Delivers the messages in `actions` to this worker, and its responses to the leader, until none are left. Returns the actions for other recipients.
     pub(crate) fn settle(&mut self, leader: &mut Leader, actions: Vec<Action>) -> Vec<Action> {
-        let (mut queue, mut others) = (VecDeque::from(actions), Vec::new());
+        let mut queue = VecDeque::from(actions);
+        let mut others = Vec::new();
         loop {
             for message in std::mem::take(&mut self.sent) {
                 queue.extend(leader.worker(1, message));
