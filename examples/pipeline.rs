@@ -26,13 +26,17 @@ fn read(book: u64, page: u64) -> Result<String, String> {
 #[allhands::task]
 fn count(text: &str) -> Letters {
     let mut letters = Letters::new();
-    text.chars().for_each(|letter| *letters.entry(letter).or_default() += 1);
+    for letter in text.chars() {
+        *letters.entry(letter).or_default() += 1;
+    }
     letters
 }
 
 #[allhands::task]
 fn add(mut left: Letters, right: Letters) -> Letters {
-    right.into_iter().for_each(|(letter, n)| *left.entry(letter).or_default() += n);
+    for (letter, n) in right {
+        *left.entry(letter).or_default() += n;
+    }
     left
 }
 

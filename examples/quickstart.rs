@@ -38,7 +38,9 @@ fn main() -> allhands::Result<()> {
     let first: Vec<&BigUint> = results[..5].iter().map(|(value, _)| value).collect();
     println!("{first:?}");
     let mut tasks: BTreeMap<u32, usize> = BTreeMap::new();
-    results.iter().for_each(|(_, executor)| *tasks.entry(*executor).or_default() += 1);
+    for (_, executor) in results.iter() {
+        *tasks.entry(*executor).or_default() += 1;
+    }
     println!("{} factorials in {elapsed:.2?}", results.len());
     for (executor, count) in tasks {
         println!("executor {executor} ran {count} tasks");

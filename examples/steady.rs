@@ -132,17 +132,17 @@ fn main() -> anyhow::Result<()> {
         let begin = move |n: &u64| _ = begin.send((0, *n as usize, Event::Begun));
         let calls = (0..).take_while(goes_on).inspect(begin).map(|n| delayed(next)(text(n, 10)));
         let parallel = Parallel::new().on_error(Collect);
-        parallel.run_unordered(calls).for_each(|(index, result)| {
+        for (index, result) in parallel.run_unordered(calls) {
             _ = end.send((0, index, ended(result, text(index as u64 + 1, 100))));
-        });
+        }
     });
     std::thread::spawn(move || {
-        (0..).take_while(is_on).for_each(|n| {
+        for n in (0..).take_while(is_on) {
             let expected = NUMBERS * n + NUMBERS * (NUMBERS - 1) / 2;
             _ = tell.send((1, n as usize, Event::Begun));
             let is_right = readers_agree(|| Ok(sum(n)? == expected));
             _ = tell.send((1, n as usize, ended(is_right, true)));
-        });
+        }
     });
 
     let mut all = [Tally::default(), Tally::default()];

@@ -116,7 +116,9 @@ impl Metrics {
     fn add_status(&mut self, status: &Status) {
         let mut states =
             BTreeMap::from([("absent", 0), ("draining", 0), ("lost", 0), ("ready", 0)]);
-        status.workers.iter().for_each(|worker| *states.entry(worker.state()).or_default() += 1);
+        for worker in status.workers.iter() {
+            *states.entry(worker.state()).or_default() += 1;
+        }
         let states =
             states.into_iter().map(|(state, count)| (vec![("state", state.into())], count));
         self.gauge("workers", "Workers", states);

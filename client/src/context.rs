@@ -159,7 +159,9 @@ impl Context {
     /// task gets half a minute if other tasks have started in the same process. A task that has not
     /// called this is killed after 50 ms.
     pub fn cancelled(&self) -> Cancelled {
-        self.token.iter().for_each(Token::listen);
+        for token in self.token.iter() {
+            token.listen();
+        }
         Cancelled { token: self.token.clone() }
     }
 }

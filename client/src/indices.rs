@@ -74,7 +74,9 @@ mod tests {
     #[test]
     fn task_index_within_a_batch_maps_back_to_its_position_in_the_input() {
         let mut indices = Indices::default();
-        [0, 1, 2, 7, 8, 20].into_iter().for_each(|index| indices.push(index));
+        for index in [0, 1, 2, 7, 8, 20] {
+            indices.push(index);
+        }
         assert_eq!((indices.index(2), indices.index(3), indices.index(5)), (2, 7, 20));
         let rows = indices.rows(1..5);
         let flat: Vec<_> = rows.iter().flat_map(|run| run.rows()).collect();

@@ -350,7 +350,9 @@ pub fn plan() -> Option<Plan> {
 /// Removes the callbacks of the default cluster, and waits until the output received so far is printed. The session stays open.
 pub fn stop_listening() {
     let cluster = cluster::default_cluster().clone();
-    cluster.iter().for_each(|cluster| cluster.session().listeners.end());
+    for cluster in cluster.iter() {
+        cluster.session().listeners.end();
+    }
 }
 
 /// Makes `cluster` the default cluster.

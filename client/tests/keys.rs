@@ -316,7 +316,9 @@ fn key_there(x: u64) -> [u8; 32] {
     let words = words.into_iter().map(|(word, n)| (word.to_owned(), n));
     let words = words.collect::<HashMap<_, _>>();
     let mut there = key(&square::delayed(x)).0;
-    there.iter_mut().zip(key(&lengths::delayed(words)).0).for_each(|(a, b)| *a ^= b);
+    for (a, b) in there.iter_mut().zip(key(&lengths::delayed(words)).0) {
+        *a ^= b;
+    }
     there
 }
 

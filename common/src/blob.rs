@@ -78,9 +78,9 @@ impl Manifest {
     pub fn id(&self) -> BlobId {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 blob");
         hasher.update(&self.bytes.to_le_bytes());
-        self.chunks.iter().for_each(|chunk| {
+        for chunk in self.chunks.iter() {
             hasher.update(&chunk.0);
-        });
+        }
         BlobId(hasher.finalize().into())
     }
 
@@ -122,12 +122,12 @@ impl FileRef {
     /// A pseudo blob id for the file, for places that accept only blobs. It never equals a real blob's id.
     pub fn pseudo_blob(&self) -> BlobRef {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 file in place");
-        [self.device, self.inode, self.bytes].iter().for_each(|number| {
+        for number in [self.device, self.inode, self.bytes].iter() {
             hasher.update(&number.to_le_bytes());
-        });
-        [self.modified_ns, self.changed_ns].iter().for_each(|time| {
+        }
+        for time in [self.modified_ns, self.changed_ns].iter() {
             hasher.update(&time.to_le_bytes());
-        });
+        }
         BlobRef { id: BlobId(hasher.finalize().into()), bytes: self.bytes }
     }
 }

@@ -68,7 +68,9 @@ pub fn gather<T: HasBulk>(message: &mut T) -> Bytes {
         return parts.pop().unwrap_or_default();
     }
     let mut whole = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
-    parts.iter().for_each(|part| whole.extend_from_slice(part));
+    for part in parts.iter() {
+        whole.extend_from_slice(part);
+    }
     whole.freeze()
 }
 

@@ -175,7 +175,9 @@ impl StandIn {
                 bytes.extend_from_slice(&module.to_le_bytes());
                 bytes.extend_from_slice(&offset.to_le_bytes());
                 bytes.push(filling.is_passthrough.into());
-                filling.tasks.iter().for_each(|task| bytes.extend_from_slice(&task.to_bytes()));
+                for task in filling.tasks.iter() {
+                    bytes.extend_from_slice(&task.to_bytes());
+                }
                 bytes
             }
         }

@@ -184,7 +184,9 @@ impl RangeSet {
 impl FromIterator<TaskRange> for RangeSet {
     fn from_iter<I: IntoIterator<Item = TaskRange>>(ranges: I) -> Self {
         let mut set = Self::new();
-        ranges.into_iter().for_each(|range| set.insert(range));
+        for range in ranges {
+            set.insert(range);
+        }
         set
     }
 }

@@ -177,8 +177,12 @@ impl SegmentBuilder {
             let arity = strings.len() as u8;
             write_run_header(&mut bytes, tag, arity, Layout::Repeated, tasks, payload);
             let lengths = strings.iter().map(|string| saturating_u32(string.len()).to_le_bytes());
-            lengths.for_each(|length| bytes.extend_from_slice(&length));
-            strings.iter().for_each(|string| bytes.extend_from_slice(string));
+            for length in lengths {
+                bytes.extend_from_slice(&length);
+            }
+            for string in strings.iter() {
+                bytes.extend_from_slice(string);
+            }
         }
         bytes.into()
     }
@@ -246,7 +250,9 @@ impl Run {
         }
         let layout = if self.lengths.is_some() { Layout::Fixed } else { Layout::Ends };
         write_run_header(out, self.tag, self.arity, layout, self.tasks, self.payload.len());
-        self.column().iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+        for number in self.column().iter() {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
         out.append(&mut self.payload);
         self.ends.clear();
         self.tasks = 0;

@@ -196,7 +196,9 @@ mod tests {
     fn directories() -> (tempfile::TempDir, [PathBuf; 3]) {
         let root = tempfile::tempdir().unwrap();
         let all = ["first", "second", "identity"].map(|name| root.path().join(name));
-        all.iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        for dir in all.iter() {
+            fs::create_dir(dir).unwrap();
+        }
         (root, all)
     }
 

@@ -205,7 +205,9 @@ impl QuicPeers {
     pub(crate) async fn follow_members(&self, mut members: watch::Receiver<Members>) {
         loop {
             let current = members.borrow_and_update().clone();
-            current.all.iter().for_each(|one| self.learn_address(one.coordinator.0, &one.address));
+            for one in current.all.iter() {
+                self.learn_address(one.coordinator.0, &one.address);
+            }
             if members.changed().await.is_err() {
                 return;
             }

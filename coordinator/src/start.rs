@@ -344,7 +344,9 @@ impl Coordinator {
         self.endpoint.close("the coordinator is shutting down").await;
         self.admission_task.into_inner().abort();
         self.node.stop().await;
-        self.tasks.iter().for_each(JoinHandle::abort);
+        for task in self.tasks.iter() {
+            task.abort();
+        }
         // This flushes the history, which responds only after it has handled all earlier requests.
         _ = timeout(HAND_OVER_TIMEOUT, self.observer.history.list()).await;
         // A failure loses nothing, because the log has the segments too. Syncing saves work at the next start.

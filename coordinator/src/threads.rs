@@ -52,7 +52,9 @@ impl Threads {
 impl Drop for SecondThread {
     fn drop(&mut self) {
         // A plain drop would block, which a task must not.
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        for runtime in self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

@@ -292,7 +292,9 @@ impl Run {
 
     fn fail(&self, py: Python<'_>) -> PyResult<()> {
         self.without_gil(py, |state| {
-            state.run.take().into_iter().for_each(UntypedRun::fail);
+            for run in state.run.take() {
+                run.fail();
+            }
             Ok(())
         })
     }

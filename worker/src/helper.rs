@@ -69,10 +69,10 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
     let mut command = Command::new(&program);
     let ours = std::env::var_os(libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
     if let Some(mut directories) = ours {
-        std::env::var_os("LD_LIBRARY_PATH").into_iter().for_each(|theirs| {
+        for theirs in std::env::var_os("LD_LIBRARY_PATH") {
             directories.push(":");
             directories.push(theirs);
-        });
+        }
         command.env("LD_LIBRARY_PATH", directories);
     }
     let error = command.arg0(name).env_remove(VIEW).exec();

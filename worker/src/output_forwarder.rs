@@ -156,14 +156,18 @@ impl Links {
             .borrow_mut()
             .get_mut(by)
             .and_then(|program| program.waiting.remove(&stream));
-        waiting.into_iter().for_each(|tell| _ = tell.send(()));
+        for tell in waiting {
+            _ = tell.send(());
+        }
     }
 
     /// Notes that the program of `job` is not connected to the leader.
     pub(crate) fn mark_disconnected(&self, job: JobId) {
         let mut programs = self.programs.borrow_mut();
         let theirs = programs.iter_mut().filter(|(client, _)| client.job == job);
-        theirs.for_each(|(_, program)| program.disconnected_at = Some(Instant::now()));
+        for (_, program) in theirs {
+            program.disconnected_at = Some(Instant::now());
+        }
         self.changed.notify_waiters();
     }
 

@@ -179,7 +179,9 @@ impl Pool {
 
     /// Sends the queued messages to all executors.
     pub fn flush(&self) {
-        self.handles.values().for_each(|handle| handle.outbox.flush());
+        for handle in self.handles.values() {
+            handle.outbox.flush();
+        }
     }
 
     /// Takes back unstarted tasks from the end of a load. Returns `TakenBack` with their range, which may be empty.
@@ -196,7 +198,9 @@ impl Pool {
 
     /// Forgets `batch`, of which no more loads will follow.
     pub fn forget(&mut self, batch: BatchId) {
-        self.handles.values().for_each(|handle| handle.forget(batch));
+        for handle in self.handles.values() {
+            handle.forget(batch);
+        }
         self.config.blobs.forget(batch);
     }
 
@@ -204,7 +208,9 @@ impl Pool {
     pub fn batches(&self) -> Vec<BatchId> {
         let results = self.config.blobs.batches();
         let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
-        results.iter().for_each(|batch| _ = known.remove(batch));
+        for batch in results.iter() {
+            known.remove(batch);
+        }
         results.into_iter().chain(known).collect()
     }
 
@@ -307,6 +313,8 @@ impl Pool {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        self.handles.values().for_each(|handle| handle.kill(handle::KillReason::Requested));
+        for handle in self.handles.values() {
+            handle.kill(handle::KillReason::Requested);
+        }
     }
 }

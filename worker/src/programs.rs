@@ -133,7 +133,9 @@ impl Programs {
 
     /// Makes the downloads repeat their open requests, which an earlier leader may have dropped.
     pub(crate) fn resend_requests(&self) {
-        self.downloads.keys().for_each(|id| self.deliver(*id, LeaderMessage::NewLeader));
+        for id in self.downloads.keys() {
+            self.deliver(*id, LeaderMessage::NewLeader);
+        }
     }
 }
 

@@ -526,7 +526,9 @@ impl Shell {
             _ => Vec::new(),
         };
         self.session.send(message);
-        lost.into_iter().for_each(|lost| self.session.send(lost));
+        for lost in lost {
+            self.session.send(lost);
+        }
     }
 
     fn handle_tree_message(&self, job: JobId, message: FromProgram) {
@@ -610,20 +612,20 @@ impl Shell {
                         self.keep_list_expires_at = Some(tokio::time::Instant::now() + grace);
                     }
                     ToWorker::Orders { orders, .. } => {
-                        orders.iter().for_each(|order| self.apply_order(order));
+                        for order in orders.iter() {
+                            self.apply_order(order);
+                        }
                     }
                     ToWorker::Jobs(jobs) => {
                         self.pool.retain_jobs(jobs);
-                        self.forwarder
-                            .links()
-                            .into_iter()
-                            .for_each(|links| links.retain_jobs(jobs));
+                        for links in self.forwarder.links() {
+                            links.retain_jobs(jobs);
+                        }
                     }
                     ToWorker::NoLink { job } => {
-                        self.forwarder
-                            .links()
-                            .into_iter()
-                            .for_each(|links| links.mark_disconnected(*job));
+                        for links in self.forwarder.links() {
+                            links.mark_disconnected(*job);
+                        }
                     }
                     // Only a leader that knows measurements sends this, once.
                     ToWorker::AllowDirect => {
@@ -690,7 +692,9 @@ impl Shell {
     fn resend_requests(&self) {
         self.programs.resend_requests();
         let wanted = self.data_plane.as_ref().map(DataPlane::messages_after_registration);
-        wanted.into_iter().flatten().for_each(|message| self.session.send(message));
+        for message in wanted.into_iter().flatten() {
+            self.session.send(message);
+        }
     }
 
     fn handle_program_step(&self, step: Step) -> Option<AgentEvent> {

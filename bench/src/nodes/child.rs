@@ -165,7 +165,9 @@ pub(crate) fn content(bytes: u64, changed: u64) -> Vec<u8> {
         word.copy_from_slice(&number[..word.len()]);
     }
     if let Some(step) = usize::try_from(changed).ok().filter(|step| *step > 0) {
-        content.chunks_mut(CHUNK_BYTES as usize).step_by(step).for_each(|chunk| chunk[0] ^= 1);
+        for chunk in content.chunks_mut(CHUNK_BYTES as usize).step_by(step) {
+            chunk[0] ^= 1;
+        }
     }
     content
 }

@@ -38,7 +38,9 @@ fn mean_of(part: &[f64]) -> f64 {
     // Four sums, so that one addition need not wait for the other.
     let mut sums = [0.0; 4];
     for four in part.chunks_exact(4) {
-        sums.iter_mut().zip(four).for_each(|(sum, one)| *sum += one);
+        for (sum, one) in sums.iter_mut().zip(four) {
+            *sum += one;
+        }
     }
     sums.iter().sum::<f64>() / part.len() as f64
 }

@@ -27,9 +27,9 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         thread::scope(|scope| {
             for _ in 0..arguments.workers {
                 scope.spawn(|| {
-                    (0..tasks / u64::from(arguments.workers)).for_each(|n| {
+                    for n in 0..tasks / u64::from(arguments.workers) {
                         nap(n);
-                    })
+                    }
                 });
             }
         });

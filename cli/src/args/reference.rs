@@ -48,7 +48,9 @@ fn describe(command: &Command, heading: &str, common: &[String], blocks: &mut Ve
     blocks
         .extend(command.get_long_about().or_else(|| command.get_about()).map(ToString::to_string));
     if command.has_subcommands() {
-        visible(command).for_each(|inner| describe(inner, "###", common, blocks));
+        for inner in visible(command) {
+            describe(inner, "###", common, blocks);
+        }
         return;
     }
     blocks.push(format!("```text\n{}\n```", command.clone().render_usage()));

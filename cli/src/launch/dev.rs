@@ -62,7 +62,9 @@ async fn serve(
     for process in supervisor.processes() {
         output::notice(process);
     }
-    dev_dir.url_lines().for_each(output::notice);
+    for n in dev_dir.url_lines() {
+        output::notice(n);
+    }
     output::notice(format_args!(
         "ready: coordinator {leader} leads. In another terminal, for programs and for `allhands status`:"
     ));

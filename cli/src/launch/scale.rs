@@ -209,7 +209,9 @@ impl Pool<'_> {
         {
             return Err(error);
         }
-        self.running.get_mut(name).into_iter().for_each(|(_, token)| *token = None);
+        for (_, token) in self.running.get_mut(name) {
+            *token = None;
+        }
         Ok(())
     }
 

@@ -340,7 +340,9 @@ fn map_concurrently<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync)
     std::thread::scope(|scope| {
         for _ in 0..LOGINS_MAX {
             scope.spawn(|| {
-                std::iter::from_fn(next).for_each(|(one, result)| *result = Some(work(one)))
+                for (one, result) in std::iter::from_fn(next) {
+                    *result = Some(work(one));
+                }
             });
         }
     });

@@ -88,7 +88,9 @@ impl Display for RunningTasksView {
         }
         let mut table =
             Table::new(["running now", "call", "worker", "age", "processor", "memory", ""]);
-        self.running_now.iter().take(ROWS_MAX).for_each(|task| table.row(task.cells()));
+        for task in self.running_now.iter().take(ROWS_MAX) {
+            table.row(task.cells());
+        }
         write!(f, "\n{table}")?;
         if self.running_now.len() > ROWS_MAX {
             writeln!(f, "more tasks are running; only the oldest are shown")?;

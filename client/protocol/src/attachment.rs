@@ -121,7 +121,9 @@ impl Client {
             out.push(Action::ProgramStored(self.attachment.program_holders.len()));
             if self.attachment.program_holders.len() == 1 {
                 let peers: Vec<Peer> = self.peers.keys().copied().collect();
-                peers.into_iter().for_each(|peer| self.offer_program(peer, out));
+                for peer in peers {
+                    self.offer_program(peer, out);
+                }
             }
         }
     }

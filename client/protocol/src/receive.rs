@@ -61,7 +61,9 @@ impl Client {
                 out.push(Action::JobSummary(summary));
             }
             ToClient::Appended(batches) => {
-                batches.into_iter().for_each(|appended| self.appended(appended, out));
+                for appended in batches {
+                    self.appended(appended, out);
+                }
             }
             ToClient::Outcomes { batch: id, sequence, range, segment, last } => {
                 let Some(batch) = self.batches.get_mut(&id) else {
@@ -119,9 +121,9 @@ impl Client {
             }
             ToClient::Refused { batch: None, request: None, reason } => {
                 let ids: Vec<BatchId> = self.batches.keys().copied().collect();
-                ids.into_iter().for_each(|id| {
+                for id in ids {
                     self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out)
-                });
+                }
             }
             ToClient::SessionExpired => self.expire(peer, out),
             ToClient::SegmentUnreadable { batch, segment, reason } => {
@@ -256,7 +258,9 @@ impl Client {
 
     pub(crate) fn end_all(&mut self, end: &BatchEnd, out: &mut Vec<Action>) {
         let ids: Vec<BatchId> = self.batches.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.end(id, end.clone(), out));
+        for id in ids {
+            self.end(id, end.clone(), out);
+        }
     }
 
     /// Handles an expired lease: ends all batches, and starts a new session with a new id.
@@ -293,7 +297,9 @@ impl Client {
         let is_it = |id: &Option<CoordinatorId>| id.is_none_or(|id| id == leader);
         let peers: Vec<Peer> =
             self.peers.iter().filter(|(_, id)| is_it(id)).map(|(peer, _)| *peer).collect();
-        peers.into_iter().for_each(|peer| self.attach(peer, out));
+        for peer in peers {
+            self.attach(peer, out);
+        }
     }
 
     pub(crate) fn lose_leader(&mut self) {

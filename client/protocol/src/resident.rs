@@ -38,7 +38,9 @@ impl ResidentValues {
 
     pub(crate) fn link_up(&mut self, link: WorkerLink, name: String) {
         self.links.insert(name, link);
-        self.workers_on_link(link).into_iter().for_each(|worker| self.fetcher.link_up(worker));
+        for worker in self.workers_on_link(link) {
+            self.fetcher.link_up(worker);
+        }
     }
 }
 

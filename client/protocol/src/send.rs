@@ -170,7 +170,9 @@ impl Client {
                 tasks = pending.tasks;
                 segment = pending.segment.clone();
                 dependencies = pending.dependencies.clone();
-                pending.needs_message(id).into_iter().for_each(&mut send);
+                for message in pending.needs_message(id) {
+                    send(message);
+                }
                 self.queue.sent_bytes += pending.cost();
                 outbox.sent += 1;
             }
@@ -210,7 +212,9 @@ impl Client {
             }
             self.queue.sent_bytes += pending.cost();
             outbox.sent += 1;
-            pending.needs_message(id).into_iter().for_each(&mut send);
+            for message in pending.needs_message(id) {
+                send(message);
+            }
             send(FromClient::Append {
                 batch: id,
                 first: pending.first,
@@ -289,7 +293,9 @@ impl Client {
         self.resend_awaited(peer, out);
         self.resend_cancels(peer, out);
         self.resume_attachment(peer, out);
-        forgotten.into_iter().for_each(|id| self.end(id, BatchEnd::Forgotten, out));
+        for id in forgotten {
+            self.end(id, BatchEnd::Forgotten, out);
+        }
         self.acknowledgements.resend(self.now, peer, out);
     }
 }

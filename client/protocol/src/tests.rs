@@ -660,7 +660,9 @@ fn task_is_never_committed_to_the_raft_log_before_its_dependency_across_election
         [read(1), hear(1), hear(1), Do::Elect(0), hear(1), Do::Append(0), Do::Elect(1)],
     ];
     let mut model = Model::new(Client::new(config(), Instant(0)));
-    steps.into_iter().flatten().for_each(|step| model.step(step));
+    for step in steps.into_iter().flatten() {
+        model.step(step);
+    }
     model.step(Do::Append(1));
     model.settle();
     model.verify();

@@ -257,8 +257,11 @@ async fn serve(
         tokio::select! {
             wanted = wants.recv(), if dials.running.len() < DIALS_MAX => match wanted {
                 Some(DialRequest { node, link }) => {
-                    let (name, wants_chunks) = (node.node.name.clone(), link.is_none());
-                    link.into_iter().for_each(|link| links.enqueue(&name, link));
+                    let name = node.node.name.clone();
+                    let wants_chunks = link.is_none();
+                    if let Some(link) = link {
+                        links.enqueue(&name, link);
+                    }
                     if let Some(connection) = dials.dial(&endpoint, node, wants_chunks) {
                         links.on_dial_finished(&name, Some(connection));
                     }

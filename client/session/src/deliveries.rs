@@ -116,7 +116,9 @@ impl<T: Clone> Deliveries<T> {
         let number = self.next_number;
         let missing = results.len();
         self.next_number += 1;
-        results.into_iter().for_each(|reference| self.add_waiter(reference, (batch, number)));
+        for reference in results {
+            self.add_waiter(reference, (batch, number));
+        }
         let outcomes = FetchedOutcomes { range, outcomes: segment, fetched: Vec::new() };
         let waiting = QueueEntry::Outcomes { number, missing, outcomes };
         self.batches.entry(batch).or_default().push_back(waiting);
@@ -180,7 +182,9 @@ impl<T: Clone> Deliveries<T> {
             }
         }
         self.remove(blob);
-        result.into_iter().for_each(|result| self.add_waiter(result, by));
+        for result in result {
+            self.add_waiter(result, by);
+        }
         let mut ready = Vec::new();
         self.take_ready(batch, &mut ready);
         Ok(ready)
@@ -242,7 +246,9 @@ impl<T: Clone> Deliveries<T> {
         if self.batches.remove(batch).is_none() {
             return Vec::new();
         }
-        self.blobs.values_mut().for_each(|needed| needed.waiters.retain(|(by, _)| by != batch));
+        for needed in self.blobs.values_mut() {
+            needed.waiters.retain(|(by, _)| by != batch);
+        }
         let unneeded = self.blobs.iter().filter(|(_, needed)| needed.waiters.is_empty());
         let unneeded: Vec<BlobId> = unneeded.map(|(blob, _)| *blob).collect();
         let removed = unneeded.into_iter().filter_map(|blob| self.remove(&blob));

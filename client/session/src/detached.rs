@@ -194,7 +194,9 @@ impl DetachedJobs {
     pub(super) fn close(&self, end: &BatchEnd) {
         self.take_events();
         let open: Vec<BatchId> = self.table().reading.keys().copied().collect();
-        open.into_iter().for_each(|batch| self.push_end(batch, end));
+        for batch in open {
+            self.push_end(batch, end);
+        }
         self.change(|table| table.ended = Some(end.clone()));
     }
 }

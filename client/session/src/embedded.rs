@@ -130,7 +130,9 @@ pub(super) fn start(
     let recorder = history.clone().map(|history| Box::new(history) as _);
     let (entrance, core) = allhands_server::embedded(&segments, cache, recorder)
         .map_err(|error| Error::embedded(chain(&error)))?;
-    history.iter().for_each(|history| history.serve(&socket, &entrance));
+    for history in history.iter() {
+        history.serve(&socket, &entrance);
+    }
     let history = history.map(|history| (history, entrance.clone()));
     let mut command = ExecutorCommand::own(config.arguments);
     command.has_history = history.is_some();

@@ -166,8 +166,12 @@ impl Fetching {
                 }
             }
             FetchOrder::RequestsResent => {
-                self.whole_fetches.values().for_each(|(inquiry, _)| inquiry.on_leader_changed());
-                self.loads.values().for_each(Inquiry::on_leader_changed);
+                for (inquiry, _) in self.whole_fetches.values() {
+                    inquiry.on_leader_changed();
+                }
+                for inquiry in self.loads.values() {
+                    inquiry.on_leader_changed();
+                }
             }
         }
     }

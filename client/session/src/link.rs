@@ -66,7 +66,9 @@ impl Links {
     ) -> Rc<Self> {
         let roster = RefCell::new(Roster::new(&places));
         let links = Rc::new(Self { endpoint, events, roster, tasks: RefCell::default() });
-        places.into_iter().enumerate().for_each(|(number, place)| links.start_link(number, place));
+        for (number, place) in places.into_iter().enumerate() {
+            links.start_link(number, place);
+        }
         links
     }
 
@@ -106,7 +108,9 @@ impl Links {
                 Event::Received(_) => None,
             };
             let goes_on = duplicate != Some(peer.0) && forward(&self.events, peer, event);
-            duplicate.into_iter().for_each(|duplicate| self.stop_link(duplicate));
+            for duplicate in duplicate {
+                self.stop_link(duplicate);
+            }
             ready(goes_on)
         });
         let given_up = async {
@@ -124,8 +128,12 @@ impl Links {
     /// Dials new coordinators, and drops the links to removed ones.
     fn update_members(self: &Rc<Self>, members: &Members) {
         let RosterChanges { added, removed } = self.roster.borrow_mut().apply_members(members);
-        added.into_iter().for_each(|(number, place)| self.start_link(number, place));
-        removed.into_iter().for_each(|number| self.stop_link(number));
+        for (number, place) in added {
+            self.start_link(number, place);
+        }
+        for number in removed {
+            self.stop_link(number);
+        }
         // The receiver is gone once the session has ended.
         _ = self.events.send(LinkEvent::CoordinatorCount(self.roster.borrow().count()));
     }

@@ -27,7 +27,11 @@ impl Listeners {
     /// The thread cannot be started.
     pub fn add(&self, mut callback: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
         let (sender, receiver) = sync_channel::<Note>(WAITING_MAX);
-        let listen = move || receiver.into_iter().for_each(&mut callback);
+        let listen = move || {
+            for n in receiver {
+                callback(n);
+            }
+        };
         std::thread::Builder::new().name("allhands-listen".into()).spawn(listen)?;
         lock(&self.callbacks).push(sender);
         Ok(())
@@ -38,7 +42,7 @@ impl Listeners {
         notes.retain(|note| !self.print_if_output(note));
         let mut listeners = lock(&self.callbacks);
         if listeners.is_empty() {
-            return notes.iter().for_each(trace);
+            for note in &notes { trace(note); } return;
         }
         for note in notes {
             listeners.retain(|listener| {

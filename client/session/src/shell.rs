@@ -251,8 +251,12 @@ impl Shell {
         let exit = state.exit.take();
         let probes = std::mem::take(&mut state.probes);
         drop(state);
-        probes.into_iter().for_each(|stamp| self.probe(stamp));
-        direct.into_iter().for_each(|(link, event)| self.on_direct_event(link, event));
+        for stamp in probes {
+            self.probe(stamp);
+        }
+        for (link, event) in direct {
+            self.on_direct_event(link, event);
+        }
         self.events.extend(self.session.detached.take_events());
         self.events.extend(self.session.cache_requests.take_events());
         for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
@@ -280,7 +284,9 @@ impl Shell {
         }
         self.take_submits();
         if closing {
-            exit.iter().for_each(|exit| self.report_exit(exit));
+            for exit in exit.iter() {
+                self.report_exit(exit);
+            }
             self.events.push(Event::Detach);
             self.end = Some(BatchEnd::Closed);
         }
@@ -351,7 +357,9 @@ impl Shell {
                 }
             }
             LinkEvent::Received { message: ToClient::JobOutputs(lists), .. } => {
-                lists.iter().for_each(|list| self.allow_outputs(list));
+                for list in lists.iter() {
+                    self.allow_outputs(list);
+                }
             }
             LinkEvent::Received { peer, message } => {
                 if let ToClient::Attached { .. } = message {

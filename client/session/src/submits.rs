@@ -251,7 +251,9 @@ impl Session {
 
     /// Marks all submitted calls as cancelled.
     pub(super) fn mark_submits_cancelled(&self) {
-        self.submits.table().batches.values_mut().for_each(KeptBatch::mark_all_cancelled);
+        for keptbatch in self.submits.table().batches.values_mut() {
+            keptbatch.mark_all_cancelled();
+        }
     }
 
     /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first call has an effect.
@@ -297,7 +299,9 @@ impl Session {
             will_arrive: true,
         });
         batch.push(&promise, bytes, call.needs, call.keep_alives);
-        call.needs.iter().for_each(|named| table.cancel_prefetch(named.promise.awaited().task));
+        for named in call.needs.iter() {
+            table.cancel_prefetch(named.promise.awaited().task);
+        }
         table.uncommitted_calls += 1;
         table.uncommitted_bytes += bytes;
         table.running_calls += 1;
@@ -338,7 +342,9 @@ impl Session {
         let mut table = self.submits.table();
         let hits = table.batches.get_mut(&id).map(|batch| batch.record_cache_hits(range, &segment));
         drop(table);
-        hits.into_iter().flatten().for_each(|(promise, settled)| promise.settle(settled));
+        for (promise, settled) in hits.into_iter().flatten() {
+            promise.settle(settled);
+        }
     }
 
     /// Settles promises with outcomes. Returns how many outcome segments of the batch have arrived in total.
@@ -369,7 +375,9 @@ impl Session {
         if is_awaited {
             self.submits.calls_ended.notify_all();
         }
-        arrived.take_merged().iter().for_each(|promise| self.await_outcome(promise));
+        for promise in arrived.take_merged().iter() {
+            self.await_outcome(promise);
+        }
         arrived.settle();
         delivered
     }
@@ -414,7 +422,9 @@ impl Session {
         let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
         drop(table);
-        open.into_iter().for_each(|id| self.end_kept_batch(id, &BatchEnd::Expired));
+        for id in open {
+            self.end_kept_batch(id, &BatchEnd::Expired);
+        }
     }
 
     /// Ends all batches, promises and waits, because the loop has ended.
@@ -429,7 +439,9 @@ impl Session {
         drop(table);
         self.submits.room_available.notify_all();
         self.submits.calls_ended.notify_all();
-        ids.into_iter().for_each(|id| self.end_kept_batch(id, end));
+        for id in ids {
+            self.end_kept_batch(id, end);
+        }
         for promise in foreign.iter().filter_map(Weak::upgrade) {
             promise.settle(Settled::Ended(end.clone()));
         }

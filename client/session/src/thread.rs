@@ -169,7 +169,9 @@ impl RunningSession {
     /// Ends the session, however many handles exist. Waits a limited time for its thread.
     pub fn end(&self) {
         let named_runs = self.named_runs().take();
-        named_runs.iter().for_each(|named_runs| named_runs.end());
+        for named_runs in named_runs.iter() {
+            named_runs.end();
+        }
         // A program that is already exiting reads no more values.
         if crate::plan::exit().is_none() {
             self.session.fetch_unread();

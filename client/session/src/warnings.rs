@@ -57,7 +57,9 @@ impl Warnings {
     /// Warns about files that only this program has. `is_output` tells whether a path is a declared output. Blocks.
     pub(crate) fn check(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
         let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
-        warnings.for_each(|(about, text)| self.warn(about, text));
+        for (about, text) in warnings {
+            self.warn(about, text);
+        }
     }
 }
 
@@ -77,7 +79,7 @@ fn insert_bounded(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bo
 
 fn add(pending: Pending) {
     if SCRIPT.get().is_none() {
-        return pending.into_text().into_iter().for_each(notice);
+        if let Some(text) = pending.into_text() { notice(text); } return;
     }
     lock(&PENDING).push(pending);
     HAS_PENDING.store(true, Ordering::Release);

@@ -113,7 +113,9 @@ pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<UntypedExecution,
     let outcome = Settled::Outcome(found.clone());
     let mut call = Some(call);
     if is_complete(&found) {
-        call.take().into_iter().for_each(drop_call);
+        for n in call.take() {
+            drop_call(n);
+        }
     }
     let hit = CacheHit { cluster, call, found, submitted };
     let promise = Promise::unsent(Box::new(hit), (of_cluster, home, function));

@@ -64,11 +64,9 @@ pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>
         0 => Ok(string.into()),
         _ => fill(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    call.dependencies().iter().filter(|named| named.need == DependencyKind::End).for_each(
-        |named| {
-            UntypedExecution::from_promise(&named.promise).wait_end(None);
-        },
-    );
+    for named in call.dependencies().iter().filter(|named| named.need == DependencyKind::End) {
+        UntypedExecution::from_promise(&named.promise).wait_end(None);
+    }
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
 }
 

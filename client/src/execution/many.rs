@@ -78,7 +78,9 @@ pub fn wait_timeout<R>(executions: &[Execution<R>], until: Until, timeout: Durat
 fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Instant>) -> Waited {
     let promises = executions.iter().map(|execution| execution.untyped.promise());
     // Request all outcomes before the first wait, so that they arrive together.
-    promises.clone().for_each(Promise::request);
+    for promise in promises.clone() {
+        promise.request();
+    }
     match until {
         Until::All => {
             // Wait for each in turn. Each wait also names the next few, so that their outcomes come along.
@@ -264,7 +266,9 @@ impl<R> AsCompleted<R> {
         let left = self.remaining.count;
         self.failed += u64::from(failed);
         if left == 0 {
-            self.display.take().into_iter().for_each(|display| display.finish(done, self.failed));
+            for display in self.display.take() {
+                display.finish(done, self.failed);
+            }
         } else if let Some(display) = &mut self.display {
             display.show(done, self.failed);
         }
@@ -381,7 +385,9 @@ pub fn select<R: DeserializeOwned>(
     let first = *wait(executions, Until::First).done.first()?;
     if cancel_rest && executions[first].untyped.promise().settled().is_some() {
         let others = executions.iter().enumerate().filter(|(place, _)| *place != first);
-        others.for_each(|(_, execution)| _ = execution.cancel());
+        for (_, execution) in others {
+            _ = execution.cancel();
+        }
     }
     Some((first, executions[first].result()))
 }
@@ -456,6 +462,8 @@ impl<R: DeserializeOwned, I: Iterator<Item = Delayed<R>>> Iterator for Buffered<
 
 impl<R, I> Drop for Buffered<R, I> {
     fn drop(&mut self) {
-        self.sent.iter().flatten().for_each(|execution| _ = execution.cancel());
+        for execution in self.sent.iter().flatten() {
+            _ = execution.cancel();
+        }
     }
 }

@@ -89,7 +89,9 @@ impl Cluster {
     /// have their own jobs, and are not affected.
     pub fn cancel(&self, reason: impl Into<String>) {
         let reason = reason.into();
-        self.sessions().for_each(|session| session.cancel_job(reason.clone()));
+        for session in self.sessions() {
+            session.cancel_job(reason.clone());
+        }
     }
 
     /// Cancels the unfinished calls in the [`group`](Delayed::group) `name`, from this session and
@@ -98,7 +100,9 @@ impl Cluster {
     /// Calls that are submitted to the group later run normally. A call that is shared through
     /// [`memo`](Delayed::memo) or [`defer`](Delayed::defer) keeps running for its other callers.
     pub fn cancel_group(&self, name: &str) {
-        self.sessions().for_each(|session| session.cancel_group(name));
+        for session in self.sessions() {
+            session.cancel_group(name);
+        }
     }
 }
 

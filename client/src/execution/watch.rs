@@ -50,7 +50,9 @@ impl Watch {
         state.ended.push(number);
         let waker = state.waker.take();
         drop(state);
-        waker.into_iter().for_each(Waker::wake);
+        for waker in waker {
+            waker.wake();
+        }
     }
 
     /// Returns the numbers of the executions that have ended since the last call, or `None` if `deadline` passes first.

@@ -316,7 +316,9 @@ pub(super) fn deliver_outcomes(
         _ = run.read(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
         stop_reason(run.inbox.rules().stop_after == Some(1), failures, error)
     } else {
-        arrived.iter().for_each(|it| run.recompute_stale(it.part, it.range, &it.outcomes));
+        for it in arrived.iter() {
+            run.recompute_stale(it.part, it.range, &it.outcomes);
+        }
         arrived.sort_unstable_by_key(|arrived| (arrived.part, arrived.range.start));
         match read_in_order(run, &arrived, sink) {
             Ok(()) => return Ok(()),

@@ -70,7 +70,9 @@ mod tests {
     fn parallel_sends_calls_in_groups_that_grow_up_to_a_maximum_size() {
         assert_eq!(ends(&Parallel::new(), true), [16, 32, 48, 72, 108, 162, 243, 364]);
         let mut groups = Groups::new(&Parallel::new().options, false);
-        (0..100).for_each(|_| groups.next());
+        for _ in 0..100 {
+            groups.next();
+        }
         assert_eq!(groups.size, STREAMED_GROUP_MAX);
         assert_eq!(ends(&Parallel::new().pre_dispatch(2), true), [1, 2, 3, 4, 5, 6, 7, 8]);
         let whole = Parallel::new().batch_size(10);

@@ -154,7 +154,9 @@ impl Reader {
             Engine::Cluster(cluster) => Some(&mut cluster.run),
             Engine::Inline(_) | Engine::Failed(_) => None,
         };
-        run.iter().for_each(|run| run.outcomes.run.show_progress(&mut self.display));
+        for run in run.iter() {
+            run.outcomes.run.show_progress(&mut self.display);
+        }
         let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
         let gate = self.calls.gate.as_ref().filter(|_| run.as_ref().is_none_or(|it| it.has_room()));
         let Some(gate) = gate else {

@@ -75,7 +75,9 @@ impl RunKeys {
         // The same relative path is another file in another directory.
         let directory = std::env::current_dir().ok();
         shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
-        options.initializer_digest().into_iter().for_each(|digest| _ = shared.update(digest));
+        for digest in options.initializer_digest() {
+            shared.update(digest);
+        }
         if !options.files.is_empty() {
             shared.update(&digest_files(&options.files)?);
         }
@@ -85,7 +87,9 @@ impl RunKeys {
         // An interpreter has put its variables into the keys already.
         if program::SCRIPT.get().is_none() {
             let assigned = BTreeSet::from_iter(variables::assigned());
-            assigned.iter().for_each(|one| _ = shared.update(format!("{one:?}").as_bytes()));
+            for one in assigned.iter() {
+                shared.update(format!("{one:?}").as_bytes());
+            }
         }
         let shared_digest = shared.finalize().to_string();
         let previous = PreviousResults::new(&name, options, &shared_digest);
@@ -106,7 +110,9 @@ impl RunKeys {
 
     /// Tells the user how many results were reused.
     pub(super) fn report(&mut self, cluster: Option<&Cluster>) {
-        cluster.into_iter().for_each(|cluster| self.previous.count_reused(cluster));
+        for cluster in cluster {
+            self.previous.count_reused(cluster);
+        }
         self.previous.report(self.occurrences.len());
     }
 
@@ -171,6 +177,8 @@ impl RunKeys {
     /// Releases the keys of a failed run, so that this process can resume it.
     pub(super) fn release(&self) {
         let mut taken = occurrences();
-        self.occurrences.iter().for_each(|turn| _ = taken.remove(turn));
+        for turn in self.occurrences.iter() {
+            taken.remove(turn);
+        }
     }
 }

@@ -177,7 +177,9 @@ impl Run {
         let defaults =
             Arc::new(PartDefaults { call_options, options: batch_options, name, shared });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
-        expected_total.iter_mut().for_each(|planned| planned.set(None));
+        for planned in expected_total.iter_mut() {
+            planned.set(None);
+        }
         Ok(Self {
             backend,
             inbox,
@@ -202,19 +204,25 @@ impl Run {
 
     /// Records that the run has failed. If it is a named run, this process may resume it later.
     pub(super) fn mark_failed(&self) {
-        self.keys.iter().for_each(|keys| keys.release());
+        for keys in self.keys.iter() {
+            keys.release();
+        }
     }
 
     /// Reports the run's total number of tasks, for the job's progress display.
     pub(super) fn set_total(&mut self, total: Option<u64>) {
-        self.expected_total.iter_mut().for_each(|planned| planned.set(total));
+        for planned in self.expected_total.iter_mut() {
+            planned.set(total);
+        }
     }
 
     /// Sets the total to the number of tasks so far, since no more will follow.
     fn finalize_total(&mut self) {
         self.set_total(Some(self.appended as u64));
         self.expected_total = None;
-        self.keys.iter_mut().for_each(|keys| keys.report(self.backend.cluster()));
+        for keys in self.keys.iter_mut() {
+            keys.report(self.backend.cluster());
+        }
     }
 
     /// The deadline that the user gave, in milliseconds.

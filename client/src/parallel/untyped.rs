@@ -311,7 +311,9 @@ impl UntypedCall {
     /// Sets the digest of the function and the arguments, which every call of a named run needs. It is appended to the call's byte strings.
     #[must_use]
     pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
-        digest.into_iter().for_each(|digest| self.call.set_digest(CacheKey(digest)));
+        for digest in digest {
+            self.call.set_digest(CacheKey(digest));
+        }
         self
     }
 

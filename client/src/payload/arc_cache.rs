@@ -284,7 +284,7 @@ mod tests {
         codec: Codec,
         value: &T,
     ) -> Result<Option<Arc<LargeArgument>>, EncodeError> {
-        super::get_or_encode(codec, value, &encoder(value))
+        get_or_encode(codec, value, &encoder(value))
     }
 
     #[test]

@@ -471,7 +471,9 @@ mod tests {
         for numbers in 0..=8u64 {
             let mut arguments = Arguments::new(Codec::Described);
             let mut writer = ArgWriter::new(&mut arguments);
-            (0..numbers).for_each(|number| writer.put_owned(&number).unwrap());
+            for number in 0..numbers {
+                writer.put_owned(&number).unwrap();
+            }
             assert_eq!(arguments.buffer.heap.is_empty(), numbers <= 7, "{numbers}");
             let read =
                 arguments.iter().map(|bytes| decode::<u64>(Codec::Described, bytes).unwrap());

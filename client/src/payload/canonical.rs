@@ -253,7 +253,9 @@ impl<'a> Canonical<'a> {
     /// Starts a compound value with its tag and names.
     fn begin_compound(mut self, kind: Kind, names: &[&str]) -> Compound<'a> {
         self.kind(kind);
-        names.iter().for_each(|name| self.name(name));
+        for name in names.iter() {
+            self.name(name);
+        }
         Compound { page_start: self.0.len(), out: self.0 }
     }
 }

@@ -69,7 +69,9 @@ pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) 
 
 fn byte_histogram(bytes: &[u8]) -> [usize; 256] {
     let mut counts = [0; 256];
-    bytes.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
+    for byte in bytes.iter() {
+        counts[usize::from(*byte)] += 1;
+    }
     counts
 }
 

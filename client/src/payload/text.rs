@@ -69,7 +69,9 @@ thread_local! {
 /// Whether an array is decoded only to be formatted, and so must not be fetched. Its shape then becomes the argument's text.
 pub(crate) fn is_decoded_for_display(element: &str, shape: &[u64]) -> bool {
     ARRAY_TEXT.with_borrow_mut(|array| {
-        array.iter_mut().for_each(|text| *text = array_text(element, shape));
+        for text in array.iter_mut() {
+            *text = array_text(element, shape);
+        }
         array.is_some()
     })
 }

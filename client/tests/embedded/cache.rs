@@ -502,7 +502,9 @@ fn cache_hits_are_counted_while_the_program_runs() {
     ask();
     assert_eq!(hits(), 0);
     // It is written now, and this process reads it itself.
-    (0..5).for_each(|_| assert_eq!(ask(), 9));
+    for _ in 0..5 {
+        assert_eq!(ask(), 9);
+    }
     assert_eq!(hits(), 5);
 }
 
@@ -658,11 +660,15 @@ fn result_being_read_survives_cache_eviction() {
     let memory = Memory::new(&cluster);
     let call = |n| arrays::delayed(n, &place.counts);
     let ask = |n| cluster.submit(call(n)).unwrap();
-    (0..4).for_each(|n| drop(ask(n).ok().unwrap()));
+    for n in 0..4 {
+        drop(ask(n).ok().unwrap());
+    }
     assert_eq!(memory.functions().unwrap()[0].results, 4);
     let (read, unread): (Vec<_>, Vec<_>) = (0..4).map(|n| (ask(n).ok().unwrap(), ask(n))).unzip();
     assert_eq!(place.counted(), 4);
-    (4..12).for_each(|n| drop(ask(n).ok().unwrap()));
+    for n in 4..12 {
+        drop(ask(n).ok().unwrap());
+    }
     memory.functions().unwrap();
     assert!((0..4).any(|n| memory.find(&call(n)).unwrap().is_none()), "all of them are there");
     for (n, (read, unread)) in (0..).zip(read.into_iter().zip(unread)) {

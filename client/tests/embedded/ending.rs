@@ -153,9 +153,9 @@ fn environment_variable_sets_the_default_n_jobs() {
         }
         None => {
             let directory = tempfile::tempdir().unwrap();
-            ["one", "nonsense"]
-                .into_iter()
-                .for_each(|role| _ = again(test, role, directory.path()));
+            for role in ["one", "nonsense"] {
+                again(test, role, directory.path());
+            }
         }
     }
 }

@@ -114,7 +114,9 @@ fn log_lines_of_a_very_short_task_arrive() {
 
 #[allhands::task]
 fn chats(lines: u64) -> u64 {
-    (0..lines).for_each(|n| context().log(Level::Trace, "x".repeat(100_000), &[("n", &n)]));
+    for n in 0..lines {
+        context().log(Level::Trace, "x".repeat(100_000), &[("n", &n)]);
+    }
     lines
 }
 

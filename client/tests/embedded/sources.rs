@@ -82,7 +82,9 @@ fn converse(parallel: &Parallel) -> Vec<u64> {
     let mut ask = Some(ask);
     let reply = |response: &u64| {
         ask.take_if(|_| *response == 32);
-        ask.iter().for_each(|ask| ask.send(*response).unwrap());
+        for ask in ask.iter() {
+            ask.send(*response).unwrap();
+        }
     };
     responses.map(Result::unwrap).inspect(reply).collect()
 }

@@ -61,7 +61,11 @@ fn in_a_pool(depth: u64) -> u64 {
     type Job = Box<dyn FnOnce() + Send>;
     static POOL: LazyLock<mpsc::Sender<Job>> = LazyLock::new(|| {
         let (pool, jobs) = mpsc::channel::<Job>();
-        thread::spawn(move || jobs.into_iter().for_each(|job| job()));
+        thread::spawn(move || {
+            for job in jobs {
+                job();
+            }
+        });
         pool
     });
     let (tell, told) = mpsc::channel();

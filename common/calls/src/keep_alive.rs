@@ -101,7 +101,9 @@ mod tests {
         let (_one, a) = array(3);
         let (_other, b) = array(4);
         let mut keep_alives = KeepAlives::default();
-        (0..3).for_each(|index| keep_alives.keep(index, vec![a.clone()]));
+        for index in 0..3 {
+            keep_alives.keep(index, vec![a.clone()]);
+        }
         // The call at 3 names nothing.
         keep_alives.keep(4, vec![b.clone()]);
         keep_alives.keep(5, vec![a.clone()]);
@@ -112,7 +114,9 @@ mod tests {
         );
         assert_eq!((Arc::strong_count(&a), Arc::strong_count(&b)), (3, 2));
         assert_eq!((keep_alives.values_of(2).len(), keep_alives.values_of(3).len()), (1, 0));
-        [4, 3, 1, 0].into_iter().for_each(|index| drop(keep_alives.release(index)));
+        for index in [4, 3, 1, 0] {
+            drop(keep_alives.release(index));
+        }
         assert_eq!((Arc::strong_count(&a), Arc::strong_count(&b)), (3, 1));
         drop(keep_alives.release(2));
         assert_eq!(Arc::strong_count(&a), 2);

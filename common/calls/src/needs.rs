@@ -58,7 +58,9 @@ impl ChunkNeeds {
     }
 
     fn add_all(&mut self, others: &Self) {
-        others.0.iter().for_each(|(blob, chunks)| self.add(*blob, *chunks));
+        for (blob, chunks) in others.0.iter() {
+            self.add(*blob, *chunks);
+        }
         self.keep_largest();
     }
 
@@ -100,7 +102,9 @@ impl NeedsBuilder {
         if named < tasks && *common != ChunkNeeds::default() {
             rest.runs.push((tasks - named, ChunkNeeds::default()));
         }
-        rest.runs.iter_mut().for_each(|(_, parts)| parts.add_all(common));
+        for (_, parts) in rest.runs.iter_mut() {
+            parts.add_all(common);
+        }
         while rest.runs.len() > RUNS_MAX {
             rest.merge_pairs();
         }
@@ -125,7 +129,9 @@ impl NeedsBuilder {
         let pairs = self.runs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();
             let mut parts = ChunkNeeds::default();
-            pair.iter().for_each(|(_, some)| parts.add_all(some));
+            for (_, some) in pair.iter() {
+                parts.add_all(some);
+            }
             (tasks, parts)
         });
         self.runs = pairs.collect();
@@ -153,7 +159,9 @@ mod tests {
     #[test]
     fn adjacent_tasks_that_need_the_same_chunks_are_grouped() {
         let mut gathering = NeedsBuilder::default();
-        (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
+        for task in 0..3 {
+            gathering.add(task, parts(1, 0, 8));
+        }
         gathering.add(5, parts(2, 8, 9));
         let needs = gathering.take(9, &ChunkNeeds::default()).unwrap();
         assert!(needs.is_valid());
@@ -180,7 +188,9 @@ mod tests {
     fn overlong_list_of_data_that_tasks_need_is_shortened_by_merging_adjacent_entries() {
         let mut gathering = NeedsBuilder::default();
         let tasks = 10 * RUNS_MAX as u32 + 3;
-        (0..tasks).for_each(|task| gathering.add(task, parts(1, task, task + 1)));
+        for task in 0..tasks {
+            gathering.add(task, parts(1, task, task + 1));
+        }
         let needs = gathering.take(tasks, &ChunkNeeds::default()).unwrap();
         assert!(needs.is_valid(), "{} runs", needs.runs.len());
         assert!(needs.runs.len() > RUNS_MAX / 2);
@@ -196,7 +206,9 @@ mod tests {
     fn task_placement_hint_includes_only_the_four_largest_inputs() {
         let mut gathering = NeedsBuilder::default();
         let mut many = ChunkNeeds::default();
-        (0..8).for_each(|blob| many.add_all(&parts(blob, 0, u32::from(blob) + 1)));
+        for blob in 0..8 {
+            many.add_all(&parts(blob, 0, u32::from(blob) + 1));
+        }
         gathering.add(0, many);
         let needs = gathering.take(1, &ChunkNeeds::default()).unwrap();
         assert!(needs.is_valid());

@@ -142,7 +142,9 @@ mod tests {
             sent += 1;
         }
         assert!(sent > 0);
-        (0..sent).for_each(|_| drop(receive(&other, 64).unwrap()));
+        for _ in 0..sent {
+            drop(receive(&other, 64).unwrap());
+        }
         drop(one);
         assert_eq!(receive(&other, 64).unwrap().0, b"");
     }

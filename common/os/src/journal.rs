@@ -69,7 +69,9 @@ impl Journal {
         let reserve =
             |end| Some(end + length).filter(|end| *end <= self.start.load(Acquire) + BYTES_MAX);
         let start = self.end.fetch_update(Relaxed, Relaxed, reserve).ok()?;
-        (start + 1..).zip(bytes()).for_each(|(at, byte)| self.byte(at).store(*byte, Relaxed));
+        for (at, byte) in (start + 1..).zip(bytes()) {
+            self.byte(at).store(*byte, Relaxed);
+        }
         self.byte(start).store(tag, Release);
         Some(())
     }
@@ -108,7 +110,9 @@ impl Journal {
     /// Takes the oldest record, if it is complete. Only one thread at a time may call it.
     pub fn take(&self) -> Option<(u8, Vec<u8>)> {
         if self.seen_count.load(Relaxed) >= RECORDS_MAX {
-            self.seen.iter().for_each(|hash| hash.store(0, Relaxed));
+            for hash in self.seen.iter() {
+                hash.store(0, Relaxed);
+            }
             self.seen_count.store(0, Relaxed);
         }
         let start = Some(self.start.load(Relaxed)).filter(|_| self.has_pending())?;
@@ -134,22 +138,29 @@ mod tests {
     fn each_record_is_taken_once_in_each_period_unless_too_many_wait() {
         let journal = Journal::new().unwrap();
         let long = [b'x'; 999];
-        let add = |count| {
-            (0..count).for_each(|n: usize| journal.add(1, &[n.to_string().as_bytes(), &long]));
+        let add = |count: usize| { for n in 0..count { journal.add(1, &[n.to_string().as_bytes(), &long]); }
         };
         let take = || std::iter::from_fn(|| journal.take()).collect::<Vec<_>>();
         // The third passes the end of the ring.
         for period in 0..3 {
             journal.set_period(period);
-            std::thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(|| add(1000))));
+            std::thread::scope(|scope| {
+                for _ in 0..4 {
+                    scope.spawn(|| add(1000));
+                }
+            });
             let taken = take();
             assert_eq!((taken.len(), BTreeSet::from_iter(&taken).len()), (1000, 1000));
             assert!(taken.iter().all(|(tag, bytes)| *tag == 1 && bytes.ends_with(&long)));
             assert!(!journal.has_pending() && !journal.take_dropped());
         }
-        (0..RECORDS_MAX).for_each(|n| journal.add(2, &[n.to_string().as_bytes()]));
+        for n in 0..RECORDS_MAX {
+            journal.add(2, &[n.to_string().as_bytes()]);
+        }
         assert_eq!((take().len(), journal.take_dropped()), (RECORDS_MAX, false));
-        (0..2).for_each(|_| journal.add(3, &[b"after the table was full"]));
+        for _ in 0..2 {
+            journal.add(3, &[b"after the table was full"]);
+        }
         assert_eq!(take().len(), 1);
         add(3000);
         assert!(take().len() < 3000 && journal.take_dropped());

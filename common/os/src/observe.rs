@@ -187,9 +187,9 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
         (Shape::Load, _) if result != 0 => observe_new_libraries(),
         (Shape::Variable, Some(observer)) if result == 0 => {
             // SAFETY: `getenv` has read this name.
-            unsafe { c_string(a) }
-                .into_iter()
-                .for_each(|it| unobserved(|| observer(Call::ReadsUnsetVariable(it))));
+            for it in unsafe { c_string(a) } {
+                unobserved(|| observer(Call::ReadsUnsetVariable(it)));
+            }
         }
         _ => {}
     }
@@ -231,7 +231,9 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         },
         Shape::Create => observer(Call::Writes(string(0)?)),
         Shape::Link => {
-            [Call::Checks(string(0)?), Call::Writes(string(1)?)].into_iter().for_each(observer)
+            for call in [Call::Checks(string(0)?), Call::Writes(string(1)?)] {
+                observer(call);
+            }
         }
         Shape::LinkAt => {
             path_at(1, &|path| observer(Call::Checks(path)));
@@ -259,7 +261,9 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             }
         }
         Shape::Shell => {
-            [Call::StartsCommand, Call::RunsCode(string(0)?)].into_iter().for_each(observer)
+            for call in [Call::StartsCommand, Call::RunsCode(string(0)?)] {
+                observer(call);
+            }
         }
         Shape::Load => observer(Call::LoadsLibrary(string(0)?)),
         Shape::Variable => {}

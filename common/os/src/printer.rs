@@ -45,7 +45,9 @@ impl Printer {
                 print(piece.is_error, &lines.add(piece));
                 done();
             }
-            lines.0.into_iter().for_each(|((_, is_error), rest)| print(is_error, &rest));
+            for ((_, is_error), rest) in lines.0 {
+                print(is_error, &rest);
+            }
         };
         Ok(Self(Some((queue, thread::Builder::new().name("allhands-print".into()).spawn(print)?))))
     }

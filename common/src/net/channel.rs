@@ -50,7 +50,9 @@ mod tests {
     #[tokio::test]
     async fn messages_sent_before_close_arrive_in_order() {
         let (near, far) = Channel::<(), u32>::pair();
-        (0..1_000).for_each(|number| far.out.send(number).unwrap());
+        for number in 0..1_000 {
+            far.out.send(number).unwrap();
+        }
         drop(far);
         let heard = RefCell::new(Vec::new());
         let down = near.serve(|event| {

@@ -179,7 +179,9 @@ impl Endpoint {
             .max_incoming(INCOMING_MAX)
             .incoming_buffer_size_total(INCOMING_BYTES_MAX);
         self.client.transport_config(transport);
-        self.sockets.accepting.iter().for_each(|one| one.set_server_config(Some(server.clone())));
+        for one in self.sockets.accepting.iter() {
+            one.set_server_config(Some(server.clone()));
+        }
         Ok(self)
     }
 
@@ -397,7 +399,9 @@ impl Endpoint {
         let all = || {
             self.sockets.all().chain(&fresh).chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic))
         };
-        all().for_each(|one| one.close(code.to_wire(), reason.as_bytes()));
+        for one in all() {
+            one.close(code.to_wire(), reason.as_bytes());
+        }
         for one in all() {
             one.wait_idle().await;
         }

@@ -59,6 +59,8 @@ impl Revocations {
             connections.iter().filter_map(|one| Some((one, state.check(one.peer()).err()?)));
         let refused: Vec<_> = refused.collect();
         drop(state);
-        refused.into_iter().for_each(|(connection, error)| connection.refuse(&error));
+        for (connection, error) in refused {
+            connection.refuse(&error);
+        }
     }
 }

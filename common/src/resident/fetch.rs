@@ -305,7 +305,9 @@ mod tests {
     fn urgent_value_overtakes_those_that_wait_for_room() {
         let mut fetcher = Fetcher::default();
         fetcher.link_up(REPLICAS[0]);
-        (0..20).for_each(|index| fetcher.want(value(index), false));
+        for index in 0..20 {
+            fetcher.want(value(index), false);
+        }
         let first = (0..8).map(|index| value(index).id).collect();
         assert_eq!(poll(&mut fetcher, START), [FetchAction::Replica(REPLICAS[0], first)]);
         fetcher.want(value(19), true);

@@ -37,6 +37,8 @@ proptest! {
 #[test]
 fn sorted_map_compacts_its_storage_after_most_keys_are_removed() {
     let mut map: SortedMap<u32, ()> = (0..1000).map(|key| (key, ())).collect();
-    (0..1000).rev().filter(|key| key % 10 != 0).for_each(|key| _ = map.remove(&key));
+    for key in (0..1000).rev().filter(|key| key % 10 != 0) {
+        map.remove(&key);
+    }
     assert!(map.chunks.len() <= 67, "{}", map.chunks.len());
 }

@@ -237,7 +237,9 @@ impl AdminResponse {
     #[must_use]
     pub fn merge_reports(self) -> Self {
         let Self::WithReports(mut response, reports) = self else { return self };
-        response.summaries().iter_mut().zip(reports).for_each(|(job, report)| job.report = report);
+        for (job, report) in response.summaries().iter_mut().zip(reports) {
+            job.report = report;
+        }
         match response {
             SummaryResponse::Summaries(all) => Self::Summaries(all),
             SummaryResponse::Live(live) => Self::LiveJob(live),

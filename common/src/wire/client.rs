@@ -492,7 +492,9 @@ impl HasBulk for ToClient {
         match self {
             Self::Outcomes { segment, .. } | Self::CacheHits { segment, .. } => visit(segment),
             Self::AwaitedOutcomes(given) => {
-                given.iter_mut().for_each(|given| visit(&mut given.outcome))
+                for given in given.iter_mut() {
+                    visit(&mut given.outcome);
+                }
             }
             Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),
             Self::Attached { .. }

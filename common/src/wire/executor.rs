@@ -315,8 +315,12 @@ impl HasBulk for ToExecutor {
         match self {
             Self::Batch(common) => visit(&mut common.context),
             Self::Load(load) => {
-                load.segments.iter_mut().for_each(&mut *visit);
-                load.input_outcomes.iter_mut().for_each(|given| visit(&mut given.outcome));
+                for segment in load.segments.iter_mut() {
+                    visit(segment);
+                }
+                for given in load.input_outcomes.iter_mut() {
+                    visit(&mut given.outcome);
+                }
             }
             Self::AwaitedOutcome(given) => visit(&mut given.outcome),
             Self::Welcome { .. }
@@ -334,7 +338,9 @@ impl HasBulk for FromExecutor {
         match self {
             Self::Outcomes(loads) => {
                 let parts = loads.iter_mut().flat_map(|load| &mut load.parts);
-                parts.for_each(|part| visit(&mut part.segment));
+                for part in parts {
+                    visit(&mut part.segment);
+                }
             }
             Self::LateOutcome { part, .. } => visit(&mut part.segment),
             Self::Submit(submitted) => {

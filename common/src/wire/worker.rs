@@ -324,7 +324,11 @@ impl InventoryEntry {
 impl HasBulk for FromWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
-            Self::Report { ended, .. } => ended.iter_mut().for_each(|ended| ended.each_bulk(visit)),
+            Self::Report { ended, .. } => {
+                for ended in ended.iter_mut() {
+                    ended.each_bulk(visit);
+                }
+            }
             Self::Value(value) => value.each_bulk(visit),
             Self::Register(_)
             | Self::Reader(_)
@@ -350,7 +354,9 @@ impl HasBulk for FromWorker {
             | Self::Watch { .. }
             | Self::HaveBlobs { .. } => {}
             Self::Submit(children) => {
-                children.iter_mut().for_each(|child| child.each_bulk(visit));
+                for child in children.iter_mut() {
+                    child.each_bulk(visit);
+                }
             }
         }
     }
@@ -601,24 +607,32 @@ pub struct Run {
 impl HasBulk for ToWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
-            Self::Orders { orders, .. } => orders.iter_mut().for_each(|order| match order {
-                Order::Batch(shared) => visit(&mut shared.context),
-                Order::Run(run) => {
-                    run.segments.iter_mut().for_each(&mut *visit);
-                    run.input_outcomes.iter_mut().for_each(|given| visit(&mut given.outcome));
+            Self::Orders { orders, .. } => {
+                for order in orders.iter_mut() {
+                    match order {
+                        Order::Batch(shared) => visit(&mut shared.context),
+                        Order::Run(run) => {
+                            for segment in run.segments.iter_mut() {
+                                visit(segment);
+                            }
+                            for given in run.input_outcomes.iter_mut() {
+                                visit(&mut given.outcome);
+                            }
+                        }
+                        Order::AwaitedOutcome { given, .. } => visit(&mut given.outcome),
+                        Order::Retract { .. }
+                        | Order::Cancel { .. }
+                        | Order::Committed { .. }
+                        | Order::Forget { .. }
+                        | Order::SubmitAcknowledged { .. }
+                        | Order::Keep { .. }
+                        | Order::Release { .. }
+                        | Order::NotReady { .. }
+                        | Order::Spread { .. }
+                        | Order::Fetched { .. } => {}
+                    }
                 }
-                Order::AwaitedOutcome { given, .. } => visit(&mut given.outcome),
-                Order::Retract { .. }
-                | Order::Cancel { .. }
-                | Order::Committed { .. }
-                | Order::Forget { .. }
-                | Order::SubmitAcknowledged { .. }
-                | Order::Keep { .. }
-                | Order::Release { .. }
-                | Order::NotReady { .. }
-                | Order::Spread { .. }
-                | Order::Fetched { .. } => {}
-            }),
+            }
             Self::ProgramPiece { bytes, .. } => visit(bytes),
             Self::Arguments(arguments) => visit(&mut arguments.segment),
             Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),

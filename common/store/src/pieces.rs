@@ -122,7 +122,9 @@ mod tests {
     fn written(parts: &[&[u8]], finish: bool) -> Vec<u8> {
         let mut out = Vec::new();
         let mut writer = PiecesWriter::new(&mut out);
-        parts.iter().for_each(|part| writer.push(part).unwrap());
+        for part in parts.iter() {
+            writer.push(part).unwrap();
+        }
         if finish {
             writer.finish().unwrap();
         }

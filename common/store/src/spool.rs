@@ -215,7 +215,9 @@ mod tests {
     fn crash_recovery_files_keep_only_the_newest_results() {
         let cache = tempfile::tempdir().unwrap();
         let (spool, mut writer) = create(cache.path());
-        (0..7).for_each(|n| writer.append(&CacheKey([n; 32]), 1, &vec![n; 2 << 20]).unwrap());
+        for n in 0..7 {
+            writer.append(&CacheKey([n; 32]), 1, &vec![n; 2 << 20]).unwrap();
+        }
         assert_eq!(keys(&spool), [4, 5, 6]);
     }
 

@@ -104,7 +104,7 @@ impl Inquiry {
     /// Marks the request as unanswered, because it goes to a new leader.
     pub fn on_leader_changed(&self) {
         self.0.send_modify(|latest| {
-            (latest.is_pending, latest.leader_generation) = (true, latest.leader_generation + 1)
+            latest.is_pending = true; latest.leader_generation += 1;
         });
     }
 }

@@ -146,8 +146,16 @@ async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminR
     timeout(RESPONSE_TIMEOUT, exchange).await.ok()?.ok()?;
     let mut response = codec::decode::<AdminResponse>(&bytes).ok()?.merge_reports();
     match &mut response {
-        AdminResponse::Jobs(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
-        AdminResponse::Summaries(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
+        AdminResponse::Jobs(all) => {
+            for one in all.jobs.iter_mut() {
+                one.job = job;
+            }
+        }
+        AdminResponse::Summaries(all) => {
+            for one in all.jobs.iter_mut() {
+                one.job = job;
+            }
+        }
         AdminResponse::Job(view) => view.summary.job = job,
         AdminResponse::LiveJob(live) => (live.summary.job, live.details.job) = (job, job),
         AdminResponse::Record(page) => page.job = job,

@@ -94,7 +94,9 @@ impl Run {
         let first = |(place, _): &(usize, u32)| run.spans[*place].stretch.first();
         run.index.sort_by_cached_key(first);
         for batch in run.index.chunk_by_mut(|one, next| first(one).batch == first(next).batch) {
-            (1..batch.len()).for_each(|at| batch[at].1 = batch[at].1.max(batch[at - 1].1));
+            for at in 1..batch.len() {
+                batch[at].1 = batch[at].1.max(batch[at - 1].1);
+            }
         }
         let calls = std::mem::take(&mut run.calls).into_iter();
         run.calls = calls.map(|(task, call)| (task, run.with_function_names(&call))).collect();
@@ -103,7 +105,9 @@ impl Run {
 
     /// A run without a summary, whose moments stay as the leaders gave them.
     pub fn in_cluster_time(job: JobId, mut details: Vec<Details>) -> Self {
-        details.iter_mut().for_each(|details| details.clock_offset_ms = 0);
+        for details in details.iter_mut() {
+            details.clock_offset_ms = 0;
+        }
         Self::new(Summary { job, ..Summary::default() }, details, None)
     }
 
@@ -299,7 +303,9 @@ impl Run {
             let pauses =
                 pauses.iter_mut().flat_map(|one| one.until.iter_mut().chain([&mut one.since]));
             let moments = [ready, assigned, started, finished, committed].into_iter().flatten();
-            moments.chain(pauses).chain([submitted]).for_each(shift);
+            for moment in moments.chain(pauses).chain([submitted]) {
+                shift(moment);
+            }
             self.spans.push(span);
         }
         for (mut at, event) in details.events {

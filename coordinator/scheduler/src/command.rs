@@ -237,7 +237,9 @@ pub enum RerunReason {
 
 impl HasBulk for Entry {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
-        self.commands.iter_mut().for_each(|command| command.each_bulk(visit));
+        for command in self.commands.iter_mut() {
+            command.each_bulk(visit);
+        }
     }
 }
 

@@ -192,7 +192,9 @@ impl Dispatcher {
     ) {
         self.records.now = self.timers.moment(now);
         let before = out.len();
-        events.into_iter().for_each(|event| self.handle_event(now, state, event, out));
+        for event in events {
+            self.handle_event(now, state, event, out);
+        }
         self.fire_timers(now, state, out);
         if self.workers.take_slots_changed() {
             self.task_handler(state).requeue_capped();
@@ -222,7 +224,9 @@ impl Dispatcher {
         match event {
             Event::Tick => {}
             Event::Applied(effects) => {
-                effects.into_iter().for_each(|effect| self.handle_effect(now, state, effect, out));
+                for effect in effects {
+                    self.handle_effect(now, state, effect, out);
+                }
                 if state.has_unpinned_calls() {
                     // Each command removes a few loose calls, and no other command may come.
                     out.push(Action::Propose(Command::Acknowledge(Vec::new())));

@@ -482,9 +482,13 @@ impl Shell {
         self.dispatcher = Some(Dispatcher::resume(config, self.now(), &self.state));
         self.begin_recording();
         let workers: Vec<LinkId> = self.links.workers.keys().copied().collect();
-        workers.into_iter().for_each(|link| self.register_worker(link));
+        for link in workers {
+            self.register_worker(link);
+        }
         let clients: Vec<LinkId> = self.links.clients.keys().copied().collect();
-        clients.into_iter().for_each(|link| self.attach_client(link));
+        for link in clients {
+            self.attach_client(link);
+        }
         if self.cache.may_have_results() {
             self.cache.send(Request::ListNeededBlobs);
         }

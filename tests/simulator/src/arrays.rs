@@ -56,7 +56,9 @@ impl Arrays {
     }
 
     fn end_left(&mut self, is_over: impl Fn(&(BatchId, AttemptId, u32)) -> bool) {
-        self.here.values_mut().for_each(|here| here.left.retain(|by| !is_over(by)));
+        for here in self.here.values_mut() {
+            here.left.retain(|by| !is_over(by));
+        }
     }
 
     fn references(&self) -> Vec<(BlobRef, bool)> {
@@ -198,7 +200,9 @@ impl World {
         match order {
             Order::Release { blobs } => {
                 let told = arrays.here.iter_mut().filter(|(blob, _)| blobs.contains(blob));
-                told.for_each(|(_, here)| here.kept = None);
+                for (_, here) in told {
+                    here.kept = None;
+                }
             }
             Order::Committed { attempt, range } => {
                 arrays.end_left(|(_, by, index)| by == attempt && range.contains(*index))

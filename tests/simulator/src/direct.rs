@@ -181,7 +181,9 @@ impl World {
     pub(crate) fn break_links_of(&mut self, worker: usize) {
         let ids = 0..self.links.all.len();
         let theirs: Vec<usize> = ids.filter(|id| self.links.all[*id].worker == worker).collect();
-        theirs.into_iter().for_each(|id| self.break_link(id));
+        for id in theirs {
+            self.break_link(id);
+        }
     }
 
     pub(crate) fn on_link(&mut self, id: usize, event: LinkEvent) -> Result<(), Violation> {

@@ -457,8 +457,12 @@ impl World {
                 let range = TaskRange::new(run[0].index, run[0].index + run.len() as u32);
                 let mut builder = SegmentBuilder::new(1);
                 let mut dependencies = Vec::new();
-                run.iter().for_each(|running| running.write(&mut builder, worker_id));
-                run.iter().for_each(|running| dependencies.extend(running.dependency()));
+                for running in run.iter() {
+                    running.write(&mut builder, worker_id);
+                }
+                for running in run.iter() {
+                    dependencies.extend(running.dependency());
+                }
                 news.push(ExecutorEvent::Outcomes {
                     attempt: loaded.load.attempt,
                     range,
@@ -468,7 +472,9 @@ impl World {
                 });
             }
         }
-        news.into_iter().for_each(|event| self.news(number, id, event));
+        for event in news {
+            self.news(number, id, event);
+        }
     }
 
     /// Reports finished loads. With `waits`, the report is put off while another load follows.

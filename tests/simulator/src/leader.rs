@@ -356,7 +356,9 @@ impl World {
             .filter(|(_, connection)| connection.term == term && connection.leader_open)
             .map(|(id, _)| ConnectionId(id))
             .collect();
-        open.into_iter().for_each(|id| self.close(id, End::Leader));
+        for id in open {
+            self.close(id, End::Leader);
+        }
     }
 }
 

@@ -54,7 +54,9 @@ fn one(seed: u64, trace: bool) -> ExitCode {
     } else {
         allhands_simulator::run_twice(seed)
     };
-    outcome.lines.iter().for_each(|line| println!("{line}"));
+    for line in outcome.lines.iter() {
+        println!("{line}");
+    }
     print!("{}", outcome.stats);
     println!("trace {:016x}", outcome.trace);
     if report(seed, &outcome) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
@@ -94,9 +96,9 @@ fn many(&Options { seeds: (from, to), all: all_of_them, once, .. }: &Options) ->
     };
     std::thread::scope(|scope| {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        (0..cores).for_each(|_| {
+        for _ in 0..cores {
             scope.spawn(run);
-        });
+        }
     });
     let Ok((stats, failed)) = all.into_inner() else { return ExitCode::FAILURE };
     print!("{stats}");

@@ -581,7 +581,9 @@ impl Oracle {
             }
         }
         if let Some(model) = self.batches.get_mut(&batch) {
-            cancelled.into_iter().for_each(|index| _ = model.cancelled.entry(index).or_insert(now));
+            for index in cancelled {
+                model.cancelled.entry(index).or_insert(now);
+            }
         }
         Ok(counted)
     }

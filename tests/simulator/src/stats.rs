@@ -25,7 +25,9 @@ impl Stats {
 
     /// Adds another's counts.
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|(what, many)| self.add(what, *many));
+        for (what, many) in other.0.iter() {
+            self.add(what, *many);
+        }
     }
 }
 

@@ -289,7 +289,9 @@ impl World {
         worker.doubtful.clear();
         worker.links.clear();
         let executors = std::mem::take(&mut worker.executors);
-        executors.into_values().for_each(|executor| self.oracle.gone(executor.running()));
+        for executor in executors.into_values() {
+            self.oracle.gone(executor.running());
+        }
         if let Some(id) = self.workers[number].connection.take() {
             self.close(id, End::Peer);
         }

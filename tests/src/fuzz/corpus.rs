@@ -36,7 +36,9 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
         ("joining", joining::corpus()),
         ("values", values::corpus()),
     ] {
-        corpus.into_iter().for_each(|bytes| add(name, bytes));
+        for bytes in corpus {
+            add(name, bytes);
+        }
     }
     for seed in 0..SEEDS {
         let mut outcome = allhands_simulator::run(seed, true);
@@ -47,7 +49,9 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
                 Sent::ByWorker(message, bulk) => (1, write(&message), cut(*message, &bulk)),
             };
             add("messages", [&[kind], &head[..]].concat());
-            segments.into_iter().for_each(|segment| add("segments", segment));
+            for segment in segments {
+                add("segments", segment);
+            }
         }
         add("server", outcome.talk);
         add("snapshots", outcome.snapshot);

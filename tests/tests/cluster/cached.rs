@@ -208,7 +208,9 @@ fn sum(numbers: Shared<[u64]>) -> u64 {
 pub(crate) fn cached_results_leave_room_for_tasks() {
     let dev = cluster();
     let names = ["worker-1", "worker-2"];
-    names.iter().for_each(|name| kill_9(dev.pid(name)));
+    for name in names.iter() {
+        kill_9(dev.pid(name));
+    }
     eventually("they are gone", || (dev.workers_ready() == 0).then_some(()));
     let small = |name| {
         dev.start_again_as(name, |mut command| {
@@ -227,7 +229,9 @@ pub(crate) fn cached_results_leave_room_for_tasks() {
         let found = parallel.run([long::delayed(seed, &tally)]).unwrap();
         assert!(found[0] == numbers(seed), "{seed}");
     };
-    (0..MANY).for_each(ask);
+    for n in 0..MANY {
+        ask(n);
+    }
     assert_eq!(counted(&tally), MANY);
 
     let arrays: Vec<Shared<[u64]>> =

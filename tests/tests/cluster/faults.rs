@@ -92,7 +92,9 @@ pub(crate) fn job_survives_killing_all_coordinators() {
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let mut again = Vec::new();
     let came = all_results_come(&dev, || {
-        names.iter().for_each(|name| kill_9(dev.pid(name)));
+        for name in names.iter() {
+            kill_9(dev.pid(name));
+        }
         eventually("all are gone", || {
             let logged = dev.logged();
             names.iter().all(|name| logged.contains(&format!("{name} (pid "))).then_some(())

@@ -87,7 +87,9 @@ pub(crate) fn be_heavy(words: &[String]) {
     let all: Vec<_> = sizes.map(|size| cluster.submit(delayed(take)(size)).unwrap()).collect();
     let errors: Vec<_> = all.into_iter().filter_map(|one| one.result().err()).collect();
     println!("{} right", calls - errors.len());
-    errors.iter().for_each(|error| println!("{error}"));
+    for error in errors.iter() {
+        println!("{error}");
+    }
 }
 
 pub(crate) fn task_runs_again_if_the_kernel_kills_its_subprocess() {

@@ -27,7 +27,9 @@ fn print_in_c() {
 
 fn rows() {
     let print = |task: usize| {
-        (0..ROWS_OF_A_TASK).for_each(|row| println!("{}", task * ROWS_OF_A_TASK + row));
+        for row in 0..ROWS_OF_A_TASK {
+            println!("{}", task * ROWS_OF_A_TASK + row);
+        }
         if task.is_multiple_of(25) {
             println!("{}", "x".repeat(LONG_LINE_BYTES));
         }

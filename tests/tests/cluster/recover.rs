@@ -41,7 +41,9 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
     kill_9(dev.pid(&name(3)));
     let missed = kept(&dev);
     refused(&["--without", "1,2"], "forms a majority");
-    [1, 2].into_iter().for_each(|id| kill_9(dev.pid(&name(id))));
+    for id in [1, 2] {
+        kill_9(dev.pid(&name(id)));
+    }
     refused(&[], "--without 1,2");
     refused(&["--without", "1"], "--without 1,2");
 
@@ -99,9 +101,13 @@ pub(crate) fn cluster_is_restored_from_a_backup() {
 
     drop(again);
     let others: Vec<u64> = (1..=3).filter(|id| *id != saved).collect();
-    others.iter().for_each(|id| kill_9(dev.pid(&name(*id))));
+    for id in others.iter() {
+        kill_9(dev.pid(&name(*id)));
+    }
     let workers = ["worker-1", "worker-2"];
-    workers.into_iter().for_each(|worker| kill_9(dev.pid(worker)));
+    for worker in workers {
+        kill_9(dev.pid(worker));
+    }
     std::fs::remove_file(dev.dir().join("ca.key")).unwrap();
     for id in 1..=3 {
         std::fs::remove_dir_all(dev.dir().join(name(id))).unwrap();

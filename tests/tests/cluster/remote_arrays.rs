@@ -84,7 +84,9 @@ pub(crate) fn returned_arrays_are_read_from_workers() {
     }
     // Written here, read there.
     let mut writer = ArrayWriter::<u8>::of_rows_on(&cluster, &[]).unwrap();
-    (0..100_000).for_each(|n| writeln!(writer, "{n}").unwrap());
+    for n in 0..100_000 {
+        writeln!(writer, "{n}").unwrap();
+    }
     let lines = |text: Shared<[u8]>| text.iter().filter(|byte| **byte == b'\n').count();
     let text = writer.finish().unwrap();
     assert_eq!(Parallel::new().on(&cluster).map([text], lines).unwrap(), [100_000]);

@@ -36,10 +36,9 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
     };
     let by_hand = ["coordinator-1", "coordinator-2", "coordinator-3", "client"];
     let issued = Instant::now();
-    by_hand
-        .into_iter()
-        .chain(["worker-1", "worker-2"])
-        .for_each(|directory| issue(directory, LIFE));
+    for directory in by_hand.into_iter().chain(["worker-1", "worker-2"]) {
+        issue(directory, LIFE);
+    }
 
     let dev = start();
     let program = connect(&dev);
@@ -48,12 +47,16 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
         assert_eq!(squares, (0..10).map(square).collect::<Vec<_>>());
     };
     goes_on();
-    by_hand.into_iter().for_each(|directory| issue(directory, DAY));
+    for directory in by_hand {
+        issue(directory, DAY);
+    }
     eventually("all certificates of the start run out", || (issued.elapsed() > LIFE).then_some(()));
 
     // What coordinators show by now, and then what workers and programs do.
     drop(connect_to(dev.dir()));
-    (1..=3).for_each(|id| kill_9(dev.pid(&name(id))));
+    for id in 1..=3 {
+        kill_9(dev.pid(&name(id)));
+    }
     let _again = [1, 2, 3].map(|id| dev.start_again(&name(id)));
     eventually("both workers", || (dev.workers_ready() == 2).then_some(()));
     goes_on();

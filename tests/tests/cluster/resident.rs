@@ -101,7 +101,9 @@ pub(crate) fn values_outlast_the_draining_of_all_workers() {
     let cluster = connect(&dev);
     let values = Used::resident(&dev, &cluster);
     let names = ["worker-1", "worker-2"];
-    names.iter().for_each(|name| kill_process(dev.pid(name), Signal::TERM).unwrap());
+    for name in names.iter() {
+        kill_process(dev.pid(name), Signal::TERM).unwrap();
+    }
     let has_ended = |name: &&str| dev.logged().contains(&format!("{name} (pid "));
     eventually("both have ended", || names.iter().all(has_ended).then_some(()));
     values.check_program();
@@ -114,8 +116,12 @@ pub(crate) fn value_that_has_lost_both_replicas_is_an_error_and_never_another_va
     let cluster = connect(&dev);
     let values = Used::resident(&dev, &cluster);
     let names = ["worker-1", "worker-2"];
-    names.iter().for_each(|name| kill_process(dev.pid(name), Signal::STOP).unwrap());
-    names.iter().for_each(|name| kill_9(dev.pid(name)));
+    for name in names.iter() {
+        kill_process(dev.pid(name), Signal::STOP).unwrap();
+    }
+    for name in names.iter() {
+        kill_9(dev.pid(name));
+    }
     let _workers = names.map(|name| dev.start_again(name));
     let mut lost = 0;
     for (value, number) in &values.0 {
@@ -179,5 +185,7 @@ pub(crate) fn pipeline_over_ten_times_the_stores_runs_in_level_space() {
         let made = cluster.submit(delayed(random)(bytes)).unwrap();
         cluster.submit(call(number_in, (&made,))).unwrap()
     });
-    ends.iter().for_each(|end| _ = end.result().unwrap());
+    for end in ends.iter() {
+        end.result().unwrap();
+    }
 }

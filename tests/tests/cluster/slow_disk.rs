@@ -42,13 +42,17 @@ impl SlowDisks {
     /// Stalls the disks of these coordinators for as long as `meanwhile` takes. Calls that were made then must succeed.
     fn stall(&self, ids: &[u64], meanwhile: impl FnOnce()) {
         let files = || ids.iter().map(|id| stall_file(&self.dev, *id));
-        files().for_each(|file| fs::write(file, "").unwrap());
+        for file in files() {
+            fs::write(file, "").unwrap();
+        }
         // Arguments of cached calls pass the log, and these fill a file of it.
         let text = |n: usize| format!("{:12000}", 10 * n + ids.len());
         let submit = |n| self.cluster.submit(length::delayed(text(n))).unwrap();
         let executions: Vec<_> = (0..500).map(submit).collect();
         meanwhile();
-        files().for_each(|file| fs::remove_file(file).unwrap());
+        for file in files() {
+            fs::remove_file(file).unwrap();
+        }
         assert!(executions.into_iter().all(|one| one.result().unwrap() == 12_000));
     }
 

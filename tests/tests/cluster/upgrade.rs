@@ -46,7 +46,9 @@ pub(crate) fn consecutive_releases_run_together() {
     next("worker-1");
     next("worker-2");
     let leader = eventually("a leader", || dev.leader());
-    (1..=3).filter(|id| *id != leader).for_each(|id| next(&name(id)));
+    for id in (1..=3).filter(|id| *id != leader) {
+        next(&name(id));
+    }
     assert_eq!(protocol(&dev), Some(NEXT - 1), "one coordinator could not read it");
     next(&name(leader));
     eventually("the next protocol", || protocol(&dev).filter(|now| *now == NEXT));

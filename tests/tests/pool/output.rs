@@ -12,7 +12,9 @@ const LINE: &str =
 #[expect(clippy::print_stdout, reason = "that is what is tested")]
 fn flood(megabytes: usize) -> usize {
     let lines = megabytes * 1_000_000 / (LINE.len() + 1);
-    (0..lines).for_each(|_| println!("{LINE}"));
+    for _ in 0..lines {
+        println!("{LINE}");
+    }
     lines
 }
 

@@ -18,7 +18,9 @@ fn parsers_never_panic_on_mutated_input() {
     for (name, read) in fuzz::ALL {
         let corpus: Vec<&Vec<u8>> = corpora[name].iter().collect();
         assert!(corpus.len() > 5, "{name}: {}", corpus.len());
-        corpus.iter().for_each(|bytes| read(bytes));
+        for bytes in corpus.iter() {
+            read(bytes);
+        }
         for seed in 0..tries(name) {
             let bytes = fuzz::spoil(seed, &corpus);
             let tried = std::panic::catch_unwind(|| read(&bytes));

@@ -63,7 +63,9 @@ fn imports(src: &Path) -> Imports {
         imports.entry(top.into()).or_default().extend(named.into_iter().filter(|name| name != top));
     }
     let tops: BTreeSet<String> = imports.keys().cloned().collect();
-    imports.values_mut().for_each(|named| named.retain(|name| tops.contains(name)));
+    for named in imports.values_mut() {
+        named.retain(|name| tops.contains(name));
+    }
     imports
 }
 

@@ -20,7 +20,9 @@ impl Agent {
     /// Returns the first invariant that does not hold.
     pub fn check(&self) -> Result<(), Violation> {
         let mut sum = self.free.clone();
-        self.executors.values().for_each(|executor| sum.add(&executor.allocated));
+        for executor in self.executors.values() {
+            sum.add(&executor.allocated);
+        }
         if sum != self.with_all_names(&self.config.resources) {
             let what = format!("{sum:?} of {:?}", self.config.resources);
             return violation("what is free and what is occupied is what there is", what);

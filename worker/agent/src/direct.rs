@@ -111,13 +111,17 @@ impl DirectLinks {
     }
 
     pub(crate) fn drop_outcomes(&mut self) {
-        self.links.values_mut().for_each(|link| link.outcomes.clear());
+        for link in self.links.values_mut() {
+            link.outcomes.clear();
+        }
     }
 
     /// Stops waiting for a client that will not dial.
     pub(crate) fn handle_dial_refused(&mut self, job: JobId) {
         let theirs = self.links.iter_mut().filter(|(client, _)| client.job == job);
-        theirs.for_each(|(_, link)| link.dial_deadline = None);
+        for (_, link) in theirs {
+            link.dial_deadline = None;
+        }
     }
 
     /// Forgets the unused links of jobs that are not in `jobs`.
@@ -237,8 +241,12 @@ impl Agent {
             ClientEvent::Up => {
                 link.is_up = true;
                 link.dial_deadline = None;
-                link.arguments.values_mut().for_each(|asked| *asked = ArgumentRequest::Unsent);
-                link.outcomes.values_mut().for_each(|delivery| delivery.is_sent = false);
+                for asked in link.arguments.values_mut() {
+                    *asked = ArgumentRequest::Unsent;
+                }
+                for delivery in link.outcomes.values_mut() {
+                    delivery.is_sent = false;
+                }
             }
             ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
             // The shell handles these messages.
@@ -294,7 +302,9 @@ impl Agent {
             link.arguments.iter_mut().filter(|(_, asked)| **asked != ArgumentRequest::OnLink)
         {
             *asked = ArgumentRequest::OnLink;
-            self.argument_requests(*id).map(WorkerToClient::WantArguments).for_each(&mut send);
+            for message in self.argument_requests(*id).map(WorkerToClient::WantArguments) {
+                send(message);
+            }
         }
         for ((attempt, _), delivery) in link.outcomes.iter_mut().filter(|(_, one)| !one.is_sent) {
             delivery.is_sent = true;

@@ -121,7 +121,9 @@ impl Agent {
     pub(crate) fn return_pieces_if_draining(&mut self) {
         if self.draining.is_active() {
             let all: Vec<AttemptId> = self.attempts.keys().copied().collect();
-            all.into_iter().for_each(|id| self.give_back_waiting(id));
+            for id in all {
+                self.give_back_waiting(id);
+            }
         }
     }
 }

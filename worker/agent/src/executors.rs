@@ -288,7 +288,9 @@ impl Agent {
             ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     let theirs = executor.loads.iter_mut().filter(|l| l.piece.attempt == attempt);
-                    theirs.for_each(|loaded| loaded.open.remove(range));
+                    for loaded in theirs {
+                        loaded.open.remove(range);
+                    }
                     executor.changed_at = now;
                     let theirs = (attempt, range.start)..(attempt, range.end);
                     executor.reserved_by.take_if(|task| theirs.contains(task));
@@ -563,7 +565,9 @@ impl Agent {
                 unready.push(*number);
             }
         }
-        unready.into_iter().for_each(|executor| self.release_if_idle(executor));
+        for executor in unready {
+            self.release_if_idle(executor);
+        }
     }
 
     pub(crate) fn idle_deadline(&self) -> Option<Instant> {

@@ -379,7 +379,9 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let earlier = out.len();
-        events.into_iter().for_each(|event| self.handle_event(now, event, out));
+        for event in events {
+            self.handle_event(now, event, out);
+        }
         self.advance_starts(now, out);
         self.fire_timers(now, out);
         self.flush_links(now, out);

@@ -245,9 +245,9 @@ impl Agent {
                     && it.attempts().all(|id| self.may_run_again(id))
             };
             let filler = self.executors.iter().find(fills).map(|(id, _)| *id);
-            filler
-                .into_iter()
-                .for_each(|id| _ = self.kill_for_memory(id, KillReason::OutOfMemory, out));
+            for id in filler {
+                _ = self.kill_for_memory(id, KillReason::OutOfMemory, out);
+            }
         }
     }
 

@@ -47,7 +47,9 @@ impl Agent {
                 }
                 // The leader resends every batch that it uses in this registration.
                 let batch_ids: SortedSet<BatchId> = self.batches.keys().copied().collect();
-                batch_ids.into_iter().for_each(|batch| self.forget_batch(batch));
+                for batch in batch_ids {
+                    self.forget_batch(batch);
+                }
             }
             // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the leader what arrived.
             ToWorker::Orders { term, number, orders }
@@ -131,7 +133,9 @@ impl Agent {
                 self.forget_batch(batch);
             }
             Order::Fetched { batch, tasks } => {
-                tasks.into_iter().for_each(|tasks| self.residents.store.remove(batch, tasks));
+                for tasks in tasks {
+                    self.residents.store.remove(batch, tasks);
+                }
             }
             // The shell handles blobs.
             Order::Keep { .. } | Order::Release { .. } => {}

@@ -81,7 +81,9 @@ impl Agent {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         executor.phase = Phase::Ready;
         let pieces: Vec<Piece> = executor.loads().iter().map(|loaded| loaded.piece).collect();
-        pieces.into_iter().for_each(|piece| self.send_load(now, id, piece, out));
+        for piece in pieces {
+            self.send_load(now, id, piece, out);
+        }
     }
 
     /// Frees the slots of starts that take long, and gives free slots to executors that have started.

@@ -57,7 +57,9 @@ impl SuspendedTasks {
     pub(crate) fn remove(&mut self, task: TaskKey) -> bool {
         self.non_idempotent.remove(&task);
         let Some(wait) = self.tasks.remove(&task) else { return false };
-        wait.on.iter().for_each(|awaited| _ = self.by_outcome.remove(&(*awaited, task)));
+        for awaited in wait.on.iter() {
+            self.by_outcome.remove(&(*awaited, task));
+        }
         true
     }
 
@@ -65,7 +67,9 @@ impl SuspendedTasks {
     pub(crate) fn remove_all(&mut self, attempt: AttemptId, range: TaskRange) {
         let theirs = self.tasks.range((attempt, range.start)..(attempt, range.end));
         let theirs: Vec<TaskKey> = theirs.map(|(task, _)| *task).collect();
-        theirs.into_iter().for_each(|task| _ = self.remove(task));
+        for task in theirs {
+            self.remove(task);
+        }
     }
 
     /// Notes that an outcome has arrived. Returns whether any task waited for it.

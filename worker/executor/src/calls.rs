@@ -78,7 +78,9 @@ fn wait_for_calls() -> Result<(), TaskCallError> {
         if promises.is_empty() {
             return Ok(());
         }
-        promises.iter().for_each(Promise::request);
+        for promise in promises.iter() {
+            promise.request();
+        }
         tasks::watch_all(promises.iter().map(|promise| promise.awaited()).collect())?;
         let deadline = Some(Instant::now() + YIELD_TIME);
         Signal::with_current(|signal, waker| {

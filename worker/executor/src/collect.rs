@@ -167,11 +167,9 @@ impl Collector {
     /// Called when a lane starts on load `sequence`, which may have been queued behind others.
     pub(super) fn restart_clock(&self, sequence: u32) {
         let mut state = self.shared.lock();
-        state
-            .loads
-            .iter_mut()
-            .filter(|load| load.sequence == sequence)
-            .for_each(LoadOutcomes::restart_clock);
+        for load in state.loads.iter_mut().filter(|load| load.sequence == sequence) {
+            load.restart_clock();
+        }
     }
 
     /// Adds the outcome of task `index` of load `sequence`. `run_us` is used only with several lanes.
@@ -445,7 +443,9 @@ fn flush_loop(shared: &Shared) {
         let now = Instant::now();
         if state.due.take_if(|(_, due)| *due <= now).is_some() {
             let parts: Vec<_> = state.loads.iter_mut().map(|load| load.take(false)).collect();
-            parts.into_iter().for_each(|part| state.put(part));
+            for part in parts {
+                state.put(part);
+            }
             state.send();
         }
         let wakes = state.due.map(|(_, due)| due);

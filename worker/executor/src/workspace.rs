@@ -144,7 +144,9 @@ pub(crate) fn current() -> Option<&'static Workspace> {
 }
 
 fn observe_call(call: Call<'_>) {
-    current().into_iter().for_each(|own| own.lookups.observe(&own.site, call));
+    for own in current() {
+        own.lookups.observe(&own.site, call);
+    }
 }
 
 /// For an interpreter: a task has read a variable that is not set.
@@ -160,12 +162,16 @@ pub fn note_miss(path: &Path) {
 
 /// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless it is absolute.
 pub fn note_pattern(directory: &Path, pattern: &Path) {
-    current().into_iter().for_each(|own| own.lookups.note_pattern(&own.site, directory, pattern));
+    for own in current() {
+        own.lookups.note_pattern(&own.site, directory, pattern);
+    }
 }
 
 /// For an interpreter: the program's own code starts a command.
 pub fn note_command() {
-    current().into_iter().for_each(|own| own.lookups.note_command(&own.site));
+    for own in current() {
+        own.lookups.note_command(&own.site);
+    }
 }
 
 /// Writes a module of the program to its path, if that is in a private directory and does not exist yet. The file is not attributed to any task.
@@ -237,7 +243,9 @@ impl Workspace {
 
     /// Records that the running task has made calls. `is_single` means that it need not wait for them.
     pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
-        self.outputs.iter().for_each(|outputs| lock(outputs).record_calls(batch, is_single));
+        for outputs in self.outputs.iter() {
+            lock(outputs).record_calls(batch, is_single);
+        }
     }
 
     /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the outcomes if that changes them.

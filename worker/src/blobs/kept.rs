@@ -181,7 +181,9 @@ impl Blobs {
             kept.blobs.get(*blob).is_some_and(was_here) && !store.has_all(blob)
         };
         let lost: Vec<BlobId> = blobs.iter().filter(is_lost).copied().collect();
-        lost.iter().for_each(|blob| drop(kept.blobs.remove(blob)));
+        for blob in lost.iter() {
+            kept.blobs.remove(blob);
+        }
         let why = "the worker deleted its copy of the data to make room";
         lost.into_iter().map(|blob| cannot_keep(blob, why.to_owned())).collect()
     }
@@ -222,15 +224,17 @@ impl Blobs {
                  deleted"
             );
         }
-        gone.into_iter().for_each(|(blob, entry)| self.release_entry(&blob, entry));
+        for (blob, entry) in gone {
+            self.release_entry(&blob, entry);
+        }
         // Also release job pins from before this process started, if the job has ended or keeps the blob elsewhere.
         let Ok(store) = self.store() else { return };
         for BlobInfo { id, owners, .. } in store.list() {
             let is_kept = |owner: &Owner| kept.blobs.get(&id).is_some_and(|it| it.owner == *owner);
             let of_jobs = owners.iter().filter(|owner| matches!(owner, Owner::Job(_)));
-            of_jobs
-                .filter(|owner| !is_kept(owner))
-                .for_each(|owner| _ = store.release(&id, *owner));
+            for owner in of_jobs.filter(|owner| !is_kept(owner)) {
+                _ = store.release(&id, *owner);
+            }
         }
     }
 

@@ -157,7 +157,9 @@ impl Blobs {
     /// may have produced those blobs, and their batches may be forgotten first.
     pub(crate) fn mark_ended(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
         let tasks = (attempt, first.index)..(attempt, first.index + outcomes.tasks());
-        self.results().by_task.range_mut(tasks).for_each(|(_, held)| held.ended = true);
+        for (_, held) in self.results().by_task.range_mut(tasks) {
+            held.ended = true;
+        }
         for row in outcomes.ranges_with_names().flat_map(|rows| rows.start..rows.end) {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };

@@ -188,7 +188,9 @@ impl PoolConfig {
         if let Launch::Daemon(stored) = &self.launch
             && let Ok(Some((user, group))) = stored.users.of(&spawn.owner)
         {
-            pipes.iter().for_each(|pipe| _ = fchown(pipe, Some(user), Some(group)));
+            for pipe in pipes.iter() {
+                _ = fchown(pipe, Some(user), Some(group));
+            }
         }
     }
 }

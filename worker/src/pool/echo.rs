@@ -132,7 +132,9 @@ impl Echo {
             };
             let was_resting = flush.is_some() && self.is_executor_idle();
             let (bytes, has_ended) = self.read();
-            listener.tail.iter().for_each(|tail| tail.borrow_mut().push(&bytes));
+            for tail in listener.tail.iter() {
+                tail.borrow_mut().push(&bytes);
+            }
             let is_last = has_ended || was_resting && self.is_executor_idle();
             if !bytes.is_empty() || is_last && self.has_unprinted.get() || flush.is_some() {
                 tell(self.forward(&mut listener, bytes.into(), is_last, flush.is_some()).await)
@@ -246,7 +248,9 @@ impl Lines {
         });
         let Some(StartedTask { attempt, task, .. }) = task else {
             let missed = texts.iter().filter(|_| !is_copy);
-            missed.for_each(|text| tracing::info!(target: "allhands::output", "{text}"));
+            for text in missed {
+                tracing::info!(target: "allhands::output", "{text}");
+            }
             return Vec::new();
         };
         let note = |text: &str, stream: Stream, is_copy: bool| {

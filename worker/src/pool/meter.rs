@@ -90,7 +90,9 @@ impl Meter {
                         let computing = reader.cpu_bound.find(Instant::now(), &sample.executors);
                         let theirs =
                             targets.iter().filter(|(one, _)| computing.contains(&one.executor));
-                        theirs.for_each(|(_, id)| priority::lower_group(*id));
+                        for (_, id) in theirs {
+                            priority::lower_group(*id);
+                        }
                     }
                     (reader, sample)
                 }));

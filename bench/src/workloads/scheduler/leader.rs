@@ -180,7 +180,9 @@ impl EmptySegments {
     pub(super) fn of(&mut self, tasks: u32) -> Bytes {
         let make = || {
             let mut builder = SegmentBuilder::new(0);
-            (0..tasks).for_each(|_| builder.push(DONE, std::iter::once(&[][..])));
+            for _ in 0..tasks {
+                builder.push(DONE, std::iter::once(&[][..]));
+            }
             builder.finish()
         };
         self.0.entry(tasks).or_insert_with(make).clone()

@@ -225,7 +225,9 @@ fn shell(host: &Host) -> Command {
     if host.gpus > 0 {
         // `--gres=gpu:N` is refused if another node of the job has fewer.
         srun.arg(format!("--gpus={}", host.gpus));
-        GPU_REQUESTS.iter().for_each(|name| _ = srun.env_remove(name));
+        for name in GPU_REQUESTS.iter() {
+            srun.env_remove(name);
+        }
     }
     srun.args([format!("--jobid={job}"), format!("--nodelist={}", host.name), "sh".into()]);
     // `srun` outlives this command, and must not receive a Ctrl-C that is meant for a later one.

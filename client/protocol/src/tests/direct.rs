@@ -13,7 +13,9 @@ const ATTEMPT: AttemptId = AttemptId { term: Term(1), number: 0 };
 
 fn segment(tasks: u32, task_bytes: usize) -> Bytes {
     let mut builder = SegmentBuilder::new(0);
-    (0..tasks).for_each(|task| builder.push(DONE, [&vec![task as u8; task_bytes][..]].into_iter()));
+    for task in 0..tasks {
+        builder.push(DONE, [&vec![task as u8; task_bytes][..]].into_iter());
+    }
     builder.finish()
 }
 

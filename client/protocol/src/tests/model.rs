@@ -146,7 +146,9 @@ impl Model {
             mine: Vec::new(),
             last: None,
         };
-        (0..COORDINATORS).for_each(|who| model.flip(who));
+        for who in 0..COORDINATORS {
+            model.flip(who);
+        }
         model
     }
 

@@ -213,7 +213,9 @@ impl ServedTree {
         state.threads += pack_threads();
         drop(state);
         std::thread::scope(|scope| {
-            (0..pack_threads()).for_each(|_| _ = scope.spawn(|| self.pack_queued(plane)))
+            for _ in 0..pack_threads() {
+                scope.spawn(|| self.pack_queued(plane));
+            }
         });
         let state = self.state();
         let blobs = scan.listing.packs.iter().map(|pack| state.blobs.get(&pack.id).cloned());

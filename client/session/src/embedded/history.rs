@@ -139,7 +139,9 @@ impl Recorder for History {
 
     fn details(&self, details: Vec<Details>) {
         let own = details.into_iter().filter(|details| details.job == OWN_JOB);
-        own.for_each(|details| self.add(Record::Details(details)));
+        for details in own {
+            self.add(Record::Details(details));
+        }
     }
 }
 

@@ -159,7 +159,9 @@ impl Shell {
         if let Some(&batch) = batches.last()
             && let Some(ActiveBatch::Call(call)) = self.batches.get_mut(&batch)
         {
-            taken.segments.iter().for_each(|cut| call.append(cut));
+            for cut in taken.segments.iter() {
+                call.append(cut);
+            }
             self.events.extend(taken.segments.into_iter().map(|cut| append(batch, cut)));
             if taken.sealed {
                 call.next = None;
@@ -211,9 +213,9 @@ impl Shell {
                 Some(ActiveBatch::Singles(singles)) => singles.into_calls(self.now()),
                 None => continue,
             };
-            calls
-                .into_iter()
-                .for_each(|it| parts.entry(outbox_key(&it.outbox)).or_default().push(it));
+            for it in calls {
+                parts.entry(outbox_key(&it.outbox)).or_default().push(it);
+            }
         }
         self.replacements.clear();
         // A detached job keeps running after the expiry but accepts no more calls, so nothing is resubmitted to it.

@@ -115,7 +115,9 @@ impl Shell {
             // them.
             self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
             let is_fetched = waiting.iter().any(Requester::is_outcomes) && self.is_awaited(&blob);
-            waiting.into_iter().for_each(|requester| requester.notify(Ok(())));
+            for requester in waiting {
+                requester.notify(Ok(()));
+            }
             match result.filter(|_| is_fetched) {
                 Some(result) => {
                     self.unfetched_reruns.insert(blob, batch);

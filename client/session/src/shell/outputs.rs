@@ -49,7 +49,9 @@ impl OutputWriter {
     }
 
     pub(super) fn close(&self, batch: BatchId) {
-        self.commands.iter().for_each(|commands| _ = commands.send(WriterCommand::Close(batch)));
+        for commands in self.commands.iter() {
+            _ = commands.send(WriterCommand::Close(batch));
+        }
     }
 
     /// Whether a list of lookups with this value of [`LOOKUPS_FIELD`] has arrived before. It must not be checked again: a file that its task did not find may have arrived as an output since.
@@ -144,9 +146,9 @@ impl Shell {
         if !has_files && !is_behind && self.output_writer.pending_lookups == 0 {
             return self.deliver_arrival(arrival);
         }
-        batch
-            .into_iter()
-            .for_each(|batch| *self.output_writer.waiting.entry(batch).or_default() += 1);
+        for batch in batch {
+            *self.output_writer.waiting.entry(batch).or_default() += 1;
+        }
         self.send_to_writer(WriterCommand::Write(arrival));
     }
 

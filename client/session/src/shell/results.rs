@@ -159,7 +159,9 @@ impl Shell {
             if start.is_empty() {
                 return;
             }
-            start.into_iter().for_each(|result| self.fetch(result));
+            for result in start {
+                self.fetch(result);
+            }
         }
     }
 

@@ -47,7 +47,9 @@ fn waited(timeout: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
             .unwrap()
             .block_on(run(own, beginning));
     });
-    events.into_iter().for_each(|event| sender.send(event).unwrap());
+    for event in events {
+        sender.send(event).unwrap();
+    }
     let causes = session.wait_attached(timeout).unwrap_err();
     session.close();
     lives.join().unwrap();

@@ -113,7 +113,9 @@ impl Settlements {
     }
 
     pub(super) fn settle(self) {
-        self.settled.into_iter().for_each(|(promise, settled)| promise.settle(settled));
+        for (promise, settled) in self.settled {
+            promise.settle(settled);
+        }
         drop(self.keep_alives);
     }
 }
@@ -133,7 +135,9 @@ impl EndedBatch {
             }
             end => end.clone(),
         };
-        self.promises.iter().for_each(|promise| promise.settle(Settled::Ended(end.clone())));
+        for promise in self.promises.iter() {
+            promise.settle(Settled::Ended(end.clone()));
+        }
         drop(self.keep_alives);
     }
 }
@@ -191,10 +195,9 @@ impl KeptBatch {
     /// Counts a further promise of a task.
     pub(super) fn add_promise(&mut self, index: u32) {
         self.live_promises += 1;
-        self.live_promises_by_task
-            .get_mut(index as usize)
-            .into_iter()
-            .for_each(|alive| *alive += 1);
+        for alive in self.live_promises_by_task.get_mut(index as usize) {
+            *alive += 1;
+        }
     }
 
     /// Counts a promise as dropped. Returns the event that frees the task's large value, if that was its last promise.

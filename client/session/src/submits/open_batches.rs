@@ -86,7 +86,9 @@ impl Table {
         }
         let writer = &mut self.open[at].writer;
         let index = writer.tasks();
-        call.chunk_needs.take().into_iter().for_each(|parts| writer.set_next_needs(parts));
+        for parts in call.chunk_needs.take() {
+            writer.set_next_needs(parts);
+        }
         let strings = call.strings.iter().copied();
         writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
         if writer.is_full() {
@@ -200,7 +202,9 @@ impl Session {
     /// Seals all open batches.
     pub(crate) fn seal_submits(&self) {
         let mut table = self.submits.table();
-        (0..table.open.len()).for_each(|_| table.seal(0));
+        for _ in 0..table.open.len() {
+            table.seal(0);
+        }
     }
 
     /// Seals the idle batches.

@@ -100,7 +100,9 @@ impl Session {
     /// Fetches the values of all executions that are still held, so that they can be read after the session's end.
     pub(crate) fn fetch_unread(&self) {
         let all: Vec<_> = self.submits.table().unfetched.0.values().map(|it| it.value).collect();
-        all.iter().for_each(|value| self.fetch_value_urgently(*value));
+        for value in all.iter() {
+            self.fetch_value_urgently(*value);
+        }
         let mut table = self.submits.table();
         for value in all.iter().rev() {
             let is_missing = |table: &mut Table| table.unfetched.0.contains_key(&value.id.task);

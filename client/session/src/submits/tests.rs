@@ -149,7 +149,9 @@ fn all_handles_of_a_task_receive_its_result() {
     let batch = promises[0].awaited().task.batch;
     assert!(Arc::ptr_eq(&session.find(promises[1].awaited()).unwrap(), &promises[1]));
     let mut builder = SegmentBuilder::new(1);
-    (0..2u8).for_each(|n| builder.push(DONE, std::iter::once(&[n][..])));
+    for n in 0..2u8 {
+        builder.push(DONE, std::iter::once(&[n][..]));
+    }
     let segment = Segment::parse(builder.finish()).unwrap();
     assert_eq!(session.settle_outcomes(batch, TaskRange::new(1, 3), &segment, Vec::new()), 1);
     let Some(Settled::Outcome(outcome)) = promises[2].settled() else { panic!() };

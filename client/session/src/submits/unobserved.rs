@@ -50,7 +50,9 @@ impl UnobservedFailures {
 
     pub(super) fn add_all(&mut self, others: Self) {
         self.omitted += others.omitted;
-        others.examples.into_iter().for_each(|call| self.add(call));
+        for call in others.examples {
+            self.add(call);
+        }
     }
 
     /// Forgets `roots`: the program learns of them through the failure of a dependent call.
@@ -94,7 +96,9 @@ mod tests {
         let segment = Segment::parse(segment.finish()).unwrap();
         let task = |index| TaskId { batch: BatchId([7; 16]), index };
         let mut unobserved = UnobservedFailures::default();
-        (0..4).for_each(|row| unobserved.record(task(row), &segment, row));
+        for row in 0..4 {
+            unobserved.record(task(row), &segment, row);
+        }
         assert_eq!(unobserved.first(), Some((2, "f(2): returned Err(no such page)")));
         unobserved.observe(&[task(2)]);
         assert_eq!(unobserved.first().unwrap().0, 1, "a call that needed it has said so");

@@ -46,9 +46,13 @@ impl InputsDigest {
         add(inherited.as_ref().map_or(&[], |given| given.0.as_bytes()));
         add(&if files.is_empty() { [0; 16] } else { digest_files(files)? });
         add(initializer.map_or(&[], |digest| digest));
-        env.iter().flat_map(|(name, value)| [name, value]).for_each(|text| add(text.as_bytes()));
+        for text in env.iter().flat_map(|(name, value)| [name, value]) {
+            add(text.as_bytes());
+        }
         // The outputs are part of the key, because a result that was cached without its output files is of no use.
-        resolved(outputs)?.iter().for_each(|path| add(path.as_os_str().as_encoded_bytes()));
+        for path in resolved(outputs)?.iter() {
+            add(path.as_os_str().as_encoded_bytes());
+        }
         Ok(Some(Self(hasher.finalize())))
     }
 

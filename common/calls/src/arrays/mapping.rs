@@ -453,7 +453,9 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
         None => borrow(content, range.clone()),
     };
     let mapping = mapping.and_then(|mapping| mapping.check().map(|()| mapping));
-    mapping.iter().for_each(|mapping| mapping.last_used.touch());
+    for mapping in mapping.iter() {
+        mapping.last_used.touch();
+    }
     task::record_lookup(&mapping);
     mapping
 }

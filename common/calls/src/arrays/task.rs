@@ -118,7 +118,9 @@ pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
     let value = read();
     TASK.with_borrow_mut(|task| {
         let read = std::mem::replace(&mut task.in_place, before);
-        read.iter().for_each(|mapping| task.record_use(mapping));
+        for mapping in read.iter() {
+            task.record_use(mapping);
+        }
         (value, read)
     })
 }
@@ -129,7 +131,11 @@ pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
 /// One of the files has changed.
 pub fn record_reuse(files: &[Arc<Mapping>]) -> Result<(), Cause> {
     files.iter().try_for_each(|file| file.check())?;
-    TASK.with_borrow_mut(|task| files.iter().for_each(|file| task.record_use(file)));
+    TASK.with_borrow_mut(|task| {
+        for file in files.iter() {
+            task.record_use(file);
+        }
+    });
     Ok(())
 }
 

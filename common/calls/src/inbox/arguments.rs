@@ -124,9 +124,9 @@ mod tests {
 
     fn three() -> PendingArguments {
         let mut pending = PendingArguments::default();
-        [10, 20, 30].into_iter().for_each(|tasks| {
+        for tasks in [10, 20, 30] {
             pending.push(tasks, Bytes::from(vec![0; tasks as usize]), 0);
-        });
+        }
         pending
     }
 

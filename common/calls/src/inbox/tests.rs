@@ -11,7 +11,9 @@ const RULES: OutcomeRules =
 
 fn outcomes(tags: &[u16]) -> Outcomes {
     let mut builder = SegmentBuilder::new(1);
-    tags.iter().for_each(|tag| builder.push(*tag, std::iter::once(&b"x"[..])));
+    for tag in tags.iter() {
+        builder.push(*tag, std::iter::once(&b"x"[..]));
+    }
     Outcomes::plain(Segment::parse(builder.finish()).unwrap())
 }
 

@@ -60,7 +60,9 @@ impl<T> WaitCell<T> {
         }
         let to_notify = std::mem::take(&mut *waiters);
         drop(waiters);
-        to_notify.into_iter().for_each(Waiter::notify);
+        for waiter in to_notify {
+            waiter.notify();
+        }
     }
 
     /// Registers `waiter`, or notifies it at once if the value is set.

@@ -120,7 +120,9 @@ fn run(command: &str) -> Result<Vec<String>, HostPortError> {
 fn reassign(addresses: &mut [String], listed: &[String]) {
     let new: Vec<_> = listed.iter().filter(|name| !addresses.contains(name)).cloned().collect();
     let left = addresses.iter_mut().filter(|name| !listed.contains(name));
-    left.zip(new).for_each(|(address, name)| *address = name);
+    for (address, name) in left.zip(new) {
+        *address = name;
+    }
 }
 
 #[cfg(test)]

@@ -283,7 +283,9 @@ mod tests {
     fn receive_buffer_merges_tiny_pieces_of_a_message_to_limit_its_memory_use() {
         let mut scattered = ScatteredBulk::default();
         let packet = |at: u32| Bytes::from(vec![at as u8; 1200]);
-        (0..100_000).for_each(|at| scattered.push(packet(at).slice(7..8)));
+        for at in 0..100_000 {
+            scattered.push(packet(at).slice(7..8));
+        }
         assert!(scattered.pieces.len() <= PIECES_MAX + 100_000 / PIECES_MAX + 1);
         assert_eq!(scattered.bytes, 100_000);
         let expected: Vec<u8> = (0..100_000_u32).map(|at| at as u8).collect();

@@ -263,7 +263,9 @@ impl Body {
         let file =
             are_free.then(|| self.disk.open(&self.paths.bytes, Access::Write).ok()).flatten();
         if let Some(file) = file {
-            (first..first + 2).for_each(|index| state.chunks.set(index, ChunkState::Writing));
+            for index in first..first + 2 {
+                state.chunks.set(index, ChunkState::Writing);
+            }
             drop(state);
             return self.write(first, &pair, &*file);
         }
@@ -279,10 +281,9 @@ impl Body {
         file: &dyn DiskFile,
     ) -> Result<(), WriteError> {
         let indices = first..first + chunks.len() as u32;
-        indices
-            .clone()
-            .zip(chunks)
-            .for_each(|(index, it)| self.checksums.record(index, it.checksum));
+        for (index, it) in indices.clone().zip(chunks) {
+            self.checksums.record(index, it.checksum);
+        }
         let offset = u64::from(first) * u64::from(CHUNK_BYTES);
         let turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let written = match chunks {
@@ -292,7 +293,9 @@ impl Body {
         drop(turn);
         let mut state = self.lock();
         let now = if written.is_ok() { ChunkState::Proven } else { ChunkState::Absent };
-        indices.clone().for_each(|index| state.chunks.set(index, now));
+        for index in indices.clone() {
+            state.chunks.set(index, now);
+        }
         self.io_finished.notify_all();
         let id = self.id;
         written.map_err(|source| WriteError::Io {
@@ -304,7 +307,9 @@ impl Body {
         if state.removed {
             return Err(WriteError::Gone { id });
         }
-        indices.for_each(|index| self.write_claim_bits(&state, index));
+        for index in indices {
+            self.write_claim_bits(&state, index);
+        }
         if state.chunks.are_all_present() {
             state.sealed = true;
             self.seal(file);

@@ -56,7 +56,9 @@ pub(super) fn encode(manifest: &Manifest, used: u64, claimed: bool) -> Vec<u8> {
     bytes.extend_from_slice(&manifest.bytes().to_le_bytes());
     bytes.extend_from_slice(&used.to_le_bytes());
     bytes.extend_from_slice(&[0; 8]);
-    chunks.iter().for_each(|chunk| bytes.extend_from_slice(&chunk.0));
+    for chunk in chunks.iter() {
+        bytes.extend_from_slice(&chunk.0);
+    }
     bytes.extend(chunks.chunks(8).map(|eight| match claimed {
         true => (0xff_u16 >> (8 - eight.len())) as u8,
         false => 0,

@@ -80,7 +80,9 @@ mod tests {
         };
         keep(0);
         assert_eq!(builds.similar_to(0), [], "a short one is not worth it");
-        (1..=10).for_each(keep);
+        for n in 1..=10 {
+            keep(n);
+        }
         let similar = builds.similar_to(length(7) - 1);
         assert_eq!(similar.len(), KEPT_MAX);
         assert_eq!(similar[..3], [7, 6, 8].map(|n| ProgramId([n; 32])));

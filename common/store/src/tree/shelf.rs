@@ -295,7 +295,9 @@ fn make_writable(directory: &Path) {
         _ = fs::set_permissions(directory, Permissions::from_mode(0o755));
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        directories.for_each(|entry| make_writable(&entry.path()));
+        for entry in directories {
+            make_writable(&entry.path());
+        }
     }
 }
 

@@ -97,7 +97,9 @@ impl Server {
         let sending = requester.sending.into_values().map(|sending| sending.key);
         let parked = requester.parked.into_values().map(|parked| parked.key);
         let waiting = queued.chain(sending).chain(parked);
-        waiting.for_each(|key| self.recent.withdraw(key, peer));
+        for key in waiting {
+            self.recent.withdraw(key, peer);
+        }
     }
 
     pub(super) fn on_request(
@@ -199,7 +201,9 @@ impl Server {
         // A read that is under way may have just missed it.
         let sending =
             self.requesters.values_mut().flat_map(|requester| requester.sending.values_mut());
-        sending.filter(|one| one.key == (blob, chunk)).for_each(|one| one.has_arrived = true);
+        for one in sending.filter(|one| one.key == (blob, chunk)) {
+            one.has_arrived = true;
+        }
         for ticket in self.parked.remove(&(blob, chunk)).unwrap_or_default() {
             if let Some(requester) = self.requesters.get_mut(&ticket.peer) {
                 requester.parked.remove(&ticket.request);

@@ -42,7 +42,9 @@ fn copy(from: &Journal, to: &mut Journal) -> usize {
 fn damaged_job_history_file_is_repaired_from_another_coordinator() {
     let dir = tempfile::tempdir().unwrap();
     let [mut one, mut two] = [1, 2].map(|own| open(dir.path(), own, 1 << 20));
-    (0..3).for_each(|job| one.add_summary(&summary(job, NOW_MS)).unwrap());
+    for job in 0..3 {
+        one.add_summary(&summary(job, NOW_MS)).unwrap();
+    }
     copy(&one, &mut two);
     let path = one.path(one.list()[0].file);
     let whole = fs::read(&path).unwrap();
@@ -69,7 +71,9 @@ fn expired_jobs_are_not_restored_by_log_replay() {
         journal.add_summary(summary).unwrap();
     }
     let files = journal.list();
-    all.iter().for_each(|summary| journal.add_summary(summary).unwrap());
+    for summary in all.iter() {
+        journal.add_summary(summary).unwrap();
+    }
     assert_eq!((over(&journal), journal.list()), (vec![31, 10], files));
     assert_eq!(fs::read_dir(&journal.dir).unwrap().count(), 2);
 }

@@ -532,7 +532,9 @@ impl TaskHandler<'_> {
         for argument in batch.arguments_of(range) {
             let until = earliest_start(batch, argument);
             let tasks = argument.tasks.intersection(range);
-            (tasks.start..tasks.end).for_each(|index| active.delay(index, until));
+            for index in tasks.start..tasks.end {
+                active.delay(index, until);
+            }
             first = first.min(Some(until)).or(Some(until));
         }
         if let Some(until) = first {
@@ -543,7 +545,9 @@ impl TaskHandler<'_> {
     /// Delays the pending tasks of `range`.
     pub(super) fn postpone(&mut self, id: BatchId, range: TaskRange, until: ClusterTime) {
         let Some(active) = self.backlog.get_mut(&id) else { return };
-        (range.start..range.end).for_each(|index| active.delay(index, until));
+        for index in range.start..range.end {
+            active.delay(index, until);
+        }
         self.timers.set_at_cluster_time(until, Timer::Batch(id));
         self.requeue(id);
     }

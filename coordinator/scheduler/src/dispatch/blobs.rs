@@ -417,7 +417,9 @@ impl BlobHandler<'_> {
         self.resend_keep_orders(worker);
         let Some(store) = self.blobs.stores.get(&worker) else { return };
         let both: SortedSet<BlobId> = store.blobs.iter().chain(&store.wants).copied().collect();
-        both.into_iter().for_each(|blob| self.notify_waiting(blob, out));
+        for blob in both {
+            self.notify_waiting(blob, out);
+        }
     }
 
     pub(super) fn on_blobs_changed(

@@ -183,12 +183,12 @@ impl Dispatcher {
     ) {
         if let Some(active) = self.backlog.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {
-                active.unassigned(range).for_each(|idle| {
+                for idle in active.unassigned(range) {
                     let awaits_cache = active.awaiting_cache.contains(idle.start);
                     let queued_for =
                         if awaits_cache { QueueReason::Cache } else { QueueReason::Slot };
                     self.records.note_not_run(id, batch, idle, EndReason::NotRun, queued_for);
-                });
+                }
             }
             active.remove_ended(range);
             active.awaiting_commit.remove(range);

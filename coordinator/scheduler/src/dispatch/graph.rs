@@ -269,7 +269,9 @@ impl Graph {
         let at = |index| TaskId { batch, index };
         let gone = self.blocked.range(at(range.start)..at(range.end));
         let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
-        gone.iter().for_each(|task| _ = self.blocked.remove(task));
+        for task in gone.iter() {
+            self.blocked.remove(task);
+        }
     }
 
     /// The outcomes that a task is blocked on, if it is blocked.
@@ -479,7 +481,9 @@ impl TaskHandler<'_> {
                 }
             }
         }
-        changed.into_iter().for_each(|batch| self.requeue(batch));
+        for batch in changed {
+            self.requeue(batch);
+        }
     }
 
     /// Checks a dependant again after one of its dependencies has ended.

@@ -82,7 +82,9 @@ impl SingleFlight {
         let computation = self.in_progress.remove(key)?;
         self.keys.remove(&computation.computing_task);
         self.with_foreign_waiters.remove(&computation.computing_task);
-        computation.waiting.iter().for_each(|task| _ = self.waiters.remove(task));
+        for task in computation.waiting.iter() {
+            self.waiters.remove(task);
+        }
         Some(computation)
     }
 
@@ -393,7 +395,9 @@ impl TaskHandler<'_> {
         self.apply_delay(id, range);
         let batch = self.state.batches.get(&id);
         if batch.is_some_and(|batch| batch.spec.policy.queue_timeout_ms.is_some()) {
-            (range.start..range.end).for_each(|index| self.start_queue_timeout(id, index));
+            for index in range.start..range.end {
+                self.start_queue_timeout(id, index);
+            }
         }
     }
 
@@ -445,7 +449,9 @@ impl TaskHandler<'_> {
             Some((*by, *foreign_waiter))
         });
         let stuck: Vec<(TaskId, TaskId)> = stuck.collect();
-        stuck.into_iter().for_each(|(by, foreign_waiter)| self.hand_over(by, foreign_waiter));
+        for (by, foreign_waiter) in stuck {
+            self.hand_over(by, foreign_waiter);
+        }
     }
 
     /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task (`is_task_specific`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
@@ -453,7 +459,9 @@ impl TaskHandler<'_> {
         if is_task_specific {
             return self.single_flight.look_up_again(tasks);
         }
-        tasks.iter().for_each(|task| self.send_to_workers(*task));
+        for task in tasks.iter() {
+            self.send_to_workers(*task);
+        }
     }
 }
 

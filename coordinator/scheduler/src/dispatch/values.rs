@@ -83,7 +83,9 @@ impl LargeValues {
             {
                 self.by_replicas.remove(&replicas);
             }
-            replicas.into_iter().for_each(|replica| _ = self.missing_at.remove(&(task, replica)));
+            for replica in replicas {
+                self.missing_at.remove(&(task, replica));
+            }
             self.is_due |= self.storing.remove(&task).is_some() || !self.readers.is_empty();
         }
         let others = self.fetched_by.remove(&task).unwrap_or_default();

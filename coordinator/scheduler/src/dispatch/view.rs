@@ -112,7 +112,9 @@ impl Dispatcher {
             }
         }
         for job in state.shrunk_calls() {
-            shown.get_mut(&job).into_iter().for_each(count_shrunk);
+            for job in shown.get_mut(&job) {
+                count_shrunk(job);
+            }
         }
         Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), omitted: more as u64 }
     }

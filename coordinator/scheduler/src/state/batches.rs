@@ -145,7 +145,9 @@ impl<'de> Deserialize<'de> for Batches {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let list = Vec::<(BatchId, Batch)>::deserialize(deserializer)?;
         let mut batches = Self::default();
-        list.into_iter().for_each(|(id, batch)| batches.insert(id, batch));
+        for (id, batch) in list {
+            batches.insert(id, batch);
+        }
         Ok(batches)
     }
 }
@@ -215,12 +217,18 @@ mod tests {
         let id = |number: u32| {
             BatchId(blake3::hash(&number.to_le_bytes()).as_bytes()[..16].try_into().unwrap())
         };
-        (0..20_000).for_each(|number| batches.insert(id(number), numbered(number)));
-        (0..19_990).for_each(|number| assert!(batches.remove(&id(number)).is_some()));
+        for number in 0..20_000 {
+            batches.insert(id(number), numbered(number));
+        }
+        for number in 0..19_990 {
+            assert!(batches.remove(&id(number)).is_some());
+        }
         assert!(
             batches.list.capacity() <= RETAINED_CAPACITY
                 && batches.table.capacity() <= 2 * RETAINED_CAPACITY
         );
-        (19_990..20_000).for_each(|number| assert_eq!(batches[&id(number)].sequence, number));
+        for number in 19_990..20_000 {
+            assert_eq!(batches[&id(number)].sequence, number);
+        }
     }
 }

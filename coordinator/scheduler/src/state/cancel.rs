@@ -29,8 +29,12 @@ impl State {
                 .collect()
         });
         let mut alone = RangeSet::of(range);
-        shared.iter().for_each(|index| alone.remove(TaskRange::new(*index, *index + 1)));
-        alone.iter().for_each(|part| self.end_tasks(batch, part, failed, out));
+        for index in shared.iter() {
+            alone.remove(TaskRange::new(*index, *index + 1));
+        }
+        for part in alone.iter() {
+            self.end_tasks(batch, part, failed, out);
+        }
         for index in shared {
             if let Some(TaskId { batch, index }) = self.withdraw_interest(TaskId { batch, index }) {
                 self.end_tasks(batch, TaskRange::new(index, index + 1), failed, out);
@@ -69,7 +73,9 @@ impl State {
             }
         };
         let left = self.batches.get_mut(&end.batch)?.links_mut().wanted_by.get_mut(&end.index)?;
-        theirs.iter().for_each(|one| _ = left.remove(one));
+        for one in theirs.iter() {
+            left.remove(one);
+        }
         left.is_empty().then_some(end)
     }
 

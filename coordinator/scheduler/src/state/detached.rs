@@ -82,7 +82,9 @@ impl State {
             job.session == session && job.detached.is_some() && prolongs
         };
         let at = self.at;
-        self.jobs.values_mut().filter(theirs).for_each(|job| job.restart_retention(at));
+        for job in self.jobs.values_mut().filter(theirs) {
+            job.restart_retention(at);
+        }
         let left = |job: &JobId| {
             let job = self.jobs.get(job);
             job.is_some_and(|job| job.session == session && job.detached.is_some())
@@ -90,10 +92,14 @@ impl State {
         let open = self.batches.iter().filter(|(_, batch)| !batch.sealed && left(&batch.job));
         let open = open.filter(|_| !crate::planted("left_batches_stay_open"));
         let open: Vec<(BatchId, u32)> = open.map(|(id, batch)| (*id, batch.tasks)).collect();
-        open.into_iter().for_each(|(id, tasks)| self.seal(id, tasks, out));
+        for (id, tasks) in open {
+            self.seal(id, tasks, out);
+        }
         let theirs = self.jobs.iter().filter(|(_, job)| job.session == session);
         let theirs: Vec<JobId> = theirs.map(|(id, _)| *id).collect();
-        theirs.into_iter().for_each(|job| self.release_inputs_if_over(job, out));
+        for job in theirs {
+            self.release_inputs_if_over(job, out);
+        }
     }
 
     /// Attaches a client to a detached job, or refuses the request.
@@ -160,7 +166,9 @@ impl State {
         }
         let batches: Vec<BatchId> =
             self.batches.iter().filter(|(_, batch)| batch.job == job).map(|(id, _)| *id).collect();
-        batches.into_iter().for_each(|batch| self.forget(batch, out));
+        for batch in batches {
+            self.forget(batch, out);
+        }
         self.forget_shrunk_of_jobs(|gone| *gone == job, out);
     }
 }

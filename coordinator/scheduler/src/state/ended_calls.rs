@@ -189,7 +189,9 @@ impl State {
         let theirs = shrunk.filter(|(_, record)| record.pins > 0 && is_gone(&record.job));
         let theirs = theirs.map(|(batch, _)| *batch);
         let theirs: Vec<BatchId> = theirs.collect();
-        theirs.into_iter().for_each(|batch| self.forget_shrunk(batch, out));
+        for batch in theirs {
+            self.forget_shrunk(batch, out);
+        }
     }
 
     fn forget_shrunk(&mut self, batch: BatchId, out: &mut Vec<Effect>) {

@@ -45,7 +45,9 @@ impl CallKey {
             EqualCalls::Defer { key: Some(key) } => add(key),
             EqualCalls::Memo | EqualCalls::Defer { key: None } => {
                 add(&[segment.codec(), stand_ins]);
-                strings[..arity].iter().for_each(|string| add(string));
+                for string in strings[..arity].iter() {
+                    add(string);
+                }
             }
         }
         add(match how {

@@ -106,7 +106,9 @@ impl JobBlobs {
     /// Whether each blob's batch count is right, and every entry is needed.
     pub(super) fn is_consistent(&self) -> bool {
         let mut counts: SortedMap<BlobId, u32> = SortedMap::new();
-        self.outcomes.values().flatten().for_each(|blob| *counts.entry(*blob).or_default() += 1);
+        for blob in self.outcomes.values().flatten() {
+            *counts.entry(*blob).or_default() += 1;
+        }
         let mut all = self.blobs.iter();
         let sound = all.all(|(blob, needed)| {
             needed.batches == counts.remove(blob).unwrap_or(0) && !needed.is_unneeded()

@@ -127,7 +127,9 @@ impl ValueTable {
             out.push(Effect::DeleteSegment { segment });
         }
         out.push(Effect::ValueRemoved { task, place });
-        inputs.into_iter().for_each(|input| self.remove_user(input, out));
+        for input in inputs {
+            self.remove_user(input, out);
+        }
     }
 
     fn tasks_with_values(&self, batch: BatchId, tasks: TaskRange) -> Vec<TaskId> {
@@ -137,7 +139,9 @@ impl ValueTable {
     /// Removes the values of a batch that leaves the state.
     pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let all = TaskRange::new(0, u32::MAX);
-        self.tasks_with_values(batch, all).into_iter().for_each(|task| self.remove(task, out));
+        for task in self.tasks_with_values(batch, all) {
+            self.remove(task, out);
+        }
         self.returned.extract_if(task_id_range(batch, all), |_| true).for_each(drop);
     }
 }
@@ -222,7 +226,9 @@ impl State {
         let mut values = ValueTable { tracked_since: self.at, ..ValueTable::default() };
         let links = self.batches.values().filter_map(Batch::links);
         let named = links.flat_map(|links| links.dependencies.values()).flatten();
-        named.for_each(|(on, _)| values.add_user(*on));
+        for (on, _) in named {
+            values.add_user(*on);
+        }
         self.values = Some(values);
     }
 
@@ -254,7 +260,9 @@ impl State {
                     inputs.extend(named.into_iter().flatten().map(|(on, _)| *on));
                 }
             }
-            inputs.iter().for_each(|input| values.add_user(*input));
+            for input in inputs.iter() {
+                values.add_user(*input);
+            }
             values.by_task.insert(task, LargeValue { bytes, place, is_dropped: false, inputs });
         }
     }
@@ -275,9 +283,9 @@ impl State {
         {
             let Some(value) = values.by_task.get_mut(&task) else { continue };
             value.is_dropped = true;
-            core::mem::take(&mut value.inputs)
-                .into_iter()
-                .for_each(|it| values.remove_user(it, out));
+            for it in core::mem::take(&mut value.inputs) {
+                values.remove_user(it, out);
+            }
             values.remove_if_unused(task, out);
         }
     }

@@ -308,7 +308,9 @@ impl State {
                 let named =
                     batch_state.links_mut().dependencies.entry(dependency.index).or_default();
                 named.push((dependency.on, dependency.need));
-                self.values.iter_mut().for_each(|values| values.add_user(dependency.on));
+                for values in self.values.iter_mut() {
+                    values.add_user(dependency.on);
+                }
             }
         }
     }
@@ -365,7 +367,9 @@ impl State {
         let dependencies = take_range(&mut links.dependencies, ended);
         take_range(&mut links.wanted_by, ended);
         for (on, _) in dependencies.into_iter().flatten() {
-            self.values.iter_mut().for_each(|values| values.remove_user(on, out));
+            for values in self.values.iter_mut() {
+                values.remove_user(on, out);
+            }
             if !crate::planted("dependency_pins_for_ever") {
                 self.unpin(on.batch);
             }
@@ -450,7 +454,9 @@ impl State {
                 links.note_fault(TaskRange::new(index, index + 1), FaultKind::Cycle);
             }
         }
-        forwarded.into_iter().for_each(|index| self.compress_path(TaskId { batch, index }));
+        for index in forwarded {
+            self.compress_path(TaskId { batch, index });
+        }
     }
 
     /// Path compression: points `from` and every task on the way at the end of the chain. Otherwise a chain that ends back to

@@ -172,7 +172,9 @@ impl State {
         let Some(job_state) = self.jobs.get_mut(&job) else { return };
         job_state.cancelled.get_or_insert_with(|| rest.clone());
         let batches: Vec<BatchId> = self.batches_of(job).map(|(id, _)| *id).collect();
-        batches.into_iter().for_each(|batch| self.stop(batch, rest.clone(), out));
+        for batch in batches {
+            self.stop(batch, rest.clone(), out);
+        }
     }
 
     /// Cancels a group. A kept batch stays open, because later calls may be added to it one by one.

@@ -53,7 +53,9 @@ impl State {
         match pins {
             0 => self.forget(batch, out),
             _ => {
-                self.unreachable_cycle(batch).into_iter().for_each(|batch| self.forget(batch, out))
+                for batch in self.unreachable_cycle(batch) {
+                    self.forget(batch, out);
+                }
             }
         }
     }
@@ -99,7 +101,9 @@ impl State {
     pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
         self.unlink(batch, TaskRange::new(0, tasks), SurvivingChildren::None, out);
-        self.values.iter_mut().for_each(|values| values.forget(batch, out));
+        for values in self.values.iter_mut() {
+            values.forget(batch, out);
+        }
         self.release_arrays(batch, out);
         let Some(gone) = self.batches.remove(&batch) else { return };
         for (index, key) in gone.links().into_iter().flat_map(|links| links.keys.iter()) {
@@ -149,8 +153,12 @@ impl State {
         let batches = self.batches.iter().filter(|(_, batch)| mine(&batch.job));
         let batches: Vec<BatchId> = batches.map(|(id, _)| *id).collect();
         let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
-        gone.iter().for_each(|job| self.close_summary(*job, out));
-        batches.into_iter().for_each(|batch| self.forget(batch, out));
+        for job in gone.iter() {
+            self.close_summary(*job, out);
+        }
+        for batch in batches {
+            self.forget(batch, out);
+        }
         self.forget_shrunk_of_jobs(|job| gone.contains(job), out);
         self.jobs.retain(|_, job| job.session != session || is_detached(job));
         out.push(Effect::SessionClosed { session });

@@ -61,7 +61,9 @@ impl State {
             return;
         }
         let jobs: Vec<JobId> = self.jobs.keys().copied().collect();
-        jobs.into_iter().for_each(|job| self.open_summary(job));
+        for job in jobs {
+            self.open_summary(job);
+        }
         let batches = self.batches.iter().map(|(id, batch)| {
             let failed = batch.progress().map_or(0, |progress| progress.failed);
             (

@@ -127,7 +127,9 @@ impl State {
         if let (TrustChange::Revoke { name }, None) = (&change, &refused) {
             let theirs = self.sessions.iter().filter(|(_, session)| session.owner == *name);
             let theirs: Vec<SessionId> = theirs.map(|(id, _)| *id).collect();
-            theirs.into_iter().for_each(|session| self.close_session(session, out));
+            for session in theirs {
+                self.close_session(session, out);
+            }
         }
         out.push(Effect::Trust { change, refused });
     }

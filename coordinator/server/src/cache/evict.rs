@@ -128,7 +128,9 @@ mod tests {
 
     fn kept(there: &[(u32, u64)], room: CacheLimits) -> Vec<(u32, u64)> {
         let mut hours = UsageByHour::default();
-        there.iter().for_each(|(hour, bytes)| hours.add(&head(*hour, 0), *bytes));
+        for (hour, bytes) in there.iter() {
+            hours.add(&head(*hour, 0), *bytes);
+        }
         let mut plan = hours.plan(room, 0);
         there.iter().copied().filter(|(hour, bytes)| plan.keeps(&head(*hour, 0), *bytes)).collect()
     }

@@ -84,7 +84,9 @@ impl LargeResults {
                 if let Err(error) = table.remove_orphan_files() {
                     tracing::debug!(target: LOG_TARGET, %error, "cannot clean up leftover files in the result cache");
                 }
-                receiver.iter().for_each(|job| run_import(&table, &config, &pending, job));
+                for job in receiver.iter() {
+                    run_import(&table, &config, &pending, job);
+                }
             };
             match thread::Builder::new().name("allhands-archive".into()).spawn(work) {
                 Ok(thread) => self.writer = Some((jobs, thread)),

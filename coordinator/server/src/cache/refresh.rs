@@ -32,7 +32,9 @@ pub(crate) struct PendingRefresh {
 impl PendingRefresh {
     pub(super) fn new(keys: Vec<CacheKey>, registry: &Arc<UnwrittenKeys>) -> Self {
         let mut unwritten = registry.keys();
-        keys.iter().for_each(|key| *unwritten.entry(*key).or_default() += 1);
+        for key in keys.iter() {
+            *unwritten.entry(*key).or_default() += 1;
+        }
         drop(unwritten);
         Self { keys, registry: Arc::clone(registry) }
     }

@@ -614,7 +614,9 @@ impl Service {
         let written = table.write(&self.buffered, &self.functions).or_else(|error| {
             tracing::warn!(%error, results = self.buffered.results.len(), "cannot write results to the cache; they will be computed again");
             // The results that they should have replaced are outdated.
-            self.buffered.results.values_mut().for_each(|bytes| *bytes = None);
+            for bytes in self.buffered.results.values_mut() {
+*bytes = None;
+}
             table.write(&self.buffered, &self.functions)
         });
         match written {

@@ -52,7 +52,9 @@ mod tests {
         assert!(stale.is_stale(&key(0), SegmentId(4)));
         assert!(!stale.is_stale(&key(0), SegmentId(5)) && !stale.is_stale(&key(1), SegmentId(4)));
         stale.invalidate_before(key(0), SegmentId(7));
-        (1..KEYS_MAX).for_each(|number| stale.invalidate_before(key(number), SegmentId(8)));
+        for number in 1..KEYS_MAX {
+            stale.invalidate_before(key(number), SegmentId(8));
+        }
         assert!(stale.is_stale(&key(0), SegmentId(6)), "it was said again");
         stale.invalidate_before(key(1), SegmentId(9));
         assert!(!stale.is_stale(&key(0), SegmentId(6)));

@@ -340,7 +340,9 @@ impl Table {
             };
             if let Some(head) = entry::decode_head(bytes) {
                 counts.entry(head.function).or_default().count_result(bytes, 1);
-                blobs_of(bytes).into_iter().for_each(|blob| *needs.entry(blob).or_default() += 1);
+                for blob in blobs_of(bytes) {
+                    *needs.entry(blob).or_default() += 1;
+                }
             }
             if let Some(place) = entry::log_location(bytes) {
                 self.logged.add(txn, place, &key.0)?;
@@ -369,7 +371,9 @@ impl Table {
             && let Some(head) = entry::decode_head(old)
         {
             counts.entry(head.function).or_default().count_result(old, -1);
-            blobs_of(old).into_iter().for_each(|blob| *needs.entry(blob).or_default() -= 1);
+            for blob in blobs_of(old) {
+                *needs.entry(blob).or_default() -= 1;
+            }
             if let Some(place) = entry::log_location(old) {
                 self.logged.remove(txn, place, &key.0)?;
             }

@@ -51,7 +51,9 @@ fn key(number: u32) -> CacheKey {
 /// Arguments of calls with these keys.
 fn arguments(numbers: &[u32]) -> Rows {
     let mut builder = SegmentBuilder::new(1);
-    numbers.iter().for_each(|n| builder.push(0, [&n.to_le_bytes()[..], &key(*n).0].into_iter()));
+    for n in numbers.iter() {
+        builder.push(0, [&n.to_le_bytes()[..], &key(*n).0].into_iter());
+    }
     rows(&mut builder)
 }
 
@@ -64,7 +66,9 @@ fn rows(builder: &mut SegmentBuilder) -> Rows {
 /// Publishes values of `bytes` bytes, each its number.
 fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms: u64) {
     let mut builder = SegmentBuilder::new(1);
-    numbers.iter().for_each(|n| builder.push(DONE, [&vec![*n as u8; bytes][..]].into_iter()));
+    for n in numbers.iter() {
+        builder.push(DONE, [&vec![*n as u8; bytes][..]].into_iter());
+    }
     let arguments = arguments(numbers);
     let outcomes = rows(&mut builder);
     let owner = owner.to_owned();
@@ -642,7 +646,7 @@ fn results_cached_by_other_processes_in_the_same_directory_are_found() {
     let named = std::env::var_os(WRITTEN_BY_OTHERS);
     if let Some(dir) = named {
         let mut cache = Cache::new(config(Path::new(&dir), u64::MAX));
-        return (0..200).for_each(|n| publish(&mut cache, "ann", &[n], 1, 0));
+        for n in 0..200 { publish(&mut cache, "ann", &[n], 1, 0); } return;
     }
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
@@ -661,7 +665,9 @@ fn results_cached_by_other_processes_in_the_same_directory_are_found() {
                 .unwrap()
         })
         .collect();
-    children.into_iter().for_each(|mut other| assert!(other.wait().unwrap().success()));
+    for mut other in children {
+        assert!(other.wait().unwrap().success());
+    }
     let all: Vec<u32> = (0..200).chain([1000]).collect();
     assert_eq!(look_up(&mut cache, "ann", &all, caching("f"), 0).len(), 201);
 }

@@ -404,13 +404,17 @@ fn temporary_store_spills_large_segments_to_disk_only_beyond_its_memory_budget()
     let append = |id: u8| segments.append(SegmentId(id.into()), &long(id)).unwrap();
     let written = || segments.disk_bytes().1 / 100_000;
 
-    [1, 2, 1].into_iter().for_each(append);
+    for n in [1, 2, 1] {
+        append(n);
+    }
     assert_eq!(written(), 0);
     assert!(matches!(segments.append(SegmentId(1), &long(2)), Err(AppendError::Conflict { .. })));
     append(3);
     assert_eq!(written(), 1);
     segments.discard(SegmentId(1));
-    [3, 4].into_iter().for_each(append);
+    for n in [3, 4] {
+        append(n);
+    }
     assert_eq!(written(), 1);
 
     assert!(matches!(segments.read(SegmentId(1)), Err(ReadError::Unknown { .. })));

@@ -56,7 +56,9 @@ impl Shell {
             }
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
-                orders.iter_mut().for_each(|order| self.fill_order(order));
+                for order in orders.iter_mut() {
+                    self.fill_order(order);
+                }
                 self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
             }
             Action::Holders { worker, blob, holders } => {

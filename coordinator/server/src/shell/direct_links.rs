@@ -38,8 +38,12 @@ impl Shell {
 
     /// Tells all clients and workers which features they may use, after the protocol was raised.
     pub(super) fn enable_peer_features(&self) {
-        self.links.sessions.values().for_each(|link| self.enable_client_features(*link));
-        self.links.registered.keys().for_each(|worker| self.enable_worker_features(*worker));
+        for link in self.links.sessions.values() {
+            self.enable_client_features(*link);
+        }
+        for worker in self.links.registered.keys() {
+            self.enable_worker_features(*worker);
+        }
     }
 
     /// The address of a registered worker that accepts direct links.

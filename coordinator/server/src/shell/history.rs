@@ -47,7 +47,9 @@ pub(crate) struct Recording {
 impl Shell {
     /// Starts to record, when this coordinator becomes the leader.
     pub(super) fn begin_recording(&mut self) {
-        self.dispatcher.iter_mut().for_each(Dispatcher::enable_history);
+        for dispatcher in self.dispatcher.iter_mut() {
+            dispatcher.enable_history();
+        }
         self.recording.clock_offset_ms = 0;
         self.recording.reports = Reports::default();
         self.check_clock();

@@ -141,19 +141,29 @@ impl Shell {
             }
             FromClient::QueryCache { .. } => {}
             FromClient::WantRelay { worker } => {
-                session.into_iter().for_each(|session| self.arrange_relay(session, worker.clone()))
+                for session in session {
+                    self.arrange_relay(session, worker.clone());
+                }
             }
-            FromClient::Arguments(worker, arguments) => session
-                .into_iter()
-                .for_each(|from| self.forward_arguments(from, *worker, arguments.clone())),
+            FromClient::Arguments(worker, arguments) => {
+                for from in session {
+                    self.forward_arguments(from, *worker, arguments.clone());
+                }
+            }
             FromClient::Tree(to, received) => {
-                session.into_iter().for_each(|from| self.forward_to_workers(from, *to, received))
+                for from in session {
+                    self.forward_to_workers(from, *to, received);
+                }
             }
-            FromClient::Reader(FromReader::WantAddress(of)) => session
-                .into_iter()
-                .for_each(|it| self.send_worker_address(Reader::Session(it), *of)),
+            FromClient::Reader(FromReader::WantAddress(of)) => {
+                for it in session {
+                    self.send_worker_address(Reader::Session(it), *of);
+                }
+            }
             FromClient::WantWorker => {
-                session.into_iter().for_each(|session| self.suggest_worker(session))
+                for session in session {
+                    self.suggest_worker(session);
+                }
             }
             FromClient::ExpectedTasks(_) | FromClient::Exit(_) | FromClient::Detach => {
                 if let (Some(session), Some(_)) = (session, term) {

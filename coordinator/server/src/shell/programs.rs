@@ -246,7 +246,9 @@ impl Shell {
     /// Retries the requests of workers that wait for a program, after a client has attached or its session has closed.
     pub(super) fn retry_programs(&mut self) {
         for (id, workers) in std::mem::take(&mut self.programs.waiting) {
-            workers.into_iter().for_each(|(worker, piece)| self.serve_program(worker, id, piece));
+            for (worker, piece) in workers {
+                self.serve_program(worker, id, piece);
+            }
         }
     }
 

@@ -63,7 +63,9 @@ struct Threads(Option<Runtime>);
 impl Drop for Threads {
     fn drop(&mut self) {
         // Dropping a runtime blocks, which is not allowed in an async task.
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        for runtime in self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

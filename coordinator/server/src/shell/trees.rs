@@ -43,7 +43,11 @@ impl Shell {
             |worker| self.links.send_to_worker(worker, ToWorker::Tree(*job, message.clone()));
         match to {
             Some(worker) => send(worker),
-            None => self.links.registered.keys().copied().for_each(send),
+            None => {
+                for link in self.links.registered.keys().copied() {
+                    send(link);
+                }
+            }
         }
     }
 }

@@ -299,7 +299,9 @@ impl Shell {
             tracing::info!(%name, role = %issued.role, token = %id, "a node joined with a token");
         }
         let decided = self.trust_waiters.extract_if(.., |(waited, _)| waited == change);
-        decided.for_each(|(_, waiter)| waiter.respond(refused.cloned()));
+        for (_, waiter) in decided {
+            waiter.respond(refused.cloned());
+        }
     }
 
     /// Rejects all revoked identities, after a snapshot has replaced the state.

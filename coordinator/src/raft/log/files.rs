@@ -54,7 +54,11 @@ impl Files {
         // Unbounded, because Raft's thread must not block. Only a few appends are in flight until one is synced.
         let (queue, writes) = mpsc::channel();
         let theirs = Arc::clone(&shared);
-        let work = move || writes.into_iter().for_each(|write| theirs.write_deferred(write));
+        let work = move || {
+            for write in writes {
+                theirs.write_deferred(write);
+            }
+        };
         let thread = thread::Builder::new().name("allhands-log".into()).spawn(work)?;
         Ok(Self { shared, thread: Some((queue, thread)) })
     }
@@ -170,7 +174,9 @@ mod tests {
             files.write(1, move |_| sender.send(number).map_err(io::Error::other)).unwrap();
         };
         let end = stall(&files);
-        (1..=3).for_each(write);
+        for n in 1..=3 {
+            write(n);
+        }
         assert!(files.read().now_or_never().is_none() && written.try_recv().is_err());
         end.send(Ok(())).unwrap();
         drop(files.read().await.unwrap());

@@ -127,7 +127,9 @@ fn equal_cached_calls_share_one_computation() {
 #[test]
 fn cached_call_runs_if_the_identical_call_that_it_waited_for_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
-    (0..3).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
+    for sequence in 0..3 {
+        leader.submit(sequence, 1, cached());
+    }
     leader.respond(0, vec![key(7)], None);
     assert_eq!(runs(&leader.respond(1, vec![key(7)], None)), []);
     assert_eq!(runs(&leader.respond(2, vec![key(7)], None)), []);
@@ -173,7 +175,9 @@ fn time_waiting_for_an_identical_cached_call_does_not_count_toward_queue_timeout
 #[test]
 fn cached_call_repeats_its_lookup_if_the_equal_call_it_waited_for_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
-    (0..2).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
+    for sequence in 0..2 {
+        leader.submit(sequence, 1, cached());
+    }
     leader.respond(0, vec![key(7)], None);
     leader.respond(1, vec![key(7)], None);
     let tasks = TaskRange::new(0, 1);

@@ -209,7 +209,9 @@ fn detached_job_expires_only_after_its_last_child_task_has_ended() {
 #[test]
 fn attaching_to_a_detached_job_just_before_it_expires_postpones_the_expiry() {
     let mut leader = detached();
-    (0..4).for_each(|index| _ = leader.done(1, attempt(u64::from(index)), task(0, index)));
+    for index in 0..4 {
+        leader.done(1, attempt(u64::from(index)), task(0, index));
+    }
     leader.done(1, attempt(4), task(1, 0));
     comes(&mut leader, 7, "ann");
     leaves(&mut leader);

@@ -106,7 +106,9 @@ fn memoized_call_is_cancelled_only_when_all_its_callers_cancel() {
     let policy = || Policy { delay_ms: Some(1000), ..memo() };
     for order in [[0, 1, 2], [2, 0, 1], [1, 2, 0]] {
         let mut leader = Leader::with_workers(1, 1);
-        (0..3).for_each(|sequence| _ = leader.keep(sequence, 1, true, &[], policy()));
+        for sequence in 0..3 {
+            leader.keep(sequence, 1, true, &[], policy());
+        }
         for (number, sequence) in order.into_iter().enumerate() {
             assert!(!is_cancelled(&leader, task(0, 0)), "{number} of {order:?}");
             cancel(&mut leader, task(sequence, 0));
@@ -214,7 +216,9 @@ fn debounced_call_still_runs_if_the_call_about_to_replace_it_is_cancelled() {
 #[test]
 fn debounced_call_is_cancelled_only_if_all_calls_it_replaced_are_cancelled_too() {
     let mut leader = Leader::with_workers(1, 4);
-    (0..3).for_each(|sequence| _ = leader.keep(sequence, 1, true, &[], deferred()));
+    for sequence in 0..3 {
+        leader.keep(sequence, 1, true, &[], deferred());
+    }
     cancel(&mut leader, task(2, 0));
     cancel(&mut leader, task(0, 0));
     assert!(!is_cancelled(&leader, task(2, 0)));
@@ -268,7 +272,9 @@ fn superseded_debounced_call_is_taken_back_from_the_queue_of_its_worker() {
 #[test]
 fn dependency_that_ends_as_a_deferred_call_returns_to_the_backlog_counts_once() {
     let mut leader = Leader::with_workers(1, 4);
-    (0..2).for_each(|sequence| _ = leader.kept(sequence, 1, &[]));
+    for sequence in 0..2 {
+        leader.kept(sequence, 1, &[]);
+    }
     let both = [0, 1].map(|sequence| names(0, task(sequence, 0), DependencyKind::End));
     leader.keep(2, 1, true, &both, Policy { delay_ms: None, ..deferred() });
     leader.slow = true;

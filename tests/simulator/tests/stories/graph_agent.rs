@@ -126,7 +126,9 @@ fn worker_reports_a_result_only_after_the_child_calls_of_the_task_are_committed(
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     let calls: Vec<ChildCall> = (0..2).map(|number| call(parent, attempt(0), number)).collect();
-    calls.iter().for_each(|one| hear(&mut worker, ExecutorEvent::Called(one.clone())));
+    for one in calls.iter() {
+        hear(&mut worker, ExecutorEvent::Called(one.clone()));
+    }
     assert_eq!(sent_calls(&worker), calls);
     hear(&mut worker, outcome(0));
     hear(&mut worker, outcome(1));
@@ -171,7 +173,9 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
     for index in [1, 2] {
         hear(&mut worker, ExecutorEvent::Called(call(task(0, index), attempt(0), 0)));
     }
-    (0..4).for_each(|index| hear(&mut worker, outcome(index)));
+    for index in 0..4 {
+        hear(&mut worker, outcome(index));
+    }
     let ended = |worker: &mut TestWorker| -> Vec<_> {
         reported(worker).into_iter().map(|ended| ended.range).collect()
     };
@@ -624,7 +628,9 @@ fn heartbeats_list_many_blocked_tasks_only_when_the_leader_may_not_know_them() {
         hear(&mut worker, ExecutorEvent::Blocked { attempt, index, on, returned, run_us: None });
         hear(&mut worker, ExecutorEvent::Finished { attempt });
     }
-    (1..20).for_each(|seconds| tell(&mut worker, seconds, ToWorker::Reader(ToReader::Allow)));
+    for seconds in 1..20 {
+        tell(&mut worker, seconds, ToWorker::Reader(ToReader::Allow));
+    }
     let is_short =
         |it: &_| matches!(it, FromWorker::ShortHeartbeat { running, .. } if running.is_empty());
     assert!(worker.sent.iter().any(is_short), "{:?}", worker.sent);

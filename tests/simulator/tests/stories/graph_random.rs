@@ -189,7 +189,9 @@ impl World {
             }
             let actions = self.leader.wait(50);
             self.obey(&actions);
-            WORKERS.into_iter().for_each(|worker| self.say(worker));
+            for worker in WORKERS {
+                self.say(worker);
+            }
         }
         false
     }

@@ -132,7 +132,9 @@ fn tasks_run_on_the_worker_that_holds_their_data() {
     assert!(shares.iter().all(|share| *share >= 20), "{shares:?}");
 
     // They say that they have parts of it; which, the leader has seen.
-    (1..=2).for_each(|worker| have(&mut leader, worker, false));
+    for worker in 1..=2 {
+        have(&mut leader, worker, false);
+    }
     for sequence in 1..4 {
         // In the order in which nobody would come upon them by accident.
         machines.backward = (sequence != 2).then_some(TASKS);

@@ -143,7 +143,9 @@ fn worker_delays_a_task_if_the_memory_use_of_similar_tasks_shows_it_would_not_fi
 #[test]
 fn worker_low_on_memory_kills_idle_processes_first_and_then_the_newest_task() {
     let mut host = Host::new(Policy::default());
-    (0..3).for_each(|index| _ = host.run(index));
+    for index in 0..3 {
+        host.run(index);
+    }
     host.sample(&[(0, 10), (1, 10), (2, 10)], 0);
     host.run(3);
     host.worker.run_one(host.now);
@@ -158,7 +160,9 @@ fn worker_low_on_memory_kills_idle_processes_first_and_then_the_newest_task() {
 #[test]
 fn worker_does_not_preempt_a_non_idempotent_task_and_reports_its_memory_use_on_oom() {
     let mut host = Host::new(Policy { idempotent: false, ..Policy::default() });
-    (0..2).for_each(|index| _ = host.run(index));
+    for index in 0..2 {
+        host.run(index);
+    }
     assert_eq!(host.sample(&[(0, 1000), (1, 999)], 0), [0; 0]);
     let Some(RangeEnd::Killed { cause }) = host.dies(1, true) else { panic!() };
     assert!(cause.to_string().contains("taken 999 MiB"), "{cause}");
@@ -167,7 +171,9 @@ fn worker_does_not_preempt_a_non_idempotent_task_and_reports_its_memory_use_on_o
 #[test]
 fn oom_killed_task_is_retried_alone_before_it_fails() {
     let mut host = Host::new(Policy::default());
-    (0..2).for_each(|index| _ = host.run(index));
+    for index in 0..2 {
+        host.run(index);
+    }
     host.sample(&[(0, 100), (1, 1600)], 0);
     assert_eq!(host.dies(1, true), Some(RangeEnd::Interrupted));
     assert_eq!([host.run(1), host.run(2)], [false, false]);
@@ -184,7 +190,9 @@ fn oom_killed_task_is_retried_alone_before_it_fails() {
 #[test]
 fn tasks_that_use_little_memory_keep_running_when_other_programs_fill_the_memory() {
     let mut host = Host::new(Policy::default());
-    (0..2).for_each(|index| _ = host.run(index));
+    for index in 0..2 {
+        host.run(index);
+    }
     assert_eq!(host.sample(&[(0, 5), (1, 5)], 1980), [0; 0]);
     assert!(host.run(2));
 }
@@ -220,7 +228,9 @@ fn idle_executor_that_holds_state_is_stopped_only_as_a_last_resort_to_free_memor
     let mut host = Host::of(spec_with(Policy::default(), |it| {
         (it.affinity, it.isolation) = (Some(1), Some(Isolation::Task))
     }));
-    (0..3).for_each(|index| _ = host.run(index));
+    for index in 0..3 {
+        host.run(index);
+    }
     host.worker.run_one(host.now);
     host.now.0 += 3_600_000_000;
     host.step(AgentEvent::Tick);

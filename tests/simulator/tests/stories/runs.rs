@@ -157,7 +157,9 @@ fn tasks_with_large_arguments_are_sent_to_a_worker_in_several_messages() {
     for first in (0..36).step_by(3) {
         let mut builder = SegmentBuilder::new(0);
         let large = vec![0; 1 << 20];
-        (0..3).for_each(|_| builder.push(0, [large.as_slice()].into_iter()));
+        for _ in 0..3 {
+            builder.push(0, [large.as_slice()].into_iter());
+        }
         let batch = batch(0);
         let segment = builder.finish().into();
         leader.client(FromClient::Append {
@@ -187,7 +189,9 @@ fn message_size_limit_overrides_a_fixed_batch_size() {
     for first in (0..100).step_by(10) {
         let mut builder = SegmentBuilder::new(0);
         let large = vec![0; 100 << 10];
-        (0..10).for_each(|_| builder.push(0, [large.as_slice()].into_iter()));
+        for _ in 0..10 {
+            builder.push(0, [large.as_slice()].into_iter());
+        }
         let batch = batch(0);
         let segment = builder.finish().into();
         given.extend(leader.client(FromClient::Append {

@@ -107,7 +107,9 @@ impl Wire {
             let next = waiting.peek().map(|(due, ..)| due.0);
             let left = next.map_or(Duration::MAX, |due| due.duration_since(Instant::now()));
             if left.is_zero() {
-                waiting.pop().into_iter().for_each(|(_, to, packet)| self.arrive(to, &packet));
+                for (_, to, packet) in waiting.pop() {
+                    self.arrive(to, &packet);
+                }
                 continue;
             }
             match delayed.recv_timeout(left) {

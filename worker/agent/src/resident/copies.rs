@@ -69,7 +69,9 @@ impl Copies {
     }
 
     pub(super) fn forget_partners(&mut self) {
-        self.0.values_mut().for_each(|queue| queue.partner = Partner::Unknown);
+        for queue in self.0.values_mut() {
+            queue.partner = Partner::Unknown;
+        }
     }
 
     pub(crate) fn set_partner(&mut self, now: Instant, job: JobId, worker: Option<WorkerId>) {
@@ -104,7 +106,9 @@ impl Copies {
     /// Stops waiting for the responses of a partner.
     pub(super) fn give_up_on(&mut self, worker: WorkerId) {
         let all = self.0.values_mut().flat_map(|queue| &mut queue.waiting);
-        all.filter(|one| one.sent_to == Some(worker)).for_each(|one| one.pending_responses = 0);
+        for one in all.filter(|one| one.sent_to == Some(worker)) {
+            one.pending_responses = 0;
+        }
     }
 }
 

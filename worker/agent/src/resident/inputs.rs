@@ -103,7 +103,9 @@ impl Agent {
         else {
             return;
         };
-        value.bytes().into_iter().for_each(|bytes| self.residents.store.add_fetched(id, bytes));
+        for bytes in value.bytes() {
+            self.residents.store.add_fetched(id, bytes);
+        }
         for receiver in self.residents.inputs.receivers.remove(&id).unwrap_or_default() {
             if let Some(mut incomplete) = self.residents.inputs.incomplete.remove(&receiver) {
                 incomplete.found.extend(value.bytes().map(|bytes| (id, bytes)));
@@ -143,7 +145,9 @@ impl Agent {
                 }
             }
             Receiver::Requesters(_, owner) => {
-                given.iter().for_each(|given| self.deliver_outcome(owner.as_deref(), given, out))
+                for given in given.iter() {
+                    self.deliver_outcome(owner.as_deref(), given, out);
+                }
             }
         }
     }

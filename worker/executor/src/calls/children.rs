@@ -113,7 +113,9 @@ impl Children {
         let spec = calls.spec();
         let context = calls.context.clone();
         // Dependencies are indexed from the part's first call; a batch indexes from its own.
-        cut.dependencies.iter_mut().for_each(|dependency| dependency.index -= calls.submitted);
+        for dependency in cut.dependencies.iter_mut() {
+            dependency.index -= calls.submitted;
+        }
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
         drop(state);
         let arrays = outbox.arrays_of(range);

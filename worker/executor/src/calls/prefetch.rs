@@ -71,7 +71,9 @@ pub(super) fn before_wait(on: &[Awaited]) {
         if due { unasked } else { Vec::new() }
     });
     if !next.is_empty() {
-        next.iter().for_each(Promise::request);
+        for promise in next.iter() {
+            promise.request();
+        }
         // If watching fails, the outcomes arrive when the task waits for them.
         _ = tasks::watch_all(next.iter().map(|promise| promise.awaited()).collect());
     }

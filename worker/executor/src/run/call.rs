@@ -366,7 +366,9 @@ pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
         return CallStatus::Stored;
     }
     out.reserve(bytes);
-    pieces.iter().for_each(|piece| out.extend_from_slice(piece));
+    for piece in pieces.iter() {
+        out.extend_from_slice(piece);
+    }
     CallStatus::Done
 }
 

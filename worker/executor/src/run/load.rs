@@ -281,7 +281,9 @@ impl Load {
         last_error::set_wanted(self.should_format_errors());
         // A kill from before this load must not count against its first task.
         self.exit_if_subprocess_killed(executor);
-        workspace::current().into_iter().for_each(|workspace| workspace.enter(self.batch.id));
+        for workspace in workspace::current() {
+            workspace.enter(self.batch.id);
+        }
         executor.outcomes.restart_clock(self.sequence);
         let current = CurrentTask::enter(active, lane, executor);
         crate::stacks::register_thread(&executor.cell, lane, rustix::thread::gettid);

@@ -54,7 +54,9 @@ impl Stalls {
             Some(own_threads::spawn(builder, move || watch(&executor)).ok()?.thread().clone())
         };
         if executor.is_native {
-            self.thread.get_or_init(start).iter().for_each(Thread::unpark);
+            for thread in self.thread.get_or_init(start).iter() {
+                thread.unpark();
+            }
         }
     }
 

@@ -178,7 +178,9 @@ impl CurrentTask {
         let held = self.lock(executor);
         let StartedTaskRef { sequence, position: index } = held.task;
         let running = Running { sequence, index, started_us: monotonic_us() };
-        held.lane().into_iter().for_each(|lane| executor.cell.set_running(lane, running));
+        for lane in held.lane() {
+            executor.cell.set_running(lane, running);
+        }
         done
     }
 }
@@ -380,7 +382,11 @@ pub fn watch_all(of: Vec<Awaited>) -> Result<(), TaskCallError> {
 
 /// Forgets that these outcomes are watched, so that a later [`watch`] requests them again.
 pub fn unwatch(of: impl Iterator<Item = Awaited>) {
-    _ = with_task(|held| of.for_each(|of| _ = held.state.watched.remove(&of)));
+    _ = with_task(|held| {
+        for of in of {
+            held.state.watched.remove(&of);
+        }
+    });
 }
 
 /// Checks for a requested outcome without blocking: either it is delivered, or `not_yet` is called. The task keeps its lane.

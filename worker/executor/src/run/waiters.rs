@@ -67,7 +67,9 @@ impl State {
     /// Ends all waits of a task.
     fn wake(&mut self, task: StartedTaskRef) {
         let theirs = self.parked.extract_if((task, 0)..=(task, WaitId::MAX), |_, _| true);
-        theirs.for_each(|(_, wake)| wake());
+        for (_, wake) in theirs {
+            wake();
+        }
     }
 
     /// Reserves room for a call of this size. Returns `false` if there is none.
@@ -107,7 +109,9 @@ impl Waiters {
     /// Counts one more future as awaiting each of these outcomes.
     pub(super) fn add_awaiter(&self, of: &[Awaited]) {
         let mut state = self.state();
-        of.iter().for_each(|of| *state.awaited.entry(*of).or_default() += 1);
+        for of in of.iter() {
+            *state.awaited.entry(*of).or_default() += 1;
+        }
     }
 
     /// Undoes [`Self::add_awaiter`].
@@ -141,10 +145,9 @@ impl Waiters {
         drop(state);
         // If nobody waits, the requesting task may have ended, and its call's files must not be attributed to the next task.
         let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive(given));
-        callbacks
-            .into_iter()
-            .flatten()
-            .for_each(|(_, told)| told(received.as_ref().unwrap_or(given)));
+        for (_, told) in callbacks.into_iter().flatten() {
+            told(received.as_ref().unwrap_or(given));
+        }
     }
 
     /// Registers a non-blocking check: `not_yet` is called if the outcome does not exist yet.
@@ -155,7 +158,9 @@ impl Waiters {
     /// Answers the non-blocking checks for an outcome that does not exist yet.
     pub(super) fn notify_not_ready(&self, of: Awaited) {
         let polls = self.state().polls.remove(&of);
-        polls.into_iter().flatten().for_each(|not_yet| not_yet());
+        for not_yet in polls.into_iter().flatten() {
+            not_yet();
+        }
     }
 }
 
@@ -219,7 +224,9 @@ impl Waiters {
         state.wake(task);
         let wakers = state.wakers.remove(&task);
         drop(state);
-        wakers.into_iter().flatten().for_each(Waker::wake);
+        for waker in wakers.into_iter().flatten() {
+            waker.wake();
+        }
     }
 
     /// Registers `call` to run when the running `task` ends.
@@ -239,7 +246,9 @@ impl Waiters {
             let at_end = state.at_end.remove(&task);
             self.update_entry_count(&state);
             drop(state);
-            at_end.into_iter().flatten().for_each(|call| call());
+            for call in at_end.into_iter().flatten() {
+                call();
+            }
         }
     }
 }
@@ -289,7 +298,9 @@ mod tests {
             let told = move |_: &OutcomeReply| _ = told.fetch_add(1, Ordering::Relaxed);
             waiters.subscribe(by, awaited, Box::new(told));
         };
-        [1, 2].into_iter().for_each(ask);
+        for n in [1, 2] {
+            ask(n);
+        }
         waiters.unsubscribe(1, awaited);
         // Again: its outcome may have been on its way.
         waiters.unsubscribe(1, awaited);

@@ -194,7 +194,9 @@ impl Lookups {
             // An interpreter reports commands itself, because its libraries also start some to learn about the machine.
             Call::StartsCommand if self.is_native => self.note_command(site),
             Call::PassesArgument(argument) => {
-                words(argument, b"=").for_each(|word| check(word, EXISTENCE_CHECKED))
+                for word in words(argument, b"=") {
+                    check(word, EXISTENCE_CHECKED);
+                }
             }
             Call::RunsCode(code) => {
                 let tag = if code.windows(2).any(|it| it == b">>") {
@@ -202,7 +204,9 @@ impl Lookups {
                 } else {
                     EXISTENCE_CHECKED
                 };
-                words(code, b" \t\n'\"=<>|;&").for_each(|word| check(word, tag));
+                for word in words(code, b" \t\n'\"=<>|;&") {
+                    check(word, tag);
+                }
             }
             Call::LoadsLibrary(path) if path.contains(&b'/') => check(path, FILE_MISSING),
             Call::LoadsLibrary(name) => self.journal.add(LIBRARY_LOADED, &[name]),

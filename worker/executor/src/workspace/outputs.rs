@@ -91,7 +91,9 @@ impl Outputs {
     ) -> Result<Option<OutputArchive>, Cause> {
         self.receiver = receiver(site);
         let mut unread = std::mem::take(&mut self.unread);
-        end.executions.iter().for_each(|task| _ = unread.remove(&task.batch));
+        for task in end.executions.iter() {
+            unread.remove(&task.batch);
+        }
         let Some(root) = &site.root else { return Ok(None) };
         let mut warn = |about: &str, text: String| {
             warnings.extend(

@@ -151,7 +151,9 @@ fn streamed_array_is_stored_only_if_its_stream_is_complete() {
         std::thread::scope(|scope| {
             let streamed = scope.spawn(|| blobs.stream(of(1), reader.into()));
             let mut writer = PiecesWriter::new(writer);
-            bytes.chunks(777_777).for_each(|some| writer.push(some).unwrap());
+            for some in bytes.chunks(777_777) {
+                writer.push(some).unwrap();
+            }
             if finish {
                 writer.finish().unwrap();
             } else {

@@ -31,7 +31,9 @@ impl Progress {
     }
 
     pub(super) fn end(&self) {
-        self.0.iter().for_each(|(_, bar)| bar.finish_and_clear());
+        for (_, bar) in self.0.iter() {
+            bar.finish_and_clear();
+        }
     }
 }
 

@@ -133,7 +133,9 @@ fn stored_array_gets_the_requested_replica_count() {
     let blob = BlobRef { id, bytes: content.len() as u64 };
     cluster.until_held(id, 2);
     array.clone().replicate(3).unwrap();
-    workers.iter().for_each(|worker| until_whole(worker, blob));
+    for worker in workers.iter() {
+        until_whole(worker, blob);
+    }
     let pinned = |worker: &TestWorker| {
         worker.store.list().iter().any(|info| info.id == id && !info.owners.is_empty())
     };

@@ -81,7 +81,9 @@ impl ChunkStates {
     /// Marks all verified chunks for another check.
     pub(super) fn expire_verification(&mut self) {
         let proven = self.states.iter_mut().filter(|chunk| **chunk == ChunkState::Proven);
-        proven.for_each(|chunk| *chunk = ChunkState::Stale);
+        for chunk in proven {
+            *chunk = ChunkState::Stale;
+        }
     }
 }
 

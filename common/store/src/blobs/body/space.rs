@@ -165,9 +165,9 @@ impl Body {
             state.chunks.set(index, ChunkState::Freeing);
         }
         for run in &chunks {
-            (run.start / 8 * 8..run.end)
-                .step_by(8)
-                .for_each(|index| self.write_claim_bits(&state, index));
+            for index in (run.start / 8 * 8..run.end).step_by(8) {
+                self.write_claim_bits(&state, index);
+            }
         }
         Ok(Some(EvictedChunks { file, chunks }))
     }
@@ -187,7 +187,9 @@ impl Body {
                 free_bytes += self.disk_bytes_of(std::slice::from_ref(&run));
             }
             let mut state = self.lock();
-            run.for_each(|index| state.chunks.set(index, now));
+            for index in run {
+                state.chunks.set(index, now);
+            }
         }
         self.io_finished.notify_all();
         free_bytes

@@ -128,7 +128,9 @@ fn space_reserved_for_an_abandoned_download_is_released() {
     let long = content(1, 12 * CHUNK);
     let blob = store.reserve_part(&manifest(&long), 0..0).unwrap();
     // These fetches end before anything has come.
-    (0..10).for_each(|at| drop(blob.gather(bytes(&(at..at + 3))).unwrap()));
+    for at in 0..10 {
+        drop(blob.gather(bytes(&(at..at + 3))).unwrap());
+    }
     assert!(*fetch(&blob, &long, 9..12) == long[9 * CHUNK..]);
 }
 
@@ -159,7 +161,9 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     let kept: Arc<[Mutex<Option<Map>>; THREADS]> = Arc::default();
     let replica = Arc::clone(&kept);
     store.set_full_callback(move || {
-        replica.iter().for_each(|kept| drop(kept.lock().unwrap().take()));
+        for kept in replica.iter() {
+            drop(kept.lock().unwrap().take());
+        }
     });
     thread::scope(|scope| {
         for (thread, kept) in kept.iter().enumerate() {

@@ -102,7 +102,9 @@ fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_stor
         let shared = store.share(&manifest(&large), lent.as_fd()).unwrap().unwrap();
         drop(lent);
         full.try_iter().for_each(drop);
-        (0..2).for_each(|_| full.recv().unwrap());
+        for _ in 0..2 {
+            full.recv().unwrap();
+        }
         // It has two names.
         assert_eq!(here(), run(0, 4));
         drop(map);

@@ -182,9 +182,13 @@ impl BlobFetch {
             self.wanted.iter().flat_map(|run| self.stored.gaps(run).collect::<Vec<_>>()).collect();
         self.retries.retain(|chunk, _| missing.iter().any(|run| run.contains(*chunk)));
         self.unrequested = missing.into_iter().collect();
-        requested.iter().for_each(|run| self.unrequested.remove(run));
+        for run in requested.iter() {
+            self.unrequested.remove(run);
+        }
         let retries: Vec<u32> = self.retries.keys().copied().collect();
-        retries.into_iter().for_each(|chunk| self.unrequested.remove(single_chunk(chunk)));
+        for chunk in retries {
+            self.unrequested.remove(single_chunk(chunk));
+        }
     }
 
     fn chunks_for(&self, range: Option<Range<u64>>) -> Option<ChunkRange> {
@@ -207,13 +211,17 @@ impl BlobFetch {
         let Some(chunks) = bytes.and_then(|bytes| self.chunks_for(bytes)) else { return };
         let before = self.stored.clone();
         self.stored.remove(chunks);
-        present.intersection(chunks).for_each(|run| self.stored.insert(run));
+        for run in present.intersection(chunks) {
+            self.stored.insert(run);
+        }
         if let Some(waiter) = self.waiters.get_mut(&want) {
             waiter.reserved = true;
             waiter.chunks = chunks;
             // A chunk that arrived meanwhile counts only if another want has protected it from eviction.
             let held = waiter.arrived.iter().flat_map(|run| self.wanted.intersection(run));
-            held.flat_map(|run| before.intersection(run)).for_each(|run| self.stored.insert(run));
+            for run in held.flat_map(|run| before.intersection(run)) {
+                self.stored.insert(run);
+            }
         }
         for waiter in self.waiters.values_mut() {
             waiter.missing_count = self.stored.gaps(waiter.chunks).map(ChunkRange::len).sum();

@@ -56,11 +56,17 @@ impl Fetcher {
         blob.unrequested.remove(single_chunk(chunk));
         blob.retries.remove(&chunk);
         blob.unavailable_since = None;
-        from.iter().for_each(|peer| _ = blob.redials.remove(peer));
+        for peer in from.iter() {
+            blob.redials.remove(peer);
+        }
         let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
-        waiters.for_each(|waiter| waiter.missing_count -= 1);
+        for waiter in waiters {
+            waiter.missing_count -= 1;
+        }
         let unreserved = blob.waiters.values_mut().filter(|waiter| !waiter.reserved);
-        unreserved.for_each(|waiter| waiter.arrived.insert(single_chunk(chunk)));
+        for waiter in unreserved {
+            waiter.arrived.insert(single_chunk(chunk));
+        }
         if blob.bytes.is_some() {
             self.finish_satisfied_wants(id, out);
         }
@@ -71,7 +77,9 @@ impl Fetcher {
         if blob.stored.contains(chunk) {
             blob.stored.remove(single_chunk(chunk));
             let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
-            waiters.for_each(|waiter| waiter.missing_count += 1);
+            for waiter in waiters {
+                waiter.missing_count += 1;
+            }
             self.update_unrequested(id);
         }
     }
@@ -182,9 +190,13 @@ impl Fetcher {
         blob.add_holder(config, peer, false);
         if let Some(holder) = blob.holders.get_mut(&peer) {
             let runs = || chunks.iter().take(HAVE_RUNS_MAX).copied();
-            runs().for_each(|run| holder.advertised.insert(run));
+            for run in runs() {
+                holder.advertised.insert(run);
+            }
             if !holder.is_source {
-                runs().for_each(|run| blob.at_secondaries.insert(run));
+                for run in runs() {
+                    blob.at_secondaries.insert(run);
+                }
             }
         }
         for other in others {
@@ -207,7 +219,9 @@ impl Fetcher {
         };
         let outstanding: Vec<FetchRequestId> =
             self.requests_of(peer, None).into_iter().filter(is_outstanding).collect();
-        outstanding.into_iter().for_each(|request| self.fail(request));
+        for request in outstanding {
+            self.fail(request);
+        }
     }
 
     /// Handles all deadlines that have passed by `now`.
@@ -247,9 +261,9 @@ impl Fetcher {
             for peer in due {
                 blob.add_holder(config, peer, true);
                 blob.manifest.tried.retain(|tried| *tried != peer);
-                blob.retries
-                    .values_mut()
-                    .for_each(|retry| retry.tried.retain(|tried| *tried != peer));
+                for retry in blob.retries.values_mut() {
+                    retry.tried.retain(|tried| *tried != peer);
+                }
             }
         }
     }

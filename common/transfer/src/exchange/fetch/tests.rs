@@ -169,7 +169,9 @@ fn small_fetch_does_not_wait_behind_a_large_one() {
     assert!(node.open.len() > 1);
     node.want(1, OTHER, 1, 1);
     // In turns.
-    (0..2).for_each(|_| node.come());
+    for _ in 0..2 {
+        node.come();
+    }
     assert_eq!(node.last(), (OTHER, 0));
     // Of the same one.
     node.want(2, BLOB, 2, 1000);
@@ -191,7 +193,9 @@ fn second_fetch_of_a_blob_requests_only_chunks_that_the_store_has_lost() {
     node.want(0, BLOB, 4, 4);
     let order: Vec<u32> = node.open.iter().map(|(_, _, chunk)| *chunk).collect();
     let [listed, lost, _unlisted, last] = order[..] else { panic!("{order:?}") };
-    (0..2).for_each(|_| node.come());
+    for _ in 0..2 {
+        node.come();
+    }
     node.want(1, BLOB, 4, 4);
     node.come();
     let present = [ChunkRange::new(listed, listed + 1)].into_iter().collect();

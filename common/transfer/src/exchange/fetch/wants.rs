@@ -79,7 +79,9 @@ impl Fetcher {
         holders: &[(Peer, bool)],
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        holders.iter().for_each(|(peer, whole)| blob.add_holder(config, *peer, *whole));
+        for (peer, whole) in holders.iter() {
+            blob.add_holder(config, *peer, *whole);
+        }
     }
 
     pub(in super::super) fn store_failed(&mut self, id: BlobId, out: &mut Vec<Action>) {

@@ -67,7 +67,9 @@ impl Adverts {
     pub(super) fn remove_follower(&mut self, peer: Peer, blob: BlobId) {
         if let Some(followers) = self.blobs.get_mut(&blob) {
             followers.remove(&peer);
-            followers.values_mut().for_each(|other| other.others.retain(|other| *other != peer));
+            for other in followers.values_mut() {
+                other.others.retain(|other| *other != peer);
+            }
             if followers.is_empty() {
                 self.blobs.remove(&blob);
             }
@@ -76,7 +78,9 @@ impl Adverts {
 
     pub(super) fn remove_peer(&mut self, peer: Peer) {
         let blobs: Vec<BlobId> = self.blobs.keys().copied().collect();
-        blobs.into_iter().for_each(|blob| self.remove_follower(peer, blob));
+        for blob in blobs {
+            self.remove_follower(peer, blob);
+        }
     }
 
     pub(super) fn advertise_present(
@@ -87,7 +91,9 @@ impl Adverts {
         chunks: &ChunkSet,
     ) {
         if let Some(follower) = self.blobs.get_mut(&blob).and_then(|all| all.get_mut(&peer)) {
-            chunks.iter().for_each(|run| follower.chunks.insert(run));
+            for run in chunks.iter() {
+                follower.chunks.insert(run);
+            }
             self.schedule(at);
         }
     }
@@ -95,7 +101,9 @@ impl Adverts {
     pub(super) fn on_chunk_stored(&mut self, at: Instant, blob: BlobId, chunk: u32) {
         if let Some(followers) = self.blobs.get_mut(&blob) {
             let run = ChunkRange::new(chunk, chunk + 1);
-            followers.values_mut().for_each(|follower| follower.chunks.insert(run));
+            for follower in followers.values_mut() {
+                follower.chunks.insert(run);
+            }
             self.schedule(at);
         }
     }
@@ -116,7 +124,9 @@ impl Adverts {
                     continue;
                 }
                 let chunks: Vec<ChunkRange> = follower.chunks.iter().take(HAVE_RUNS_MAX).collect();
-                chunks.iter().for_each(|run| follower.chunks.remove(*run));
+                for run in chunks.iter() {
+                    follower.chunks.remove(*run);
+                }
                 more |= !follower.chunks.is_empty();
                 let others = core::mem::take(&mut follower.others);
                 out.push(Action::Advertise { peer: *peer, blob: *blob, chunks, others });

@@ -29,7 +29,9 @@ impl ExpectedClients {
 
     /// Adds the clients of another list.
     pub(super) fn merge(&mut self, other: Self) {
-        other.0.iter().for_each(|(name, whole)| self.expect(name, *whole));
+        for (name, whole) in other.0.iter() {
+            self.expect(name, *whole);
+        }
     }
 
     fn expect(&mut self, name: &str, whole: bool) {

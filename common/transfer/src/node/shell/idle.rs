@@ -68,7 +68,9 @@ impl Shell {
                     self.on_holder_link_ended(*peer, asking.link, &HolderLinkError::Idle);
                 }
                 if is_quiet && !self.requesters.contains_key(peer) {
-                    connections.iter().for_each(|one| one.close(CloseCode::Done, "idle"));
+                    for one in connections.iter() {
+                        one.close(CloseCode::Done, "idle");
+                    }
                 }
             }
             connections.retain(|one| one.close_cause().is_none());

@@ -33,7 +33,9 @@ impl Shell {
         match input {
             Input::Want(new) => self.add_want(*new),
             Input::Unwant(want) => {
-                self.blobs.values_mut().for_each(|blob| drop(blob.waiters.remove(&want)));
+                for blob in self.blobs.values_mut() {
+                    blob.waiters.remove(&want);
+                }
                 self.blobs.retain(|_, blob| !blob.waiters.is_empty());
                 self.handle_event(Event::Unwant { want });
             }

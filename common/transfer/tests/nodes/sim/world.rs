@@ -389,7 +389,9 @@ impl World {
             let dying = self.setup.faults.deaths.iter().filter(|(_, when)| *when <= part);
             let dying: Vec<usize> = dying.map(|(node, _)| *node).collect();
             self.setup.faults.deaths.retain(|(_, when)| *when > part);
-            dying.into_iter().for_each(|node| self.later(self.now, Happening::Dies(node)));
+            for node in dying {
+                self.later(self.now, Happening::Dies(node));
+            }
         }
     }
 

@@ -89,9 +89,9 @@ impl AttemptHandler<'_> {
         }
         active.pending.remove(range);
         for index in active.consumers.intersection(range).flat_map(|it| it.start..it.end) {
-            self.state
-                .large_inputs(batch, index)
-                .for_each(|(task, value)| self.values.note_use(worker, task, value));
+            for (task, value) in self.state.large_inputs(batch, index) {
+                self.values.note_use(worker, task, value);
+            }
         }
         active.consumers.remove(range);
         let mut is_short = short;

@@ -91,7 +91,9 @@ impl AttemptHandler<'_> {
             |id: &&AttemptId| self.attempts.get(id).is_some_and(|a| a.has_cancelled_tasks);
         let attempts: Vec<AttemptId> =
             worker.attempts.iter().filter(has_cancelled_tasks).copied().collect();
-        attempts.into_iter().for_each(|attempt| self.stop_cancelled(attempt));
+        for attempt in attempts {
+            self.stop_cancelled(attempt);
+        }
     }
 
     /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its unstarted tasks.
@@ -127,7 +129,9 @@ impl AttemptHandler<'_> {
             let worker = attempt_state.worker;
             let open = attempt_state.open.clone();
             if attempt_state.sent_in_message == UNSENT {
-                open.iter().for_each(|range| self.withdraw(attempt, range, false));
+                for range in open.iter() {
+                    self.withdraw(attempt, range, false);
+                }
             } else if attempt_state.tasks_on_worker().next().is_some() {
                 self.workers.order(worker, Order::Cancel { attempt });
             }

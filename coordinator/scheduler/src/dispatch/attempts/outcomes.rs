@@ -198,7 +198,9 @@ impl AttemptHandler<'_> {
             self.records.note_committed(attempt, range);
             self.remove_if_finished(attempt);
             // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
-            decided.into_iter().for_each(|part| self.task_handler().return_to_pending(batch, part));
+            for part in decided {
+                self.task_handler().return_to_pending(batch, part);
+            }
             self.backlog.deactivate(self.state, batch);
         }
         self.workers.order(worker, Order::Committed { attempt, range });

@@ -97,7 +97,9 @@ impl AttemptHandler<'_> {
         let gone: Vec<TaskRange> =
             attempt.blocked.iter().flat_map(|was| blocked.gaps(was).collect::<Vec<_>>()).collect();
         attempt.blocked = blocked;
-        gone.into_iter().for_each(|range| self.graph.unblock(held.batch, range));
+        for range in gone {
+            self.graph.unblock(held.batch, range);
+        }
         self.update_hold(held.attempt);
         for Blocked { index, awaited, .. } in &held.blocked {
             let there =
@@ -198,11 +200,17 @@ impl AttemptHandler<'_> {
                 let mut free = RangeSet::new();
                 for range in ranges {
                     for part in batch.unfinished(*range).iter() {
-                        active.assigned.gaps(part).for_each(|part| free.insert(part));
+                        for part in active.assigned.gaps(part) {
+                            free.insert(part);
+                        }
                     }
                 }
-                others.iter().for_each(|range| free.remove(*range));
-                free.iter().for_each(|part| active.mark_assigned(part));
+                for range in others.iter() {
+                    free.remove(*range);
+                }
+                for part in free.iter() {
+                    active.mark_assigned(part);
+                }
                 free
             };
             let open = take(&held.open);
@@ -308,7 +316,9 @@ fn tasks_by_attempt(inventory: &[InventoryEntry]) -> HashMap<AttemptId, RangeSet
     listed.reserve(inventory.len());
     for held in inventory {
         let set = listed.entry(held.attempt).or_default();
-        held.open.iter().chain(&held.unacknowledged).for_each(|range| set.insert(*range));
+        for range in held.open.iter().chain(&held.unacknowledged) {
+            set.insert(*range);
+        }
     }
     listed
 }

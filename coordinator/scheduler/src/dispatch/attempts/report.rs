@@ -83,15 +83,21 @@ impl AttemptHandler<'_> {
         let mut duplicates = RangeSet::new();
         if let Some(mine) = mine {
             let here = mine.open.intersection(range).chain(mine.unreported.intersection(range));
-            here.for_each(|part| newly_ended.insert(part));
+            for part in here {
+                newly_ended.insert(part);
+            }
             let known_here = newly_ended.iter().chain(mine.committing.intersection(range));
-            known_here.for_each(|part| duplicates.insert(part));
+            for part in known_here {
+                duplicates.insert(part);
+            }
         }
         if let RangeEnd::Ran { segment, dependencies, run_us } = &how {
             let info = RunInfo { is_known_attempt, ..RunInfo::new(dependencies, *run_us, range) };
             let late: Vec<TaskRange> = duplicates.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
-            late.into_iter().for_each(|part| self.handle_late_outcomes(origin, report, part, out));
+            for part in late {
+                self.handle_late_outcomes(origin, report, part, out);
+            }
             // The order is repeated, because a worker keeps only a limited list of the batches that it was told to forget.
             if !self.state.batches.contains_key(&batch) {
                 self.workers.order(worker, Order::Forget { batch });
@@ -163,16 +169,18 @@ impl AttemptHandler<'_> {
             }
             // Go through the log, so that the task's calls and cancels are committed before its retry.
             RangeEnd::Interrupted if batch_state.has_children(range) => {
-                (range.start..range.end).for_each(|index| {
+                for index in range.start..range.end {
                     self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
-                });
+                }
             }
             RangeEnd::Cancelled | RangeEnd::Interrupted => {
                 self.task_handler().return_to_pending(batch, range)
             }
-            RangeEnd::Bystander => (range.start..range.end).for_each(|index| {
-                self.charge(origin, index, RerunReason::SuspectedOfCrash, 0, out);
-            }),
+            RangeEnd::Bystander => {
+                for index in range.start..range.end {
+                    self.charge(origin, index, RerunReason::SuspectedOfCrash, 0, out);
+                }
+            }
             RangeEnd::Killed { cause } => {
                 // An unplaceable task is recorded only if it finally fails, since it may fit on a larger worker.
                 if !matches!(cause, Cause::Unplaceable { .. }) {
@@ -468,10 +476,9 @@ impl AttemptHandler<'_> {
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.assigned.remove(range);
-            batch_state
-                .unfinished(range)
-                .iter()
-                .for_each(|part| active.awaiting_commit.insert(part));
+            for part in batch_state.unfinished(range).iter() {
+                active.awaiting_commit.insert(part);
+            }
         }
         let tries = batch_state.next_try(range.start);
         let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries };

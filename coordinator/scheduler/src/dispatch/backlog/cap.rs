@@ -156,13 +156,17 @@ impl TaskHandler<'_> {
         let all =
             self.backlog.capped_calls.get(&call).into_iter().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
-        all.into_iter().for_each(|id| self.requeue(id));
+        for id in all {
+            self.requeue(id);
+        }
     }
 
     /// Requeues all capped batches, because caps depend on the number of slots.
     pub(in crate::dispatch) fn requeue_capped(&mut self) {
         let all = self.backlog.capped_calls.values().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
-        all.into_iter().for_each(|id| self.requeue(id));
+        for id in all {
+            self.requeue(id);
+        }
     }
 }

@@ -151,7 +151,9 @@ impl BlobHandler<'_> {
             self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_claimed_by_calls)
         };
         let lent: Vec<BlobId> = blobs.iter().filter(is_for_calls).copied().collect();
-        lent.into_iter().for_each(|blob| self.replan_blob(blob));
+        for blob in lent {
+            self.replan_blob(blob);
+        }
     }
 
     fn replan_blob(&mut self, blob: BlobId) {

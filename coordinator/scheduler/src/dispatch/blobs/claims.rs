@@ -94,7 +94,9 @@ impl Blobs {
             return Vec::new();
         };
         let at: Vec<WorkerId> = kept.replicas.keys().copied().collect();
-        at.iter().for_each(|worker| self.remove_replica(*worker, blob));
+        for worker in at.iter() {
+            self.remove_replica(*worker, blob);
+        }
         self.claimed.remove(&blob);
         self.under_replicated.remove(&blob);
         at

@@ -107,7 +107,9 @@ impl ChunkLocations {
     ) {
         let Some(blobs) = self.by_worker.get(&worker) else { return };
         let gone: Vec<BlobId> = blobs.keys().filter(|blob| !is_there(blob)).copied().collect();
-        gone.into_iter().for_each(|blob| self.forget(worker, blob));
+        for blob in gone {
+            self.forget(worker, blob);
+        }
     }
 
     /// Describes a broken invariant, if there is one.
@@ -195,7 +197,9 @@ impl ChunkLocations {
         let of_blob = self.last_assigned.range((blob, 0)..=(blob, u32::MAX));
         let gone = of_blob.filter(|(_, (_, worker))| is_gone(*worker));
         let gone: Vec<(BlobId, u32)> = gone.map(|(key, _)| *key).collect();
-        gone.iter().for_each(|key| _ = self.last_assigned.remove(key));
+        for key in gone.iter() {
+            self.last_assigned.remove(key);
+        }
     }
 }
 
@@ -240,7 +244,9 @@ mod tests {
             let chunks = range(start, start + 1 + next(40 - start - 1).min(9));
             let worker = WorkerId(u64::from(next(3)));
             locations.note_assigned(worker, BLOB, chunks);
-            (chunks.start..chunks.end).for_each(|chunk| model[chunk as usize] = Some(worker));
+            for chunk in chunks.start..chunks.end {
+                model[chunk as usize] = Some(worker);
+            }
             for chunk in 0..40 {
                 let last: Vec<_> =
                     locations.last_assignees(BLOB, range(chunk, chunk + 1)).collect();

@@ -235,7 +235,9 @@ impl Blobs {
     ) {
         for (_, parts) in self.needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
-            parts.iter().for_each(|part| locations.note_arrived(worker, part.blob, part.chunks));
+            for part in parts.iter() {
+                locations.note_arrived(worker, part.blob, part.chunks);
+            }
         }
     }
 
@@ -248,7 +250,9 @@ impl Blobs {
     ) {
         for (_, parts) in self.needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
-            parts.iter().for_each(|part| locations.unassign(worker, part.blob, part.chunks));
+            for part in parts.iter() {
+                locations.unassign(worker, part.blob, part.chunks);
+            }
         }
     }
 
@@ -261,7 +265,9 @@ impl Blobs {
     ) {
         for (_, parts) in self.needs.split_by_chunks(batch, TaskRange::new(task, task + 1)) {
             let locations = &mut self.locations;
-            parts.iter().for_each(|part| locations.forget(worker, part.blob));
+            for part in parts.iter() {
+                locations.forget(worker, part.blob);
+            }
         }
     }
 }

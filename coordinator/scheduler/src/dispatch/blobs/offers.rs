@@ -40,7 +40,9 @@ impl Blobs {
 
     pub(super) fn remove_offers(&mut self, session: SessionId, blobs: &[BlobId]) {
         let Some(offers) = self.offers.get_mut(&session) else { return };
-        blobs.iter().for_each(|blob| _ = offers.blobs.remove(blob));
+        for blob in blobs.iter() {
+            offers.blobs.remove(blob);
+        }
         if offers.blobs.is_empty() {
             self.offers.remove(&session);
         }

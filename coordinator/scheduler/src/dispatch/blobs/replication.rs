@@ -176,7 +176,9 @@ impl Blobs {
     /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
         let keeps = self.session_claims.get_mut(&session).into_iter();
-        keeps.flat_map(SortedMap::values_mut).for_each(|is_confirmed| *is_confirmed = false);
+        for is_confirmed in keeps.flat_map(SortedMap::values_mut) {
+            *is_confirmed = false;
+        }
     }
 
     fn blobs_kept_by(&self, worker: WorkerId) -> Vec<BlobId> {
@@ -305,10 +307,9 @@ impl BlobHandler<'_> {
     /// Plans a worker's blobs again after it was lost, or began to drain or to leave.
     pub(in crate::dispatch) fn replan_worker_blobs(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
-        self.blobs
-            .blobs_kept_by(worker)
-            .into_iter()
-            .for_each(|blob| self.plan_replicas(blob, &mut orders));
+        for blob in self.blobs.blobs_kept_by(worker) {
+            self.plan_replicas(blob, &mut orders);
+        }
         self.send_keep_orders(orders);
     }
 
@@ -332,7 +333,9 @@ impl BlobHandler<'_> {
     pub(in crate::dispatch) fn plan_under_replicated(&mut self) {
         let mut orders = KeepOrders::default();
         let under_replicated: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
-        under_replicated.into_iter().for_each(|blob| self.plan_replicas(blob, &mut orders));
+        for blob in under_replicated {
+            self.plan_replicas(blob, &mut orders);
+        }
         self.send_keep_orders(orders);
     }
 

@@ -23,7 +23,9 @@ impl Timers {
     /// Sets the expiry timers of a closed session's detached jobs.
     pub(in crate::dispatch) fn schedule_job_expiries(&mut self, state: &State, session: SessionId) {
         let theirs = state.jobs.iter().filter(|(_, job)| job.session == session);
-        theirs.for_each(|(job, _)| self.schedule_job_expiry(state, *job));
+        for (job, _) in theirs {
+            self.schedule_job_expiry(state, *job);
+        }
     }
 
     /// Sets the expiry timer of a job without a client, if it expires.

@@ -193,7 +193,9 @@ impl WaitSearch<'_> {
     ) -> Option<(&'a str, u64)> {
         let worker = self.workers.get(&id)?;
         let mut rest = worker.total.clone();
-        kept.get(&id).into_iter().for_each(|kept| rest.subtract(kept));
+        for kept in kept.get(&id) {
+            rest.subtract(kept);
+        }
         need.missing(&rest).map(|(name, need, _)| (name, need))
     }
 

@@ -65,7 +65,9 @@ impl AttemptHandler<'_> {
         let tasks =
             keyed.into_iter().flatten().map(|(index, _)| TaskId { batch: id, index: *index });
         let older: Vec<TaskId> = tasks.filter(|task| is_superseded(self.state, *task)).collect();
-        older.into_iter().for_each(|task| self.supersede(task, out));
+        for task in older {
+            self.supersede(task, out);
+        }
     }
 
     /// Supersedes all outdated deferred calls, once a new leader knows what is running.
@@ -75,7 +77,9 @@ impl AttemptHandler<'_> {
             keys.map(|index| TaskId { batch: *id, index: *index })
         });
         let older: Vec<TaskId> = tasks.filter(|task| is_superseded(self.state, *task)).collect();
-        older.into_iter().for_each(|task| self.supersede(task, out));
+        for task in older {
+            self.supersede(task, out);
+        }
     }
 }
 

@@ -48,7 +48,9 @@ impl Dispatcher {
                 if self.workers.reinstate_for(now, class) {
                     continue;
                 }
-                shares.iter().for_each(|shares| self.retract_for_fairness(now, shares, job));
+                for shares in shares.iter() {
+                    self.retract_for_fairness(now, shares, job);
+                }
                 // Other jobs of the class may fit on the slots that this one lends or avoids.
                 full.push((class, (has_failed || self.workers.is_starting(job)).then_some(job)));
                 self.task_handler(state).note_no_room(now, class);
@@ -60,7 +62,9 @@ impl Dispatcher {
                 }
                 Err(Wait(until)) => {
                     skipped.push(batch);
-                    until.into_iter().for_each(|until| self.timers.set(until, Timer::Wake));
+                    for until in until {
+                        self.timers.set(until, Timer::Wake);
+                    }
                 }
             }
         }

@@ -113,7 +113,9 @@ impl TaskHandler<'_> {
             }
             CacheStep::Release => {
                 let own = reserved.extract_if(key..=key, |_, one| one.caller == caller).next();
-                own.into_iter().for_each(|(_, own)| self.single_flight.look_up_again(&own.waiting));
+                for (_, own) in own {
+                    self.single_flight.look_up_again(&own.waiting);
+                }
             }
             CacheStep::Store { .. } | CacheStep::Upload { .. } => {
                 // The waiters join its computation when they are looked up again, or find its result.

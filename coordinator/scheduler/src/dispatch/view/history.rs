@@ -155,21 +155,27 @@ impl Records {
                     // Returned errors without a text cannot be told apart.
                     let is_bare = tag == FAILED && outcomes.description(rows.start).is_none();
                     let read = each.by_ref().take(if is_bare { 0 } else { DECODED_ERRORS_MAX });
-                    read.for_each(|row| observed.push_error(job, now, error(row), 1));
+                    for row in read {
+                        observed.push_error(job, now, error(row), 1);
+                    }
                     if !each.is_empty() {
                         observed.push_error(job, now, error(each.start), each.len() as u64);
                     }
                 }
-                FORWARDED => each.for_each(|row| {
-                    let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
-                    if let Some(execution) = bytes.first_chunk().copied().map(TaskId::from_bytes) {
-                        observed.push_event(
-                            job,
-                            now,
-                            Event::Returned { task: task(row), execution },
-                        );
+                FORWARDED => {
+                    for row in each {
+                        let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
+                        if let Some(execution) =
+                            bytes.first_chunk().copied().map(TaskId::from_bytes)
+                        {
+                            observed.push_event(
+                                job,
+                                now,
+                                Event::Returned { task: task(row), execution },
+                            );
+                        }
                     }
-                }),
+                }
                 _ => {}
             }
         }

@@ -136,7 +136,9 @@ impl TaskMessages {
         let at = |index| TaskId { batch, index };
         let gone = messages.progress.range(at(range.start)..at(range.end));
         let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
-        gone.iter().for_each(|task| _ = messages.progress.remove(task));
+        for task in gone.iter() {
+            messages.progress.remove(task);
+        }
     }
 }
 

@@ -303,16 +303,17 @@ impl Records {
         };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         record.copy_spans(&live, observed);
-        live.stretch_numbers.iter().for_each(|number| record.drop_evicted(*number));
+        for number in live.stretch_numbers.iter() {
+            record.drop_evicted(*number);
+        }
     }
 
     /// Copies the stretches of a job's open attempts.
     pub(super) fn copy_open_spans(&self, job: JobId, into: &mut HistoryBuffer) {
         let Some(record) = self.jobs.get(&job) else { return };
-        self.open_attempts
-            .values()
-            .filter(|live| live.job == job)
-            .for_each(|live| record.copy_spans(live, into));
+        for live in self.open_attempts.values().filter(|live| live.job == job) {
+            record.copy_spans(live, into);
+        }
     }
 
     /// Passes an event of a job to the history, if there is one.
@@ -495,7 +496,7 @@ impl Records {
             }
             match oldest.evicted.is_empty() {
                 true => _ = self.jobs.remove(&id),
-                false => (from, stay) = (JobId(id.0 + 1), stay + 1),
+                false => {from = JobId(id.0 + 1); stay += 1;}
             }
         }
     }

@@ -49,7 +49,9 @@ impl Workers {
         let helps =
             |worker: &Worker| worker.is_quarantined && worker.can_run(&class.need, &class.program);
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
-        all.iter().for_each(|id| self.reinstate(now, *id));
+        for id in all.iter() {
+            self.reinstate(now, *id);
+        }
         !all.is_empty()
     }
 
@@ -58,10 +60,9 @@ impl Workers {
         if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.update(id, |worker| {
                 worker.is_quarantined = false;
-                worker
-                    .bad_disk
-                    .iter_mut()
-                    .for_each(|disk| disk.reinstated_until = now + REINSTATEMENT_PERIOD);
+                for disk in worker.bad_disk.iter_mut() {
+                    disk.reinstated_until = now + REINSTATEMENT_PERIOD;
+                }
             });
         }
     }

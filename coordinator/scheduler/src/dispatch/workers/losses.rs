@@ -83,7 +83,9 @@ impl Dispatcher {
         worker.is_declared_lost = true;
         worker.drop_orders();
         worker.outcomes_in_flight.clear();
-        worker.batches.values_mut().for_each(|is_sent| *is_sent = false);
+        for is_sent in worker.batches.values_mut() {
+            *is_sent = false;
+        }
         out.push(Action::Propose(Command::LeaveWorker { worker: id }));
         let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
         self.records.note_worker_lost(&self.attempts, id, &attempts);
@@ -170,7 +172,9 @@ impl AttemptHandler<'_> {
             return;
         };
         if unsent {
-            open.iter().for_each(|range| self.put_back_unstarted(origin, *range, out));
+            for range in open.iter() {
+                self.put_back_unstarted(origin, *range, out);
+            }
             return;
         }
         if !batch.spec.policy.idempotent {
@@ -185,9 +189,9 @@ impl AttemptHandler<'_> {
         // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
-        blocked
-            .iter()
-            .for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
+        for range in blocked.iter() {
+            self.task_handler().return_to_pending(origin.batch, *range);
+        }
         let mut rest = open.iter();
         // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
@@ -195,8 +199,9 @@ impl AttemptHandler<'_> {
             self.task_handler()
                 .return_to_pending(origin.batch, TaskRange::new(first.start + 1, first.end));
         }
-        rest.chain(&unreported)
-            .for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
+        for range in rest.chain(&unreported) {
+            self.task_handler().return_to_pending(origin.batch, *range);
+        }
     }
 
     fn charge_loss(&mut self, origin: ReportOrigin, index: u32, out: &mut Vec<Action>) {

@@ -73,9 +73,9 @@ impl Dispatcher {
             }
             FromWorker::ShortHeartbeat { number, processed, running } => {
                 if self.accept_heartbeat(now, id, number, processed) {
-                    running
-                        .into_iter()
-                        .for_each(|it| self.attempt_handler(now, state).on_heartbeat(id, it));
+                    for it in running {
+                        self.attempt_handler(now, state).on_heartbeat(id, it);
+                    }
                 }
             }
             FromWorker::Measured(measurements) => {

@@ -17,7 +17,9 @@ impl Service {
             return;
         }
         let Page { results, functions, more, .. } = page;
-        functions.into_iter().for_each(|(id, name)| _ = self.functions.entry(id).or_insert(name));
+        for (id, name) in functions {
+            self.functions.entry(id).or_insert(name);
+        }
         let last = results.last().map(|(key, _)| *key);
         let mut needed = Vec::new();
         let most = evict::result_bytes_max(&self.config);

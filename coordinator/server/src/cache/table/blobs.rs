@@ -58,7 +58,9 @@ impl Table {
             let uses = self.blobs.get(&txn, &id.0)?.and_then(<[u8]>::first_chunk);
             let uses = uses.copied().unwrap_or_default();
             let mut row = [uses, manifest.bytes().to_le_bytes()].concat();
-            manifest.chunks().iter().for_each(|chunk| row.extend_from_slice(&chunk.0));
+            for chunk in manifest.chunks().iter() {
+                row.extend_from_slice(&chunk.0);
+            }
             self.blobs.put(&mut txn, &id.0, &row)?;
         }
         for blob in changes.results.values().flatten().flat_map(|bytes| blobs_of(bytes)) {

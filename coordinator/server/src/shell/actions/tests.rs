@@ -78,7 +78,9 @@ fn leader_confirms_the_accepted_tasks_of_a_batch_before_it_refuses_oversized_one
 #[test]
 fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
     let mut rig = rig();
-    opened().into_iter().for_each(|command| rig.shell.run_action(Action::Propose(command)));
+    for command in opened() {
+        rig.shell.run_action(Action::Propose(command));
+    }
     rig.shell.run_action(too_long());
     let entry = rig.shell.proposals.take(ClusterTime(1)).unwrap();
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());

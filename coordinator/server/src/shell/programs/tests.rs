@@ -457,7 +457,9 @@ async fn worker_is_told_to_fetch_the_program_from_a_peer() {
 #[tokio::test]
 async fn program_chunks_in_flight_to_workers_are_limited() {
     let (mut rig, id) = with_large_program().await;
-    (0..10).for_each(|chunk| rig.shell.serve_program(WORKER, id, Piece::Chunk(chunk)));
+    for chunk in 0..10 {
+        rig.shell.serve_program(WORKER, id, Piece::Chunk(chunk));
+    }
     let mut under_way = Vec::new();
     for _ in 0..CHUNKS_IN_FLIGHT_MAX {
         under_way.push(rig.served().await.unwrap());

@@ -15,7 +15,9 @@ fn with_parent(workers: u64, detached_retention_ms: Option<u64>) -> (Leader, Tas
     leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     register(&mut leader, 1, &[]);
     assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);
-    (2..=workers).for_each(|worker| _ = register(&mut leader, worker, &[]));
+    for worker in 2..=workers {
+        register(&mut leader, worker, &[]);
+    }
     (leader, task(0, 0))
 }
 

@@ -191,8 +191,9 @@ fn cached_result_has_two_replicas_whether_or_not_a_client_needs_it() {
     assert_eq!(release(&mut leader).len(), 1);
     assert_eq!(needs(&mut leader, false), []);
     assert!(leader.dispatcher.has_all_blobs(&[BLOB]), "nobody has removed it");
-    (1..=3)
-        .for_each(|worker| _ = leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) }));
+    for worker in 1..=3 {
+        leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) });
+    }
     assert!(!leader.dispatcher.has_all_blobs(&[BLOB]));
 }
 

@@ -201,7 +201,9 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
     let keeping = orders(&told).into_iter().filter(keeps).map(|(worker, _)| worker);
     assert_eq!(keeping.collect::<Vec<_>>(), [1, 3], "the worker that has it, and another");
     let mut leader = leader.succeed();
-    (1..=3).for_each(|worker| _ = register(&mut leader, worker, &[(BLOB, true)]));
+    for worker in 1..=3 {
+        register(&mut leader, worker, &[(BLOB, true)]);
+    }
     assert_eq!(kept_by(&leader), 2);
     let mut forgotten = words(&leader.live(&[1, 2, 3], RETENTION_MS + 1000));
     forgotten.sort_unstable();

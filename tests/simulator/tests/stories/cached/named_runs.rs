@@ -6,7 +6,9 @@ use super::*;
 
 fn of_run(name: &str) -> Policy {
     let mut policy = Policy { batch_size: Some(1), n_jobs: 1, ..cached() };
-    policy.caching.iter_mut().for_each(|caching| caching.namespace = format!("run:{name}"));
+    for caching in policy.caching.iter_mut() {
+        caching.namespace = format!("run:{name}");
+    }
     policy
 }
 

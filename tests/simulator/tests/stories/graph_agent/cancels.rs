@@ -57,9 +57,9 @@ fn cancellations_made_while_a_worker_is_disconnected_reach_the_next_leader() {
         worker.step(at, AgentEvent::Leader(ToWorker::Registered { term }));
         let sent = worker.sent.iter();
         let count = sent.filter(|message| matches!(message, FromWorker::Cancel { .. })).count();
-        (1..=40).for_each(|beat| {
+        for beat in 1..=40 {
             worker.step(at + Duration::from_millis(250 * beat), AgentEvent::Tick);
-        });
+        }
         count
     };
     assert_eq!(again(2, 0), all.len());

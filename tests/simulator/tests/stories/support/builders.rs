@@ -151,6 +151,8 @@ pub(crate) fn ran(segment: Bytes, range: TaskRange) -> RangeEnd {
 /// The same value for each task.
 pub(crate) fn value_of(range: TaskRange, value: &[u8]) -> Bytes {
     let mut builder = SegmentBuilder::new(0);
-    (0..range.len()).for_each(|_| builder.push(DONE, std::iter::once(value)));
+    for _ in 0..range.len() {
+        builder.push(DONE, std::iter::once(value));
+    }
     builder.finish()
 }

@@ -112,7 +112,9 @@ impl Fleet {
     /// The workers forget their calls, so that the next leader finds them idle, as it does after calls that are shorter than an
     /// election.
     pub(crate) fn drop_calls(&mut self) {
-        self.machines.values_mut().for_each(|machine| *machine = Machine::default());
+        for machine in self.machines.values_mut() {
+            *machine = Machine::default();
+        }
     }
 
     /// Another leader takes over.

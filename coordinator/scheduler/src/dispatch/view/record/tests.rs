@@ -46,7 +46,9 @@ fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
     let jobs = 1000..1000 + 2 * (TOTAL_STRETCHES_MAX / STRETCHES_MAX) as u64;
     for job in jobs.clone() {
         let each = 0..STRETCHES_MAX as u64 + 5;
-        each.for_each(|number| _ = assign(&mut records, job, one, job << 32 | number));
+        for number in each {
+            assign(&mut records, job, one, job << 32 | number);
+        }
     }
     let kept: usize = records.jobs.values().map(|record| record.stretches.len()).sum();
     assert_eq!((kept, records.stretches), (TOTAL_STRETCHES_MAX, TOTAL_STRETCHES_MAX));
