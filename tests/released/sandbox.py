@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
+import shutil
 import subprocess
 import tarfile
 import tempfile
@@ -65,13 +67,31 @@ class Sandbox:
             raise Broken(f"`{words}` has exited with {ended.returncode}:\n{ended.stderr}")
         return ended.stdout
 
+    def run_in(self, project: Path, *command: str | Path) -> str:
+        """Runs a program whose tasks write to `out` in `project`, and returns what it prints."""
+        return self.run("env", f"--chdir={project}", "ALLHANDS_OUTPUTS=out", *command)
+
+    def outputs(self, project: Path, *command: str | Path) -> str:
+        """Like `run_in`, and adds a line with the digest of each output file."""
+        text = self.run_in(project, *command)
+        for file in sorted(project.glob("out/**/*")):
+            if file.is_file():
+                digest = hashlib.sha256(file.read_bytes()).hexdigest()
+                text += f"{file.relative_to(project)} {digest}\n"
+        return text
+
     @contextlib.contextmanager
-    def cluster(self, allhands: Path, *options: str) -> Iterator[None]:
-        """Runs the cluster in `data`, or a new one. Commands use it meanwhile."""
+    def cluster(self, allhands: Path, *options: str, hide: Path | None = None) -> Iterator[None]:
+        """Runs the cluster in `data`, or a new one. Commands use it meanwhile.
+
+        Outputs are stored only if the workers do not see the program's directory: `hide` names it.
+        """
+        cover = 'mount -t tmpfs none "$0" && exec "$@"'
+        hiding = ["unshare", "--map-root-user", "--mount", "sh", "-c", cover, hide] if hide else []
         folder, log = self.data / "cluster", self.home / "dev.log"
         with log.open("w") as errors:
             dev = subprocess.Popen(
-                [allhands, "dev", "--dir", folder, *options],
+                [*hiding, allhands, "dev", "--dir", folder, *options],
                 env=self.env,
                 stdout=subprocess.PIPE,
                 stderr=errors,
@@ -87,6 +107,20 @@ class Sandbox:
             finally:
                 self.env.pop("ALLHANDS_CLUSTER", None)
                 dev.terminate()
+
+
+@contextlib.contextmanager
+def project_directory(commit: str, language: str) -> Iterator[Path]:
+    """An empty working directory. Its path is fixed, because stored outputs contain it."""
+    project = Path(f"/tmp/allhands-released-{commit}-{language}")
+    # A run that was killed may have left it.
+    shutil.rmtree(project, ignore_errors=True)
+    project.mkdir(mode=0o700)
+    try:
+        (project / "out").mkdir()
+        yield project
+    finally:
+        shutil.rmtree(project)
 
 
 @contextlib.contextmanager
