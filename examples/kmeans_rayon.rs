@@ -48,7 +48,7 @@ fn assign(centres: &[Point], points: &[Point]) -> Sums {
         let nearest = (0..centres.len()).min_by(|a, b| distance(a).total_cmp(&distance(b)));
         if let Some((sum, count)) = nearest.map(|at| &mut sums[at]) {
             *sum = [sum[0] + x, sum[1] + y];
-            *count = *count + 1;
+            *count += 1;
         }
     }
     sums

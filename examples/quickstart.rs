@@ -38,7 +38,7 @@ fn main() -> allhands::Result<()> {
     let first: Vec<&BigUint> = results[..5].iter().map(|(value, _)| value).collect();
     println!("{first:?}");
     let mut tasks: BTreeMap<u32, usize> = BTreeMap::new();
-    for (_, executor) in results.iter() {
+    for (_, executor) in &results {
         *tasks.entry(*executor).or_default() += 1;
     }
     println!("{} factorials in {elapsed:.2?}", results.len());

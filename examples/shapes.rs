@@ -84,12 +84,12 @@ fn main() -> anyhow::Result<()> {
     match shape.as_str() {
         "even" => _ = singly.run((0..n).map(|_| simulate::delayed(1000)))?,
         "tail" => {
-            _ = singly.run((1..=n).map(|at| simulate::delayed(if at < n { 300 } else { 4000 })))?
+            _ = singly.run((1..=n).map(|at| simulate::delayed(if at < n { 300 } else { 4000 })))?;
         }
         "chain" => {
             _ = (1..n)
                 .try_fold(simulate::submit(400)?, |last, _| simulate::submit(&last))?
-                .result()?
+                .result()?;
         }
         "data" => {
             let table = allhands::put(&(0..n << 17).collect::<Vec<u64>>())?;

@@ -169,7 +169,7 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
                 output::line(format_args!(
                     "coordinator {own} has an empty data directory and is waiting for all \
                  coordinators to be reachable: {responding} of {required} answer so far"
-                ))?
+                ))?;
             }
             Admission::Waiting { .. } => output::line(format_args!(
                 "coordinator {own} has an empty data directory and is waiting for the other \

@@ -116,7 +116,7 @@ impl Metrics {
     fn add_status(&mut self, status: &Status) {
         let mut states =
             BTreeMap::from([("absent", 0), ("draining", 0), ("lost", 0), ("ready", 0)]);
-        for worker in status.workers.iter() {
+        for worker in &status.workers {
             *states.entry(worker.state()).or_default() += 1;
         }
         let states =

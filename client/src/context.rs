@@ -159,7 +159,7 @@ impl Context {
     /// task gets half a minute if other tasks have started in the same process. A task that has not
     /// called this is killed after 50 ms.
     pub fn cancelled(&self) -> Cancelled {
-        for token in self.token.iter() {
+        for token in &self.token {
             token.listen();
         }
         Cancelled { token: self.token.clone() }

@@ -350,7 +350,7 @@ pub fn plan() -> Option<Plan> {
 /// Removes the callbacks of the default cluster, and waits until the output received so far is printed. The session stays open.
 pub fn stop_listening() {
     let cluster = cluster::default_cluster().clone();
-    for cluster in cluster.iter() {
+    for cluster in &cluster {
         cluster.session().listeners.end();
     }
 }

@@ -78,7 +78,7 @@ impl Manifest {
     pub fn id(&self) -> BlobId {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 blob");
         hasher.update(&self.bytes.to_le_bytes());
-        for chunk in self.chunks.iter() {
+        for chunk in &self.chunks {
             hasher.update(&chunk.0);
         }
         BlobId(hasher.finalize().into())
@@ -122,10 +122,10 @@ impl FileRef {
     /// A pseudo blob id for the file, for places that accept only blobs. It never equals a real blob's id.
     pub fn pseudo_blob(&self) -> BlobRef {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 file in place");
-        for number in [self.device, self.inode, self.bytes].iter() {
+        for number in &[self.device, self.inode, self.bytes] {
             hasher.update(&number.to_le_bytes());
         }
-        for time in [self.modified_ns, self.changed_ns].iter() {
+        for time in &[self.modified_ns, self.changed_ns] {
             hasher.update(&time.to_le_bytes());
         }
         BlobRef { id: BlobId(hasher.finalize().into()), bytes: self.bytes }

@@ -68,7 +68,7 @@ pub fn gather<T: HasBulk>(message: &mut T) -> Bytes {
         return parts.pop().unwrap_or_default();
     }
     let mut whole = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
-    for part in parts.iter() {
+    for part in &parts {
         whole.extend_from_slice(part);
     }
     whole.freeze()

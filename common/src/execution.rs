@@ -175,7 +175,7 @@ impl StandIn {
                 bytes.extend_from_slice(&module.to_le_bytes());
                 bytes.extend_from_slice(&offset.to_le_bytes());
                 bytes.push(filling.is_passthrough.into());
-                for task in filling.tasks.iter() {
+                for task in &filling.tasks {
                     bytes.extend_from_slice(&task.to_bytes());
                 }
                 bytes

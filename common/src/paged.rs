@@ -89,7 +89,8 @@ mod tests {
     proptest! {
         #[test]
         fn paged_map_behaves_like_a_map(steps in prop::collection::vec((0u64..70, any::<Option<u32>>()), 0..200)) {
-            let (mut paged, mut map) = (PagedMap::new(), BTreeMap::new());
+            let mut paged = PagedMap::new();
+            let mut map = BTreeMap::new();
             for (key, value) in steps {
                 match value {
                     Some(value) => prop_assert_eq!(paged.insert(key, value), map.insert(key, value)),

@@ -218,7 +218,8 @@ mod tests {
             steps in prop::collection::vec((any::<bool>(), 0u32..60, 0u32..12), 0..40),
             probe in (0u32..60, 0u32..20),
         ) {
-            let (mut set, mut model) = (RangeSet::new(), BTreeSet::new());
+            let mut set = RangeSet::new();
+            let mut model = BTreeSet::new();
             for (add, start, len) in steps {
                 let range = TaskRange::new(start, start + len);
                 if add {
@@ -226,7 +227,9 @@ mod tests {
                     model.extend(start..start + len);
                 } else {
                     set.remove(range);
-                    (start..start + len).for_each(|index| { model.remove(&index); });
+                    for index in start..start + len {
+                        model.remove(&index);
+                    }
                 }
                 prop_assert_eq!(tasks(&set), model.clone());
                 let runs: Vec<_> = set.iter().collect();

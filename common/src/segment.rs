@@ -180,7 +180,7 @@ impl SegmentBuilder {
             for length in lengths {
                 bytes.extend_from_slice(&length);
             }
-            for string in strings.iter() {
+            for string in strings {
                 bytes.extend_from_slice(string);
             }
         }
@@ -250,7 +250,7 @@ impl Run {
         }
         let layout = if self.lengths.is_some() { Layout::Fixed } else { Layout::Ends };
         write_run_header(out, self.tag, self.arity, layout, self.tasks, self.payload.len());
-        for number in self.column().iter() {
+        for number in self.column() {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.append(&mut self.payload);

@@ -104,8 +104,8 @@ impl<K, V> SortedMap<K, V> {
             let rest = self.chunks[chunk].split_off(len / 2);
             self.chunks.insert(chunk + 1, rest);
             if index > len / 2 {
-                chunk = chunk + 1;
-                index = index - len / 2;
+                chunk += 1;
+                index -= len / 2;
             }
         }
         self.chunks[chunk].insert(index, entry);

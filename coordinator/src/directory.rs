@@ -106,7 +106,7 @@ impl Directory {
                 let last = last.to_owned();
                 match log_status {
                     LogStatus::New if is_lost => {
-                        tracing::warn!(%last, "abandoning the previous data directory (--data-lost)")
+                        tracing::warn!(%last, "abandoning the previous data directory (--data-lost)");
                     }
                     LogStatus::New => return Err(DirectoryError::Empty { dir, last }),
                     LogStatus::Copying | LogStatus::Complete => {
@@ -196,7 +196,7 @@ mod tests {
     fn directories() -> (tempfile::TempDir, [PathBuf; 3]) {
         let root = tempfile::tempdir().unwrap();
         let all = ["first", "second", "identity"].map(|name| root.path().join(name));
-        for dir in all.iter() {
+        for dir in &all {
             fs::create_dir(dir).unwrap();
         }
         (root, all)

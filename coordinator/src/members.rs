@@ -199,7 +199,7 @@ impl MembershipChanger {
             let membership = membership.map_err(|_| MembershipError::Unknown)?;
             match next_step(self.node.id(), change, &membership, &self.reachable(change).await) {
                 Err(Refusal::NoMajority { .. }) if Instant::now() < deadline => {
-                    sleep(POLL_INTERVAL).await
+                    sleep(POLL_INTERVAL).await;
                 }
                 Err(refusal) => return Ok(AdminResponse::Refused(refusal.to_string())),
                 Ok(step) => break (membership, step),

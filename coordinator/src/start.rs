@@ -344,7 +344,7 @@ impl Coordinator {
         self.endpoint.close("the coordinator is shutting down").await;
         self.admission_task.into_inner().abort();
         self.node.stop().await;
-        for task in self.tasks.iter() {
+        for task in &self.tasks {
             task.abort();
         }
         // This flushes the history, which responds only after it has handled all earlier requests.

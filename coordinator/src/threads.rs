@@ -52,7 +52,7 @@ impl Threads {
 impl Drop for SecondThread {
     fn drop(&mut self) {
         // A plain drop would block, which a task must not.
-        for runtime in self.0.take() {
+        if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
     }

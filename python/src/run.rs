@@ -292,7 +292,7 @@ impl Run {
 
     fn fail(&self, py: Python<'_>) -> PyResult<()> {
         self.without_gil(py, |state| {
-            for run in state.run.take() {
+            if let Some(run) = state.run.take() {
                 run.fail();
             }
             Ok(())

@@ -321,10 +321,10 @@ async fn handle_reports(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
         while repairs.try_join_next().is_some() {}
         match report {
             Report::Damaged { blob, chunk } => {
-                _ = repairs.spawn(repair(fetcher.clone(), blob, chunk))
+                _ = repairs.spawn(repair(fetcher.clone(), blob, chunk));
             }
             Report::CorruptData { node, blob } => {
-                fetcher.send(FromWorker::CorruptData { node, blob }).await
+                fetcher.send(FromWorker::CorruptData { node, blob }).await;
             }
             // Already logged.
             Report::LengthMismatch { .. } => {}

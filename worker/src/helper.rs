@@ -69,7 +69,7 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
     let mut command = Command::new(&program);
     let ours = std::env::var_os(libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
     if let Some(mut directories) = ours {
-        for theirs in std::env::var_os("LD_LIBRARY_PATH") {
+        if let Some(theirs) = std::env::var_os("LD_LIBRARY_PATH") {
             directories.push(":");
             directories.push(theirs);
         }

@@ -68,7 +68,7 @@ impl IdleTracker {
         match reason {
             StayReason::NoLeader => (self.busy_at, self.had_reason_to_stay_at) = (now, now),
             StayReason::Tasks => {
-                (self.had_leader_at, self.busy_at, self.had_reason_to_stay_at) = (now, now, now)
+                (self.had_leader_at, self.busy_at, self.had_reason_to_stay_at) = (now, now, now);
             }
             StayReason::Data => (self.had_leader_at, self.had_reason_to_stay_at) = (now, now),
             StayReason::Nothing => self.had_leader_at = now,

@@ -156,7 +156,7 @@ impl Links {
             .borrow_mut()
             .get_mut(by)
             .and_then(|program| program.waiting.remove(&stream));
-        for tell in waiting {
+        if let Some(tell) = waiting {
             _ = tell.send(());
         }
     }

@@ -208,7 +208,7 @@ impl Pool {
     pub fn batches(&self) -> Vec<BatchId> {
         let results = self.config.blobs.batches();
         let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
-        for batch in results.iter() {
+        for batch in &results {
             known.remove(batch);
         }
         results.into_iter().chain(known).collect()

@@ -460,10 +460,10 @@ impl Shell {
                 return self.direct_links.as_mut()?.dial(worker, address);
             }
             AgentAction::SendToReplica { worker, message } => {
-                self.direct_links.as_ref()?.send_to_replica(worker, message)
+                self.direct_links.as_ref()?.send_to_replica(worker, message);
             }
             AgentAction::RespondToPeer { link, message } => {
-                self.direct_links.as_ref()?.respond_to_peer(link, message)
+                self.direct_links.as_ref()?.respond_to_peer(link, message);
             }
             AgentAction::FetchProgram(program) => {
                 let step = self.programs.fetch(program);
@@ -483,17 +483,17 @@ impl Shell {
             AgentAction::Kill { executor } => self.pool.kill(executor),
             AgentAction::Stop { executor } => self.pool.stop(executor),
             AgentAction::DeliverOutcome { executor, given } => {
-                self.pool.deliver_outcome(executor, given)
+                self.pool.deliver_outcome(executor, given);
             }
             AgentAction::OutcomeNotReady { executor, of } => {
-                self.pool.notify_not_ready(executor, of)
+                self.pool.notify_not_ready(executor, of);
             }
             AgentAction::CallsCommitted { executor, batches } => {
-                self.pool.notify_calls_committed(executor, batches)
+                self.pool.notify_calls_committed(executor, batches);
             }
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
             AgentAction::ReleaseBlobs { attempt, range } => {
-                self.blobs.release_unreferenced(attempt, range)
+                self.blobs.release_unreferenced(attempt, range);
             }
             AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),
             AgentAction::Warn(text) => {
@@ -612,18 +612,18 @@ impl Shell {
                         self.keep_list_expires_at = Some(tokio::time::Instant::now() + grace);
                     }
                     ToWorker::Orders { orders, .. } => {
-                        for order in orders.iter() {
+                        for order in orders {
                             self.apply_order(order);
                         }
                     }
                     ToWorker::Jobs(jobs) => {
                         self.pool.retain_jobs(jobs);
-                        for links in self.forwarder.links() {
+                        if let Some(links) = self.forwarder.links() {
                             links.retain_jobs(jobs);
                         }
                     }
                     ToWorker::NoLink { job } => {
-                        for links in self.forwarder.links() {
+                        if let Some(links) = self.forwarder.links() {
                             links.mark_disconnected(*job);
                         }
                     }
@@ -675,7 +675,7 @@ impl Shell {
             Order::Release { blobs } => self.blobs.release(blobs),
             Order::Fetched { batch, tasks } => self.blobs.release_tasks(*batch, tasks),
             Order::Committed { attempt, range } => {
-                self.blobs.release_unreferenced(*attempt, *range)
+                self.blobs.release_unreferenced(*attempt, *range);
             }
             Order::Batch(_) => self.meter.expect_change(),
             Order::Run(_)

@@ -166,7 +166,7 @@ pub(super) async fn keep_quinn(
             if room == 0 || received == bytes && piece.is_empty() {
                 // Blocking is harmless here: the runtime has other threads.
                 chunks.send((index, std::mem::take(&mut pieces)))?;
-                index = index + 1;
+                index += 1;
                 room = CHUNK_BYTES as usize;
             }
         }

@@ -67,7 +67,7 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
         WARNING.call_once(|| {
             output::notice(format_args!(
                 "warning: the M in `{text}` means months: write `min` for minutes, or `months`"
-            ))
+            ));
         });
     }
     Ok(time)

@@ -209,7 +209,7 @@ impl Pool<'_> {
         {
             return Err(error);
         }
-        for (_, token) in self.running.get_mut(name) {
+        if let Some((_, token)) = self.running.get_mut(name) {
             *token = None;
         }
         Ok(())

@@ -39,7 +39,7 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
                     )
                 }
                 AdminResponse::InProgress(_) | AdminResponse::WaitingForNode(_) => {
-                    sleep(POLL_INTERVAL).await
+                    sleep(POLL_INTERVAL).await;
                 }
                 _ => return Err(AdminError::Unexpected.into()),
             }

@@ -104,7 +104,7 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
             let (status, members) = fetch_status_and_members(operator).await?;
             match check_safe_to_stop(&status, &members, names) {
                 Err(AdminError::NotSafe { .. }) if Instant::now() < until => {
-                    sleep(POLL_INTERVAL).await
+                    sleep(POLL_INTERVAL).await;
                 }
                 verdict => break verdict,
             }

@@ -112,7 +112,7 @@ impl TaskAttribute {
             "deadline" => self.deadline_ms = Some(units::millis(&meta.value()?.parse()?)?),
             "timeout" => self.timeout_ms = Some(units::millis(&meta.value()?.parse()?)?),
             "queue_timeout" => {
-                self.queue_timeout_ms = Some(units::millis(&meta.value()?.parse()?)?)
+                self.queue_timeout_ms = Some(units::millis(&meta.value()?.parse()?)?);
             }
             "priority" => self.priority = Some(parse_priority(meta)?),
             "resources" => self.resources = Some(resources(meta)?),

@@ -293,7 +293,7 @@ impl Client {
             Event::Await(outcomes) => self.await_outcomes(outcomes, out),
             Event::StopAwaiting(outcomes) => self.stop_awaiting(outcomes, out),
             Event::Seal { batch } => {
-                self.change(batch, |outbox| outbox.seal_state = SendState::Due)
+                self.change(batch, |outbox| outbox.seal_state = SendState::Due);
             }
             Event::Consumed { batch, segments } => match self.batches.contains_key(&batch) {
                 true => self.consume(batch, segments),
@@ -310,7 +310,7 @@ impl Client {
             },
             // The session's own batches are also cancelled one by one.
             Event::CancelGroup { group } => {
-                self.send_cancel(FromClient::CancelGroup { group }, out)
+                self.send_cancel(FromClient::CancelGroup { group }, out);
             }
             Event::Offer { blobs } => self.offer(blobs, out),
             Event::Withdraw { blobs } => self.withdraw(blobs, out),
@@ -321,7 +321,7 @@ impl Client {
             Event::Fetched { batch, tasks } => self.note_fetched(batch, tasks),
             Event::WantBlob { blob, via_relay } => self.request_blob(blob, via_relay, out),
             Event::CacheRequest { request_id, request: query } => {
-                self.send_cache_request(request_id, query, out)
+                self.send_cache_request(request_id, query, out);
             }
             Event::UnwantBlob { blob } => self.cancel_blob_request(blob, out),
             Event::Read { batches } => self.read(batches, out),

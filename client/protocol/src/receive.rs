@@ -85,7 +85,7 @@ impl Client {
                     if wanted && is_whole {
                         match self.direct.resolve(id, range, segment) {
                             Some(segment) => {
-                                out.push(Action::Deliver { batch: id, range, segment })
+                                out.push(Action::Deliver { batch: id, range, segment });
                             }
                             None => is_whole = false,
                         }
@@ -106,7 +106,7 @@ impl Client {
                 }
             }
             ToClient::Ended { batch, segments, remaining_failure } => {
-                self.on_batch_ended(batch, segments, remaining_failure, out)
+                self.on_batch_ended(batch, segments, remaining_failure, out);
             }
             ToClient::WantProgram { program, piece } => {
                 out.push(Action::SendProgram { peer, program, piece });
@@ -122,7 +122,7 @@ impl Client {
             ToClient::Refused { batch: None, request: None, reason } => {
                 let ids: Vec<BatchId> = self.batches.keys().copied().collect();
                 for id in ids {
-                    self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out)
+                    self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out);
                 }
             }
             ToClient::SessionExpired => self.expire(peer, out),
@@ -146,7 +146,7 @@ impl Client {
                 out.push(Action::CacheHits { batch, range, segment: segment.bytes });
             }
             ToClient::CacheResponse { request, response } => {
-                self.on_cache_response(request, response, out)
+                self.on_cache_response(request, response, out);
             }
             ToClient::BlobLost { blob } => self.on_blob_lost(blob, out),
             ToClient::Placements(news) => self.on_placements(news, out),

@@ -170,7 +170,7 @@ impl Client {
                 tasks = pending.tasks;
                 segment = pending.segment.clone();
                 dependencies = pending.dependencies.clone();
-                for message in pending.needs_message(id) {
+                if let Some(message) = pending.needs_message(id) {
                     send(message);
                 }
                 self.queue.sent_bytes += pending.cost();
@@ -212,7 +212,7 @@ impl Client {
             }
             self.queue.sent_bytes += pending.cost();
             outbox.sent += 1;
-            for message in pending.needs_message(id) {
+            if let Some(message) = pending.needs_message(id) {
                 send(message);
             }
             send(FromClient::Append {

@@ -86,7 +86,7 @@ pub fn fetch(promise: &Arc<Promise>, reference: ResultReference) {
     match session_with(promise.cluster()) {
         Some(running) => match reference {
             ResultReference::Blob(blob) => {
-                running.session.fetch_large(&running.data, promise, blob)
+                running.session.fetch_large(&running.data, promise, blob);
             }
             ResultReference::Resident(value) => running.session.fetch_value_urgently(value),
         },

@@ -229,7 +229,7 @@ impl LocalPeers {
                     %error,
                     "cannot give workers on this machine direct access to this program's data \
                      files; they will fetch the data over the network instead"
-                )
+                );
             })
             .ok()
     }

@@ -182,7 +182,7 @@ impl<T: Clone> Deliveries<T> {
             }
         }
         self.remove(blob);
-        for result in result {
+        if let Some(result) = result {
             self.add_waiter(result, by);
         }
         let mut ready = Vec::new();
@@ -209,7 +209,7 @@ impl<T: Clone> Deliveries<T> {
                 break;
             }
             needed.is_fetching = true;
-            self.active_fetches = self.active_fetches + 1;
+            self.active_fetches += 1;
             self.fetching_bytes = bytes;
             start.push(needed.reference);
             self.queue.pop_front();

@@ -83,10 +83,10 @@ impl WorkerLinks {
             match connection {
                 Some(connection) => self.open(link, connection.clone(), order),
                 None if order.is_relayed => {
-                    self.session.queue_direct_event(link, DirectEvent::Down)
+                    self.session.queue_direct_event(link, DirectEvent::Down);
                 }
                 None => {
-                    self.session.queue_direct_event(link, DirectEvent::Unreachable(order.worker))
+                    self.session.queue_direct_event(link, DirectEvent::Unreachable(order.worker));
                 }
             }
         }

@@ -130,7 +130,7 @@ pub(super) fn start(
     let recorder = history.clone().map(|history| Box::new(history) as _);
     let (entrance, core) = allhands_server::embedded(&segments, cache, recorder)
         .map_err(|error| Error::embedded(chain(&error)))?;
-    for history in history.iter() {
+    for history in &history {
         history.serve(&socket, &entrance);
     }
     let history = history.map(|history| (history, entrance.clone()));

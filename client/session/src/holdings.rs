@@ -226,7 +226,7 @@ impl Shared {
                         %blob,
                         %error,
                         "cannot delete temporary data"
-                    )
+                    );
                 }
             }
         }

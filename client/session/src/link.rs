@@ -108,7 +108,7 @@ impl Links {
                 Event::Received(_) => None,
             };
             let goes_on = duplicate != Some(peer.0) && forward(&self.events, peer, event);
-            for duplicate in duplicate {
+            if let Some(duplicate) = duplicate {
                 self.stop_link(duplicate);
             }
             ready(goes_on)

@@ -42,7 +42,10 @@ impl Listeners {
         notes.retain(|note| !self.print_if_output(note));
         let mut listeners = lock(&self.callbacks);
         if listeners.is_empty() {
-            for note in &notes { trace(note); } return;
+            for note in &notes {
+                trace(note);
+            }
+            return;
         }
         for note in notes {
             listeners.retain(|listener| {

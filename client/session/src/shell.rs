@@ -284,7 +284,7 @@ impl Shell {
         }
         self.take_submits();
         if closing {
-            for exit in exit.iter() {
+            for exit in &exit {
                 self.report_exit(exit);
             }
             self.events.push(Event::Detach);
@@ -357,7 +357,7 @@ impl Shell {
                 }
             }
             LinkEvent::Received { message: ToClient::JobOutputs(lists), .. } => {
-                for list in lists.iter() {
+                for list in &lists {
                     self.allow_outputs(list);
                 }
             }
@@ -375,7 +375,7 @@ impl Shell {
             }
             LinkEvent::Lost { cause } => self.end = Some(BatchEnd::Lost(cause)),
             LinkEvent::CoordinatorCount(coordinators) => {
-                self.session.state().coordinators = coordinators
+                self.session.state().coordinators = coordinators;
             }
         }
     }
@@ -404,7 +404,7 @@ impl Shell {
                     self.send(peer, message);
                 }
                 Action::Deliver { batch, range, segment } => {
-                    self.on_outcomes(batch, range, segment)
+                    self.on_outcomes(batch, range, segment);
                 }
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
@@ -442,14 +442,14 @@ impl Shell {
                 Action::Notes(notes) => self.on_notes(notes),
                 Action::Workers(names) => self.session.workers().update(names),
                 Action::BlobWanted { by: node, .. } => {
-                    self.session.request_dial(DialRequest { node, link: None })
+                    self.session.request_dial(DialRequest { node, link: None });
                 }
                 Action::Dial { job, worker: node } => {
                     let worker = node.node.name.clone();
                     self.dial(node, LinkRequest { job, worker, is_relayed: false });
                 }
                 Action::DialRelay { job, relay, worker } => {
-                    self.dial(relay, LinkRequest { job, worker, is_relayed: true })
+                    self.dial(relay, LinkRequest { job, worker, is_relayed: true });
                 }
                 Action::SendToWorker { link, message } => self.direct.send(link, message),
                 Action::Holders { blob, holders } => {
@@ -478,7 +478,7 @@ impl Shell {
                     self.resubmit();
                 }
                 Action::BlobRequestsResent => {
-                    _ = self.session.send_to_fetcher(FetchOrder::RequestsResent)
+                    _ = self.session.send_to_fetcher(FetchOrder::RequestsResent);
                 }
                 Action::NoWorkers => notice(
                     "no worker is connected, so calls are waiting: start `allhands worker` on \

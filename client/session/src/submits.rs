@@ -299,7 +299,7 @@ impl Session {
             will_arrive: true,
         });
         batch.push(&promise, bytes, call.needs, call.keep_alives);
-        for named in call.needs.iter() {
+        for named in call.needs {
             table.cancel_prefetch(named.promise.awaited().task);
         }
         table.uncommitted_calls += 1;
@@ -375,7 +375,7 @@ impl Session {
         if is_awaited {
             self.submits.calls_ended.notify_all();
         }
-        for promise in arrived.take_merged().iter() {
+        for promise in &arrived.take_merged() {
             self.await_outcome(promise);
         }
         arrived.settle();

@@ -169,7 +169,7 @@ impl RunningSession {
     /// Ends the session, however many handles exist. Waits a limited time for its thread.
     pub fn end(&self) {
         let named_runs = self.named_runs().take();
-        for named_runs in named_runs.iter() {
+        for named_runs in &named_runs {
             named_runs.end();
         }
         // A program that is already exiting reads no more values.
@@ -226,7 +226,7 @@ fn run_thread(
                 run_remote(session, identity, places, job, timeouts, &started).await;
             }
             ClusterLocation::Embedded(config) => {
-                embedded(session, config, timeouts, &started).await
+                embedded(session, config, timeouts, &started).await;
             }
         }
     });

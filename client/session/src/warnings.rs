@@ -79,7 +79,10 @@ fn insert_bounded(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bo
 
 fn add(pending: Pending) {
     if SCRIPT.get().is_none() {
-        if let Some(text) = pending.into_text() { notice(text); } return;
+        if let Some(text) = pending.into_text() {
+            notice(text);
+        }
+        return;
     }
     lock(&PENDING).push(pending);
     HAS_PENDING.store(true, Ordering::Release);

@@ -113,7 +113,7 @@ pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<UntypedExecution,
     let outcome = Settled::Outcome(found.clone());
     let mut call = Some(call);
     if is_complete(&found) {
-        for n in call.take() {
+        if let Some(n) = call.take() {
             drop_call(n);
         }
     }

@@ -266,7 +266,7 @@ impl<R> AsCompleted<R> {
         let left = self.remaining.count;
         self.failed += u64::from(failed);
         if left == 0 {
-            for display in self.display.take() {
+            if let Some(display) = self.display.take() {
                 display.finish(done, self.failed);
             }
         } else if let Some(display) = &mut self.display {

@@ -50,7 +50,7 @@ impl Watch {
         state.ended.push(number);
         let waker = state.waker.take();
         drop(state);
-        for waker in waker {
+        if let Some(waker) = waker {
             waker.wake();
         }
     }

@@ -316,7 +316,7 @@ pub(super) fn deliver_outcomes(
         _ = run.read(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
         stop_reason(run.inbox.rules().stop_after == Some(1), failures, error)
     } else {
-        for it in arrived.iter() {
+        for it in &arrived {
             run.recompute_stale(it.part, it.range, &it.outcomes);
         }
         arrived.sort_unstable_by_key(|arrived| (arrived.part, arrived.range.start));

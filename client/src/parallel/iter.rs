@@ -154,7 +154,7 @@ impl Reader {
             Engine::Cluster(cluster) => Some(&mut cluster.run),
             Engine::Inline(_) | Engine::Failed(_) => None,
         };
-        for run in run.iter() {
+        for run in &run {
             run.outcomes.run.show_progress(&mut self.display);
         }
         let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);

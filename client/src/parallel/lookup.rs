@@ -66,8 +66,8 @@ impl Run {
             let mut calls = 0;
             let mut bytes = 0;
             while let Some(call) = next.take() {
-                calls = calls + 1;
-                bytes = bytes + call.arguments.bytes();
+                calls += 1;
+                bytes += call.arguments.bytes();
                 if send.send(call).is_ok()
                     && calls < room.min(LOOKUP_CALLS_MAX)
                     && bytes < LOOKUP_BYTES_MAX

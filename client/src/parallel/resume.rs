@@ -75,7 +75,7 @@ impl RunKeys {
         // The same relative path is another file in another directory.
         let directory = std::env::current_dir().ok();
         shared.update(format!("{:?}", (&options.env, directory)).as_bytes()).update(context);
-        for digest in options.initializer_digest() {
+        if let Some(digest) = options.initializer_digest() {
             shared.update(digest);
         }
         if !options.files.is_empty() {
@@ -87,7 +87,7 @@ impl RunKeys {
         // An interpreter has put its variables into the keys already.
         if program::SCRIPT.get().is_none() {
             let assigned = BTreeSet::from_iter(variables::assigned());
-            for one in assigned.iter() {
+            for one in &assigned {
                 shared.update(format!("{one:?}").as_bytes());
             }
         }
@@ -110,7 +110,7 @@ impl RunKeys {
 
     /// Tells the user how many results were reused.
     pub(super) fn report(&mut self, cluster: Option<&Cluster>) {
-        for cluster in cluster {
+        if let Some(cluster) = cluster {
             self.previous.count_reused(cluster);
         }
         self.previous.report(self.occurrences.len());
@@ -177,7 +177,7 @@ impl RunKeys {
     /// Releases the keys of a failed run, so that this process can resume it.
     pub(super) fn release(&self) {
         let mut taken = occurrences();
-        for turn in self.occurrences.iter() {
+        for turn in &self.occurrences {
             taken.remove(turn);
         }
     }

@@ -177,7 +177,7 @@ impl Run {
         let defaults =
             Arc::new(PartDefaults { call_options, options: batch_options, name, shared });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
-        for planned in expected_total.iter_mut() {
+        for planned in &mut expected_total {
             planned.set(None);
         }
         Ok(Self {
@@ -204,14 +204,14 @@ impl Run {
 
     /// Records that the run has failed. If it is a named run, this process may resume it later.
     pub(super) fn mark_failed(&self) {
-        for keys in self.keys.iter() {
+        for keys in &self.keys {
             keys.release();
         }
     }
 
     /// Reports the run's total number of tasks, for the job's progress display.
     pub(super) fn set_total(&mut self, total: Option<u64>) {
-        for planned in self.expected_total.iter_mut() {
+        for planned in &mut self.expected_total {
             planned.set(total);
         }
     }
@@ -220,7 +220,7 @@ impl Run {
     fn finalize_total(&mut self) {
         self.set_total(Some(self.appended as u64));
         self.expected_total = None;
-        for keys in self.keys.iter_mut() {
+        for keys in &mut self.keys {
             keys.report(self.backend.cluster());
         }
     }

@@ -311,7 +311,7 @@ impl UntypedCall {
     /// Sets the digest of the function and the arguments, which every call of a named run needs. It is appended to the call's byte strings.
     #[must_use]
     pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
-        for digest in digest {
+        if let Some(digest) = digest {
             self.call.set_digest(CacheKey(digest));
         }
         self

@@ -138,7 +138,8 @@ fn recognise(value: &dyn Any) -> Option<Recognised> {
         ($value:ident: $($arc:ty),*) => {$(
             if kind == TypeId::of::<$arc>() {
                 let arc = $value.downcast_ref::<$arc>()?;
-                let (address, bytes) = (Arc::as_ptr(arc).cast::<()>().addr(), size_of_val(&arc[..]));
+                let address = Arc::as_ptr(arc).cast::<()>().addr();
+                let bytes = size_of_val(&arc[..]);
                 return Some(Recognised { address, bytes, clone: Box::new(Arc::clone(arc)) });
             }
         )*};

@@ -253,7 +253,7 @@ impl<'a> Canonical<'a> {
     /// Starts a compound value with its tag and names.
     fn begin_compound(mut self, kind: Kind, names: &[&str]) -> Compound<'a> {
         self.kind(kind);
-        for name in names.iter() {
+        for name in names {
             self.name(name);
         }
         Compound { page_start: self.0.len(), out: self.0 }

@@ -59,7 +59,8 @@ pub(super) fn decode_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Dec
 
 /// Whether decoding and encoding the value gives the same bytes, in any order. A `HashMap` has another order each time that it is read.
 pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
-    let (Ok(value), mut again) = (decode::<T>(codec, bytes), Vec::new()) else { return false };
+    let Ok(value) = decode::<T>(codec, bytes) else { return false };
+    let mut again = Vec::new();
     let is_written = match codec {
         Codec::Cbor => ciborium::into_writer(&value, &mut again).is_ok(),
         _ => encode(codec, &value, &mut again).is_ok(),
@@ -69,7 +70,7 @@ pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) 
 
 fn byte_histogram(bytes: &[u8]) -> [usize; 256] {
     let mut counts = [0; 256];
-    for byte in bytes.iter() {
+    for byte in bytes {
         counts[usize::from(*byte)] += 1;
     }
     counts

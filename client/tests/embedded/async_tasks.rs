@@ -192,7 +192,7 @@ fn cancelled_task_is_notified_and_others_continue() {
     let gates = vec![gate.clone(); 100];
     let stubborn = cluster.submit(stubborn::delayed(gates, &begun)).unwrap();
     eventually("all begin", || counted(&begun) == 11);
-    for execution in all[..5].iter() {
+    for execution in &all[..5] {
         assert!(execution.cancel());
     }
     assert!(stubborn.cancel());

@@ -117,7 +117,7 @@ fn memoized_task_is_cancelled_only_when_all_its_callers_cancel() {
     assert_eq!(second.result().unwrap(), 101);
     let call = || count::delayed(&*file, 2).memo().delay(LONG).submit().unwrap();
     let calls = [(); 3].map(|()| call());
-    for call in calls.iter() {
+    for call in &calls {
         _ = call.cancel();
     }
     assert!(calls.iter().all(is_cancelled));

@@ -58,7 +58,7 @@ impl ChunkNeeds {
     }
 
     fn add_all(&mut self, others: &Self) {
-        for (blob, chunks) in others.0.iter() {
+        for (blob, chunks) in &others.0 {
             self.add(*blob, *chunks);
         }
         self.keep_largest();
@@ -102,7 +102,7 @@ impl NeedsBuilder {
         if named < tasks && *common != ChunkNeeds::default() {
             rest.runs.push((tasks - named, ChunkNeeds::default()));
         }
-        for (_, parts) in rest.runs.iter_mut() {
+        for (_, parts) in &mut rest.runs {
             parts.add_all(common);
         }
         while rest.runs.len() > RUNS_MAX {
@@ -129,7 +129,7 @@ impl NeedsBuilder {
         let pairs = self.runs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();
             let mut parts = ChunkNeeds::default();
-            for (_, some) in pair.iter() {
+            for (_, some) in pair {
                 parts.add_all(some);
             }
             (tasks, parts)

@@ -166,7 +166,8 @@ impl DiskFile for File {
         let both = [IoSlice::new(first), IoSlice::new(second)];
         let written = retry_on_intr(|| rustix::io::pwritev(self, &both, offset))?;
         // The write may be short, because of a signal or a full disk.
-        let rest = written.saturating_sub(first.len()); let first = first.get(written..);
+        let rest = written.saturating_sub(first.len());
+        let first = first.get(written..);
         let offset = offset + written as u64;
         let first = first.unwrap_or_default();
         self.write_all_at(first, offset)?;

@@ -110,7 +110,7 @@ impl Journal {
     /// Takes the oldest record, if it is complete. Only one thread at a time may call it.
     pub fn take(&self) -> Option<(u8, Vec<u8>)> {
         if self.seen_count.load(Relaxed) >= RECORDS_MAX {
-            for hash in self.seen.iter() {
+            for hash in &self.seen {
                 hash.store(0, Relaxed);
             }
             self.seen_count.store(0, Relaxed);
@@ -138,7 +138,10 @@ mod tests {
     fn each_record_is_taken_once_in_each_period_unless_too_many_wait() {
         let journal = Journal::new().unwrap();
         let long = [b'x'; 999];
-        let add = |count: usize| { for n in 0..count { journal.add(1, &[n.to_string().as_bytes(), &long]); }
+        let add = |count: usize| {
+            for n in 0..count {
+                journal.add(1, &[n.to_string().as_bytes(), &long]);
+            }
         };
         let take = || std::iter::from_fn(|| journal.take()).collect::<Vec<_>>();
         // The third passes the end of the ring.

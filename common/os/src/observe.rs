@@ -187,7 +187,7 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
         (Shape::Load, _) if result != 0 => observe_new_libraries(),
         (Shape::Variable, Some(observer)) if result == 0 => {
             // SAFETY: `getenv` has read this name.
-            for it in unsafe { c_string(a) } {
+            if let Some(it) = unsafe { c_string(a) } {
                 unobserved(|| observer(Call::ReadsUnsetVariable(it)));
             }
         }
@@ -225,7 +225,7 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             mode if mode.contains(&b'x') => open(string(0)?, O_WRONLY | O_EXCL),
             [b'w', ..] => open(string(0)?, O_WRONLY | O_TRUNC),
             mode if mode[0] == b'a' || mode.contains(&b'+') => {
-                open(string(0)?, O_WRONLY | O_APPEND)
+                open(string(0)?, O_WRONLY | O_APPEND);
             }
             _ => open(string(0)?, O_RDONLY),
         },

@@ -66,7 +66,8 @@ pub fn enter(setup_dir: &Path) -> io::Result<()> {
     let directory = std::env::current_dir();
     let is_root = geteuid().is_root();
     unshare(is_root).map_err(with_context("make a mount namespace".into()))?;
-    let view = setup_dir.join("view"); let root = view.join("in");
+    let view = setup_dir.join("view");
+    let root = view.join("in");
     // Later mounts of the host still propagate into the view. The view is unbindable, so that binding one of its ancestors does not copy it.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .and_then(|()| mount_bind(&view, &view))

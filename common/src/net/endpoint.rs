@@ -179,7 +179,7 @@ impl Endpoint {
             .max_incoming(INCOMING_MAX)
             .incoming_buffer_size_total(INCOMING_BYTES_MAX);
         self.client.transport_config(transport);
-        for one in self.sockets.accepting.iter() {
+        for one in &self.sockets.accepting {
             one.set_server_config(Some(server.clone()));
         }
         Ok(self)
@@ -309,7 +309,7 @@ impl Endpoint {
             self.connect_from(fresh.as_ref().unwrap_or(usual), address, expected, deadline).await;
         match &dialled {
             Err(ConnectError::Failed { source: Cause::NoResponse, .. }) => {
-                self.fresh_ports.set_due(address, fresh.is_none())
+                self.fresh_ports.set_due(address, fresh.is_none());
             }
             // The usual port may have failed only because the peer was down, so try it again. Coordinators give priority to each other, and recognise each other by that port.
             Ok(connection) if fresh.is_some() && self.identity.own().role == Role::Coordinator => {

@@ -215,13 +215,13 @@ async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusa
     match tokio::time::timeout(HANDSHAKE_DEADLINE, send_refusal).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            tracing::debug!(%peer, %error, "cannot tell the peer that its connection was refused")
+            tracing::debug!(%peer, %error, "cannot tell the peer that its connection was refused");
         }
         Err(_) => {
             tracing::debug!(
                 %peer,
                 "the peer did not acknowledge in time that its connection was refused"
-            )
+            );
         }
     }
     AdmitError::Refused { peer, source: reason }

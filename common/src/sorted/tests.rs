@@ -11,7 +11,8 @@ use super::SortedMap;
 proptest! {
     #[test]
     fn sorted_collection_behaves_like_a_btree(steps in prop::collection::vec((0..32u8, 0..60u8, 0..60u8), 0..300)) {
-        let (mut map, mut model) = (SortedMap::new(), BTreeMap::new());
+        let mut map = SortedMap::new();
+        let mut model = BTreeMap::new();
         for (step, key, other) in steps {
             match step {
                 0..12 => prop_assert_eq!(map.insert(key, other), model.insert(key, other)),

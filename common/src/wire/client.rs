@@ -271,7 +271,7 @@ impl HasBulk for FromClient {
                 visit(segment);
             }
             Self::Append { segment: bulk, .. } | Self::ProgramPiece { bytes: bulk, .. } => {
-                visit(bulk)
+                visit(bulk);
             }
             Self::Arguments(_, arguments) => visit(&mut arguments.segment),
             Self::Attach { .. }

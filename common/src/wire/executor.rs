@@ -315,10 +315,10 @@ impl HasBulk for ToExecutor {
         match self {
             Self::Batch(common) => visit(&mut common.context),
             Self::Load(load) => {
-                for segment in load.segments.iter_mut() {
+                for segment in &mut load.segments {
                     visit(segment);
                 }
-                for given in load.input_outcomes.iter_mut() {
+                for given in &mut load.input_outcomes {
                     visit(&mut given.outcome);
                 }
             }

@@ -612,10 +612,10 @@ impl HasBulk for ToWorker {
                     match order {
                         Order::Batch(shared) => visit(&mut shared.context),
                         Order::Run(run) => {
-                            for segment in run.segments.iter_mut() {
+                            for segment in &mut run.segments {
                                 visit(segment);
                             }
-                            for given in run.input_outcomes.iter_mut() {
+                            for given in &mut run.input_outcomes {
                                 visit(&mut given.outcome);
                             }
                         }

@@ -122,7 +122,7 @@ mod tests {
     fn written(parts: &[&[u8]], finish: bool) -> Vec<u8> {
         let mut out = Vec::new();
         let mut writer = PiecesWriter::new(&mut out);
-        for part in parts.iter() {
+        for part in parts {
             writer.push(part).unwrap();
         }
         if finish {

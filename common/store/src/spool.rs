@@ -176,7 +176,7 @@ impl Writer {
             }
             file => {
                 _ = fs::remove_file(path(self.number.saturating_sub(1)));
-                self.number = self.number + 1;
+                self.number += 1;
                 self.opened_at = Instant::now();
                 self.bytes = 0;
                 file.insert(File::options().create(true).append(true).open(path(self.number))?)

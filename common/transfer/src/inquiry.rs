@@ -104,7 +104,8 @@ impl Inquiry {
     /// Marks the request as unanswered, because it goes to a new leader.
     pub fn on_leader_changed(&self) {
         self.0.send_modify(|latest| {
-            latest.is_pending = true; latest.leader_generation += 1;
+            latest.is_pending = true;
+            latest.leader_generation += 1;
         });
     }
 }
@@ -173,7 +174,7 @@ impl HolderUpdates {
         loop {
             if self.latest.changed().await.is_err() {
                 // The inquiry's owner ends the fetch as well.
-                std::future::pending().await
+                std::future::pending().await;
             }
             let LeaderResponse { is_pending, holders, .. } =
                 self.latest.borrow_and_update().clone();

@@ -124,7 +124,7 @@ impl Site {
     pub(crate) async fn catch_up(&self) {
         match &self.source {
             Source::Cluster(observer, _) => {
-                _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up()).await
+                _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up()).await;
             }
             Source::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
         }

@@ -362,7 +362,7 @@ mod tests {
     /// Tasks that were given out at the start, and ran during the last two seconds.
     fn late() -> Run {
         let mut spans = vec![ran(0, 1, 8..10), ran(1, 2, 8..10)];
-        for span in spans.iter_mut() {
+        for span in &mut spans {
             span.stretch.assigned = Some(at(0));
         }
         run(details(spans))
@@ -395,8 +395,8 @@ mod tests {
     #[test]
     fn time_breakdown_identifies_very_short_tasks() {
         let mut spans: Vec<_> = (0..10).map(|n| ran(n, 1, n.into()..n.into())).collect();
-        for span in spans.iter_mut() {
-            span.stretch.finished = span.stretch.started.map(|at| Moment(at.0 + 50))
+        for span in &mut spans {
+            span.stretch.finished = span.stretch.started.map(|at| Moment(at.0 + 50));
         }
         assert_eq!(percent(spans, vec![])[0], (Cause::ShortTasks, 90));
     }

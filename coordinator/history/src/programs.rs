@@ -147,12 +147,12 @@ async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminR
     let mut response = codec::decode::<AdminResponse>(&bytes).ok()?.merge_reports();
     match &mut response {
         AdminResponse::Jobs(all) => {
-            for one in all.jobs.iter_mut() {
+            for one in &mut all.jobs {
                 one.job = job;
             }
         }
         AdminResponse::Summaries(all) => {
-            for one in all.jobs.iter_mut() {
+            for one in &mut all.jobs {
                 one.job = job;
             }
         }

@@ -105,7 +105,7 @@ impl Run {
 
     /// A run without a summary, whose moments stay as the leaders gave them.
     pub fn in_cluster_time(job: JobId, mut details: Vec<Details>) -> Self {
-        for details in details.iter_mut() {
+        for details in &mut details {
             details.clock_offset_ms = 0;
         }
         Self::new(Summary { job, ..Summary::default() }, details, None)

@@ -237,7 +237,7 @@ pub enum RerunReason {
 
 impl HasBulk for Entry {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
-        for command in self.commands.iter_mut() {
+        for command in &mut self.commands {
             command.each_bulk(visit);
         }
     }

@@ -243,17 +243,17 @@ impl Dispatcher {
                 );
             }
             Event::CacheBlobsChanged { blobs, released } => {
-                self.blob_handler().update_cache_claims(blobs, &released)
+                self.blob_handler().update_cache_claims(blobs, &released);
             }
             Event::NotShared { tasks, is_task_specific } => {
-                self.task_handler(state).on_sharing_failed(&tasks, is_task_specific)
+                self.task_handler(state).on_sharing_failed(&tasks, is_task_specific);
             }
             Event::ClientDisconnected { session } => {
                 self.clients.mark_disconnected(session);
                 self.blobs.on_client_disconnected(now, session);
             }
             Event::Worker { worker, message } => {
-                self.handle_worker(now, state, worker, message, out)
+                self.handle_worker(now, state, worker, message, out);
             }
             Event::WorkerDisconnected { worker } => self.on_worker_disconnected(worker),
             Event::Operator { name, request } => {

@@ -294,10 +294,10 @@ impl State {
                 }
             }
             Command::Stop { batch, remaining_failure } => {
-                self.stop_with_forwards(batch, remaining_failure, out)
+                self.stop_with_forwards(batch, remaining_failure, out);
             }
             Command::StopJob { job, remaining_failure } => {
-                self.stop_job(job, &remaining_failure, out)
+                self.stop_job(job, &remaining_failure, out);
             }
             Command::Finish {
                 batch,

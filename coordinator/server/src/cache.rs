@@ -519,7 +519,7 @@ pub fn query_directory(
     let now_ms = wall_clock_ms();
     match request {
         CacheRequest::Functions => {
-            cache.send(Request::Statistics { owner: None, now_ms, responder })
+            cache.send(Request::Statistics { owner: None, now_ms, responder });
         }
         CacheRequest::Reduce { selection, limits } => {
             let since = SegmentId(0);

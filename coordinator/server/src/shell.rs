@@ -569,7 +569,7 @@ impl Shell {
         for effect in &effects {
             match effect {
                 Effect::StoreSegment { segment, bytes } => {
-                    self.store_segment(*segment, bytes, extent_of(bytes))?
+                    self.store_segment(*segment, bytes, extent_of(bytes))?;
                 }
                 Effect::DeleteSegment { segment } => self.segments.discard(*segment),
                 Effect::PublishToCache { batch, tasks, arguments, outcomes, task_us, at_ms } => {
@@ -607,7 +607,7 @@ impl Shell {
                 Effect::BatchEnded { batch } => self.cache.end_spool(*batch),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
                 Effect::Trust { change, refused } => {
-                    self.handle_trust_change(change, refused.as_ref())
+                    self.handle_trust_change(change, refused.as_ref());
                 }
                 _ => {}
             }

@@ -147,7 +147,7 @@ impl World {
         match message {
             ToWorker::Registered { .. } => {
                 let arrays = &mut self.workers[number].arrays;
-                arrays.round = arrays.round + 1;
+                arrays.round += 1;
                 arrays.grace = now + PIN_GRACE_MS * MS;
             }
             ToWorker::Orders { orders, .. } => {
@@ -205,7 +205,7 @@ impl World {
                 }
             }
             Order::Committed { attempt, range } => {
-                arrays.end_left(|(_, by, index)| by == attempt && range.contains(*index))
+                arrays.end_left(|(_, by, index)| by == attempt && range.contains(*index));
             }
             Order::Forget { batch } => arrays.end_left(|(of, ..)| of == batch),
             _ => {}

@@ -457,10 +457,10 @@ impl World {
                 let range = TaskRange::new(run[0].index, run[0].index + run.len() as u32);
                 let mut builder = SegmentBuilder::new(1);
                 let mut dependencies = Vec::new();
-                for running in run.iter() {
+                for running in run {
                     running.write(&mut builder, worker_id);
                 }
-                for running in run.iter() {
+                for running in run {
                     dependencies.extend(running.dependency());
                 }
                 news.push(ExecutorEvent::Outcomes {

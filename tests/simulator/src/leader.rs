@@ -153,7 +153,7 @@ impl World {
             }
             Action::MayLeave { worker } => self.send_worker(term, worker, ToWorker::MayLeave),
             Action::WantInventory { worker } => {
-                self.send_worker(term, worker, ToWorker::WantInventory)
+                self.send_worker(term, worker, ToWorker::WantInventory);
             }
             Action::LookUp { batch, range } => self.look_up(term, batch, range),
             Action::ShareOutcome { source, recipients } => self.share(term, source, recipients),
@@ -259,10 +259,10 @@ impl World {
         match message {
             FromWorker::WantPartner(job) => self.tell_partner(term, number, job),
             FromWorker::Reader(FromReader::WantAddress(of)) => {
-                self.tell_address(term, Requester::Worker(worker), of)
+                self.tell_address(term, Requester::Worker(worker), of);
             }
             FromWorker::ShortHeartbeat { .. } => {
-                self.stats.count("heartbeats without an inventory")
+                self.stats.count("heartbeats without an inventory");
             }
             FromWorker::WantLink { job } => self.want_link(term, number, job),
             FromWorker::WantArguments(wanted) => self.want_arguments(term, worker, wanted),
@@ -304,7 +304,7 @@ impl World {
                 self.tell_reader(term, Requester::Session(session), ToReader::Allow);
             }
             FromClient::Reader(FromReader::WantAddress(of)) => {
-                self.tell_address(term, Requester::Session(session), of)
+                self.tell_address(term, Requester::Session(session), of);
             }
             FromClient::Arguments(worker, ref arguments) => {
                 self.stats.count("arguments passed on by the leader");

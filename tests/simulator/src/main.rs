@@ -54,7 +54,7 @@ fn one(seed: u64, trace: bool) -> ExitCode {
     } else {
         allhands_simulator::run_twice(seed)
     };
-    for line in outcome.lines.iter() {
+    for line in &outcome.lines {
         println!("{line}");
     }
     print!("{}", outcome.stats);

@@ -25,7 +25,7 @@ impl Stats {
 
     /// Adds another's counts.
     pub fn merge(&mut self, other: &Self) {
-        for (what, many) in other.0.iter() {
+        for (what, many) in &other.0 {
             self.add(what, *many);
         }
     }

@@ -187,10 +187,10 @@ impl World {
             AgentAction::Direct { client, message } => self.say_to_client(number, &client, message),
             AgentAction::DialReplica { worker, .. } => self.dial_replica(number, worker),
             AgentAction::SendToReplica { worker, message } => {
-                self.ask_replica(number, worker, message)
+                self.ask_replica(number, worker, message);
             }
             AgentAction::RespondToPeer { link, message } => {
-                self.respond_to_peer(number, link, message)
+                self.respond_to_peer(number, link, message);
             }
             AgentAction::FetchProgram(program) => {
                 let start = self.workers[number].start;
@@ -220,7 +220,7 @@ impl World {
             AgentAction::Cancel { .. } => {}
             AgentAction::CallsCommitted { .. } => {}
             AgentAction::ReleaseBlobs { attempt, range } => {
-                self.abandon_arrays(number, attempt, range)
+                self.abandon_arrays(number, attempt, range);
             }
             // Simulated tasks ignore the response to a poll.
             AgentAction::OutcomeNotReady { .. } => {}
@@ -228,7 +228,7 @@ impl World {
                 return self.give(number, executor, &given);
             }
             AgentAction::Warn(text) if text.ends_with("runs again") => {
-                self.stats.count("evictions")
+                self.stats.count("evictions");
             }
             AgentAction::Warn(_) | AgentAction::TakeStacks { .. } => {}
             AgentAction::Exit => {

@@ -208,7 +208,7 @@ fn sum(numbers: Shared<[u64]>) -> u64 {
 pub(crate) fn cached_results_leave_room_for_tasks() {
     let dev = cluster();
     let names = ["worker-1", "worker-2"];
-    for name in names.iter() {
+    for name in &names {
         kill_9(dev.pid(name));
     }
     eventually("they are gone", || (dev.workers_ready() == 0).then_some(()));

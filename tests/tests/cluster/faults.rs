@@ -92,7 +92,7 @@ pub(crate) fn job_survives_killing_all_coordinators() {
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let mut again = Vec::new();
     let came = all_results_come(&dev, || {
-        for name in names.iter() {
+        for name in &names {
             kill_9(dev.pid(name));
         }
         eventually("all are gone", || {

@@ -87,7 +87,7 @@ pub(crate) fn be_heavy(words: &[String]) {
     let all: Vec<_> = sizes.map(|size| cluster.submit(delayed(take)(size)).unwrap()).collect();
     let errors: Vec<_> = all.into_iter().filter_map(|one| one.result().err()).collect();
     println!("{} right", calls - errors.len());
-    for error in errors.iter() {
+    for error in &errors {
         println!("{error}");
     }
 }

@@ -101,7 +101,7 @@ pub(crate) fn cluster_is_restored_from_a_backup() {
 
     drop(again);
     let others: Vec<u64> = (1..=3).filter(|id| *id != saved).collect();
-    for id in others.iter() {
+    for id in &others {
         kill_9(dev.pid(&name(*id)));
     }
     let workers = ["worker-1", "worker-2"];

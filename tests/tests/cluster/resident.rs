@@ -101,7 +101,7 @@ pub(crate) fn values_outlast_the_draining_of_all_workers() {
     let cluster = connect(&dev);
     let values = Used::resident(&dev, &cluster);
     let names = ["worker-1", "worker-2"];
-    for name in names.iter() {
+    for name in &names {
         kill_process(dev.pid(name), Signal::TERM).unwrap();
     }
     let has_ended = |name: &&str| dev.logged().contains(&format!("{name} (pid "));
@@ -116,10 +116,10 @@ pub(crate) fn value_that_has_lost_both_replicas_is_an_error_and_never_another_va
     let cluster = connect(&dev);
     let values = Used::resident(&dev, &cluster);
     let names = ["worker-1", "worker-2"];
-    for name in names.iter() {
+    for name in &names {
         kill_process(dev.pid(name), Signal::STOP).unwrap();
     }
-    for name in names.iter() {
+    for name in &names {
         kill_9(dev.pid(name));
     }
     let _workers = names.map(|name| dev.start_again(name));
@@ -185,7 +185,7 @@ pub(crate) fn pipeline_over_ten_times_the_stores_runs_in_level_space() {
         let made = cluster.submit(delayed(random)(bytes)).unwrap();
         cluster.submit(call(number_in, (&made,))).unwrap()
     });
-    for end in ends.iter() {
+    for end in &ends {
         end.result().unwrap();
     }
 }

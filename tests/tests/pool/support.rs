@@ -174,7 +174,7 @@ impl Rig {
         loop {
             match self.event().await.1 {
                 ExecutorEvent::Outcomes { range, segment, .. } => {
-                    note(&mut outcomes, range, segment)
+                    note(&mut outcomes, range, segment);
                 }
                 ExecutorEvent::Stack { .. } => {}
                 ExecutorEvent::Died { running, culprit, cause } => {

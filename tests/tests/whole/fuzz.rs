@@ -18,7 +18,7 @@ fn parsers_never_panic_on_mutated_input() {
     for (name, read) in fuzz::ALL {
         let corpus: Vec<&Vec<u8>> = corpora[name].iter().collect();
         assert!(corpus.len() > 5, "{name}: {}", corpus.len());
-        for bytes in corpus.iter() {
+        for bytes in &corpus {
             read(bytes);
         }
         for seed in 0..tries(name) {

@@ -236,7 +236,7 @@ impl Agent {
         let link = self.direct.links.entry(client.clone()).or_default();
         match event {
             ClientEvent::Received(ClientToWorker::Resident(request)) => {
-                self.serve_client(&client, request, out)
+                self.serve_client(&client, request, out);
             }
             ClientEvent::Up => {
                 link.is_up = true;

@@ -354,7 +354,7 @@ impl Agent {
             }
             ExecutorEvent::Finished { attempt } => self.handle_load_finished(now, id, attempt),
             ExecutorEvent::TakenBack { attempt, range } => {
-                self.handle_tasks_taken_back(now, id, attempt, range)
+                self.handle_tasks_taken_back(now, id, attempt, range);
             }
             ExecutorEvent::OutOfMemory => {
                 if let Some(executor) = self.executors.get_mut(&id) {
@@ -419,7 +419,7 @@ impl Agent {
         }
         match self.attempts.get(&attempt) {
             Some(attempt_state) if attempt_state.cancelled => {
-                self.end_range(attempt, range, RangeEnd::Cancelled)
+                self.end_range(attempt, range, RangeEnd::Cancelled);
             }
             Some(attempt_state) => {
                 let wanted = attempt_state.tasks_to_return > 0;

@@ -413,11 +413,11 @@ impl Agent {
             AgentEvent::ProgramReady(program) => self.programs.mark_ready(program),
             AgentEvent::ProgramFailed(program, cause) => self.program_failed(program, &cause),
             AgentEvent::Executor(executor, event) => {
-                self.handle_executor_event(now, executor, event, out)
+                self.handle_executor_event(now, executor, event, out);
             }
             AgentEvent::Client(client, event) => self.handle_client_event(client, event, out),
             AgentEvent::Replica(worker, event) => {
-                self.handle_replica_event(now, worker, event, out)
+                self.handle_replica_event(now, worker, event, out);
             }
             AgentEvent::Peer(link, request) => self.serve_peer(link, request, out),
             AgentEvent::Drain => self.drain(out),

@@ -245,7 +245,7 @@ impl Agent {
                     && it.attempts().all(|id| self.may_run_again(id))
             };
             let filler = self.executors.iter().find(fills).map(|(id, _)| *id);
-            for id in filler {
+            if let Some(id) = filler {
                 _ = self.kill_for_memory(id, KillReason::OutOfMemory, out);
             }
         }

@@ -126,7 +126,7 @@ impl Agent {
                 );
             }
             Order::SubmitAcknowledged { batch, attempt } => {
-                self.handle_call_opened((batch, attempt), out)
+                self.handle_call_opened((batch, attempt), out);
             }
             Order::Forget { batch } => {
                 self.residents.store.remove(batch, TaskRange::new(0, u32::MAX));

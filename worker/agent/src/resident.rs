@@ -138,7 +138,7 @@ impl Agent {
         let respond = |message| AgentAction::RespondToPeer { link, message };
         match request {
             ToReplica::Want(ids) => {
-                out.extend(self.values(ids, None).map(FromReplica::Value).map(respond))
+                out.extend(self.values(ids, None).map(FromReplica::Value).map(respond));
             }
             ToReplica::Keep { owner, value } => {
                 // Refuse a value from a newer term: this worker's leader may not know its batch, and would order it dropped.

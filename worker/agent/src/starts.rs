@@ -71,7 +71,7 @@ impl Agent {
         match executor.phase {
             Phase::Starting(_) => self.make_ready(now, id, out),
             Phase::StartingSlowly => {
-                executor.phase = Phase::Parked(Some(now + SLOT_RESERVATION_TIMEOUT))
+                executor.phase = Phase::Parked(Some(now + SLOT_RESERVATION_TIMEOUT));
             }
             Phase::Parked(_) | Phase::Ready => {}
         }

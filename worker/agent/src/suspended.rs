@@ -57,7 +57,7 @@ impl SuspendedTasks {
     pub(crate) fn remove(&mut self, task: TaskKey) -> bool {
         self.non_idempotent.remove(&task);
         let Some(wait) = self.tasks.remove(&task) else { return false };
-        for awaited in wait.on.iter() {
+        for awaited in &wait.on {
             self.by_outcome.remove(&(*awaited, task));
         }
         true

@@ -78,7 +78,7 @@ fn wait_for_calls() -> Result<(), TaskCallError> {
         if promises.is_empty() {
             return Ok(());
         }
-        for promise in promises.iter() {
+        for promise in &promises {
             promise.request();
         }
         tasks::watch_all(promises.iter().map(|promise| promise.awaited()).collect())?;

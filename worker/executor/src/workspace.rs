@@ -144,7 +144,7 @@ pub(crate) fn current() -> Option<&'static Workspace> {
 }
 
 fn observe_call(call: Call<'_>) {
-    for own in current() {
+    if let Some(own) = current() {
         own.lookups.observe(&own.site, call);
     }
 }
@@ -162,14 +162,14 @@ pub fn note_miss(path: &Path) {
 
 /// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless it is absolute.
 pub fn note_pattern(directory: &Path, pattern: &Path) {
-    for own in current() {
+    if let Some(own) = current() {
         own.lookups.note_pattern(&own.site, directory, pattern);
     }
 }
 
 /// For an interpreter: the program's own code starts a command.
 pub fn note_command() {
-    for own in current() {
+    if let Some(own) = current() {
         own.lookups.note_command(&own.site);
     }
 }
@@ -243,7 +243,7 @@ impl Workspace {
 
     /// Records that the running task has made calls. `is_single` means that it need not wait for them.
     pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
-        for outputs in self.outputs.iter() {
+        for outputs in &self.outputs {
             lock(outputs).record_calls(batch, is_single);
         }
     }

@@ -181,7 +181,7 @@ impl Blobs {
             kept.blobs.get(*blob).is_some_and(was_here) && !store.has_all(blob)
         };
         let lost: Vec<BlobId> = blobs.iter().filter(is_lost).copied().collect();
-        for blob in lost.iter() {
+        for blob in &lost {
             kept.blobs.remove(blob);
         }
         let why = "the worker deleted its copy of the data to make room";

@@ -143,7 +143,7 @@ impl PoolConfig {
                 }
                 match &own.environment {
                     Environment::Inherited => {
-                        is_restored = env_snapshot::restore(&spawn.options.env, &mut command)
+                        is_restored = env_snapshot::restore(&spawn.options.env, &mut command);
                     }
                     Environment::Cleared(variables) => {
                         command.env_clear().envs(variables.iter().cloned());
@@ -188,7 +188,7 @@ impl PoolConfig {
         if let Launch::Daemon(stored) = &self.launch
             && let Ok(Some((user, group))) = stored.users.of(&spawn.owner)
         {
-            for pipe in pipes.iter() {
+            for pipe in pipes {
                 _ = fchown(pipe, Some(user), Some(group));
             }
         }

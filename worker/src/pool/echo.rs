@@ -126,13 +126,15 @@ impl Echo {
                 flush = listener.flushes.recv() => flush,
                 ready = self.pipe.readable() => {
                     let is_empty = ioctl_fionread(&self.pipe) == Ok(0);
-                    ready.into_iter().filter(|_| is_empty).for_each(|mut ready| ready.clear_ready());
+                    if is_empty && let Ok(mut ready) = ready {
+                        ready.clear_ready();
+                    }
                     None
                 }
             };
             let was_resting = flush.is_some() && self.is_executor_idle();
             let (bytes, has_ended) = self.read();
-            for tail in listener.tail.iter() {
+            for tail in &listener.tail {
                 tail.borrow_mut().push(&bytes);
             }
             let is_last = has_ended || was_resting && self.is_executor_idle();
@@ -187,7 +189,7 @@ impl Echo {
         self.has_unprinted.set(true);
         let has_arrived = match forwarder {
             Some(forwarder) if is_news => {
-                piece.number = piece.number + 1;
+                piece.number += 1;
                 piece.is_last = is_last;
                 let piece = PrintedOutput { bytes: bytes.clone().into(), ..piece.clone() };
                 let client = JobClient { job: self.handle.job.get(), owner: owner.clone() };

@@ -145,7 +145,7 @@ impl<'a> Download<'a> {
         };
         match response {
             Some((_, FromProgram::Packs { tree, blobs })) if tree == self.tree => {
-                self.blobs.extend(blobs)
+                self.blobs.extend(blobs);
             }
             Some((_, FromProgram::Failed { tree, cause })) if tree == self.tree => {
                 return Err(TreeError::SendFailed(cause));

@@ -156,7 +156,8 @@ impl<'a> Layout<'a> {
 
     /// Makes all of `source` visible at `path`.
     fn expose_whole(&mut self, path: &Path, source: &Source, is_in_opened: bool) -> io::Result<()> {
-        let Source { path: from, stat, is_own } = source; let place = under_root(self.root, path);
+        let Source { path: from, stat, is_own } = source;
+        let place = under_root(self.root, path);
         if is_in_opened {
             let is_root = self.user.map_or_else(|| geteuid().is_root(), |(user, _)| user == 0);
             let is_copied = !is_own && stat.is_file();

@@ -179,7 +179,7 @@ fn resolve<'a>(
                 Some((link, target)) => {
                     passed_links.insert(link);
                     after = target.join(after);
-                    passed = passed + 1;
+                    passed += 1;
                 }
                 None => done.push(name),
             },

@@ -131,7 +131,7 @@ impl<W: World> Leader<W> {
             match action {
                 Action::Propose(command) => self.commands.push(command),
                 Action::Welcome { worker } => {
-                    self.world.send(worker, ToWorker::Registered { term: TERM })
+                    self.world.send(worker, ToWorker::Registered { term: TERM });
                 }
                 Action::Order { worker, number, orders } => {
                     self.world.send(worker, ToWorker::Orders { term: TERM, number, orders });

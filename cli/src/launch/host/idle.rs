@@ -50,7 +50,10 @@ pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<StopReason> 
             false => Some(operator.any_reachable().await),
         };
         match is_needed {
-            Some(true) => {last_needed_at = Instant::now(); unused = Duration::ZERO;}
+            Some(true) => {
+                last_needed_at = Instant::now();
+                unused = Duration::ZERO;
+            }
             Some(false) => unused = last_needed_at.elapsed(),
             None => {}
         }

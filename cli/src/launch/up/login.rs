@@ -225,7 +225,7 @@ fn shell(host: &Host) -> Command {
     if host.gpus > 0 {
         // `--gres=gpu:N` is refused if another node of the job has fewer.
         srun.arg(format!("--gpus={}", host.gpus));
-        for name in GPU_REQUESTS.iter() {
+        for name in &GPU_REQUESTS {
             srun.env_remove(name);
         }
     }

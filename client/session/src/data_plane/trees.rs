@@ -130,7 +130,7 @@ impl DataPlane {
                 Err(error) => {
                     state.failure = Some(format!(
                         "the calling program cannot start a thread to pack its files: {error}"
-                    ))
+                    ));
                 }
             }
         }

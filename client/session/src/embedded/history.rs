@@ -219,7 +219,7 @@ fn create(directory: &Path) -> io::Result<(JobId, File)> {
     let file = loop {
         match File::options().write(true).create_new(true).mode(0o600).open(path(number)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                number = number.wrapping_add(1)
+                number = number.wrapping_add(1);
             }
             file => break file?,
         }

@@ -159,7 +159,7 @@ impl Shell {
         if let Some(&batch) = batches.last()
             && let Some(ActiveBatch::Call(call)) = self.batches.get_mut(&batch)
         {
-            for cut in taken.segments.iter() {
+            for cut in &taken.segments {
                 call.append(cut);
             }
             self.events.extend(taken.segments.into_iter().map(|cut| append(batch, cut)));

@@ -67,7 +67,10 @@ impl Shell {
     pub(super) fn dial(&self, node: Holder, link: LinkRequest) {
         match self.data.data_plane().map(|data_plane| data_plane.holdings()) {
             Some(Err(error)) => {
-                tracing::warn!(error = chain(&error), "cannot open a direct connection to a worker")
+                tracing::warn!(
+                    error = chain(&error),
+                    "cannot open a direct connection to a worker"
+                );
             }
             Some(Ok(_)) | None => self.session.request_dial(DialRequest { node, link: Some(link) }),
         }

@@ -159,7 +159,7 @@ impl Shell {
         for requester in waiting {
             match requester {
                 Requester::Outcomes(lost) => {
-                    self.complete_fetch(blob, &Err(format!("{lost}. {why}")))
+                    self.complete_fetch(blob, &Err(format!("{lost}. {why}")));
                 }
                 requester => requester.notify(Err(why.to_owned())),
             }

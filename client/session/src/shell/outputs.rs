@@ -49,7 +49,7 @@ impl OutputWriter {
     }
 
     pub(super) fn close(&self, batch: BatchId) {
-        for commands in self.commands.iter() {
+        for commands in &self.commands {
             _ = commands.send(WriterCommand::Close(batch));
         }
     }
@@ -146,7 +146,7 @@ impl Shell {
         if !has_files && !is_behind && self.output_writer.pending_lookups == 0 {
             return self.deliver_arrival(arrival);
         }
-        for batch in batch {
+        if let Some(batch) = batch {
             *self.output_writer.waiting.entry(batch).or_default() += 1;
         }
         self.send_to_writer(WriterCommand::Write(arrival));

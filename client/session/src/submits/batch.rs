@@ -135,7 +135,7 @@ impl EndedBatch {
             }
             end => end.clone(),
         };
-        for promise in self.promises.iter() {
+        for promise in &self.promises {
             promise.settle(Settled::Ended(end.clone()));
         }
         drop(self.keep_alives);
@@ -195,7 +195,7 @@ impl KeptBatch {
     /// Counts a further promise of a task.
     pub(super) fn add_promise(&mut self, index: u32) {
         self.live_promises += 1;
-        for alive in self.live_promises_by_task.get_mut(index as usize) {
+        if let Some(alive) = self.live_promises_by_task.get_mut(index as usize) {
             *alive += 1;
         }
     }

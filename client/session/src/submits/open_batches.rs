@@ -86,7 +86,7 @@ impl Table {
         }
         let writer = &mut self.open[at].writer;
         let index = writer.tasks();
-        for parts in call.chunk_needs.take() {
+        if let Some(parts) = call.chunk_needs.take() {
             writer.set_next_needs(parts);
         }
         let strings = call.strings.iter().copied();

@@ -100,7 +100,7 @@ impl Session {
     /// Fetches the values of all executions that are still held, so that they can be read after the session's end.
     pub(crate) fn fetch_unread(&self) {
         let all: Vec<_> = self.submits.table().unfetched.0.values().map(|it| it.value).collect();
-        for value in all.iter() {
+        for value in &all {
             self.fetch_value_urgently(*value);
         }
         let mut table = self.submits.table();

@@ -50,7 +50,7 @@ impl InputsDigest {
             add(text.as_bytes());
         }
         // The outputs are part of the key, because a result that was cached without its output files is of no use.
-        for path in resolved(outputs)?.iter() {
+        for path in &resolved(outputs)? {
             add(path.as_os_str().as_encoded_bytes());
         }
         Ok(Some(Self(hasher.finalize())))

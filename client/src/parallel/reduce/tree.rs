@@ -67,7 +67,7 @@ impl<R> Level<R> {
         let group = open.as_mut().expect("each result comes once");
         group.pieces.resize_with(FAN_IN, || None);
         group.pieces[place] = Some(piece);
-        group.bytes = group.bytes + bytes;
+        group.bytes += bytes;
         self.results += 1;
         if let Some(group) = open.take_if(|group| group.pieces.iter().rev().all(Option::is_some)) {
             self.bytes += group.bytes;

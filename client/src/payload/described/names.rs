@@ -63,7 +63,7 @@ impl Names {
         let mut names =
             THREAD_NAMES.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
         names.table.clear();
-        names.value_id = names.value_id + 1;
+        names.value_id += 1;
         names.table_entries = 0;
         names
     }

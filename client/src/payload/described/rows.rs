@@ -61,7 +61,8 @@ impl<'a> Row<'a> {
                 if kind == TypeId::of::<$collection>() {
                     // SAFETY: the `TypeId` shows that `value` has this type. Its only lifetime is that of a shared reference, which outlives `'a`.
                     let numbers: &'a $collection = unsafe { &*value.cast() };
-                    let (count, bytes) = (numbers.len(), bytemuck::cast_slice(numbers));
+                    let count = numbers.len();
+                    let bytes = bytemuck::cast_slice(numbers);
                     return Some(Self { tag: $tag, count, number: stringify!($number), bytes });
                 }
             )*};

@@ -60,7 +60,7 @@ pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
                 *bytes = bytes.start.min(range.start)..bytes.end.max(range.end);
             }
             None => {
-                named.push(ReferencedArray { mapping: Arc::clone(mapping), bytes: range.clone() })
+                named.push(ReferencedArray { mapping: Arc::clone(mapping), bytes: range.clone() });
             }
         }
     });

@@ -453,7 +453,7 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
         None => borrow(content, range.clone()),
     };
     let mapping = mapping.and_then(|mapping| mapping.check().map(|()| mapping));
-    for mapping in mapping.iter() {
+    for mapping in &mapping {
         mapping.last_used.touch();
     }
     task::record_lookup(&mapping);

@@ -118,7 +118,7 @@ pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
     let value = read();
     TASK.with_borrow_mut(|task| {
         let read = std::mem::replace(&mut task.in_place, before);
-        for mapping in read.iter() {
+        for mapping in &read {
             task.record_use(mapping);
         }
         (value, read)
@@ -132,7 +132,7 @@ pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
 pub fn record_reuse(files: &[Arc<Mapping>]) -> Result<(), Cause> {
     files.iter().try_for_each(|file| file.check())?;
     TASK.with_borrow_mut(|task| {
-        for file in files.iter() {
+        for file in files {
             task.record_use(file);
         }
     });

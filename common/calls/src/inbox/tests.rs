@@ -11,7 +11,7 @@ const RULES: OutcomeRules =
 
 fn outcomes(tags: &[u16]) -> Outcomes {
     let mut builder = SegmentBuilder::new(1);
-    for tag in tags.iter() {
+    for tag in tags {
         builder.push(*tag, std::iter::once(&b"x"[..]));
     }
     Outcomes::plain(Segment::parse(builder.finish()).unwrap())

@@ -57,7 +57,7 @@ pub fn record_handle(promise: &Arc<Promise>) {
 pub fn add(promise: &Arc<Promise>, need: DependencyKind, place: u8) {
     promise.is_passed.store(true, Ordering::Relaxed);
     RECORDED.with_borrow_mut(|named| {
-        named.push(ReferencedExecution { promise: Arc::clone(promise), need, place })
+        named.push(ReferencedExecution { promise: Arc::clone(promise), need, place });
     });
 }
 

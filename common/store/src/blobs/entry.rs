@@ -56,7 +56,7 @@ pub(super) fn encode(manifest: &Manifest, used: u64, claimed: bool) -> Vec<u8> {
     bytes.extend_from_slice(&manifest.bytes().to_le_bytes());
     bytes.extend_from_slice(&used.to_le_bytes());
     bytes.extend_from_slice(&[0; 8]);
-    for chunk in chunks.iter() {
+    for chunk in chunks {
         bytes.extend_from_slice(&chunk.0);
     }
     bytes.extend(chunks.chunks(8).map(|eight| match claimed {

@@ -105,7 +105,7 @@ impl Shelf {
             let packs = seal.packs.iter().flatten().map(|key| state.get(key)).collect();
             match (packs, store.claim_now(seal.bytes)) {
                 (Some(_packs), Ok(_quota_claim)) => {
-                    _ = state.add(Item { directory, seal, _packs, _quota_claim })
+                    _ = state.add(Item { directory, seal, _packs, _quota_claim });
                 }
                 _ => remove(&directory),
             }

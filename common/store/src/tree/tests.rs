@@ -125,7 +125,7 @@ fn credential_files_are_sent_to_workers_only_if_listed_explicitly() {
 #[test]
 fn only_new_or_edited_python_packages_are_archived_again_for_sending_to_workers() {
     let rig = Rig::new(1 << 30);
-    for path in ["a/x.py", "c/x.py"].iter() {
+    for path in &["a/x.py", "c/x.py"] {
         rig.write(path, "1");
     }
     let first = rig.scan(&[""], Kind::Packages);
@@ -155,7 +155,7 @@ fn a_file_that_has_changed_since_the_scan_is_not_sent() {
 #[test]
 fn files_of_an_editable_package_may_grow_shrink_or_vanish_after_the_scan() {
     let rig = Rig::new(1 << 30);
-    for path in ["a/grows", "a/shrinks", "a/vanishes"].iter() {
+    for path in &["a/grows", "a/shrinks", "a/vanishes"] {
         rig.write(path, "12");
     }
     let selection = rig.select(&["a", "gone.py"], Kind::Own);

@@ -46,7 +46,7 @@ impl Exchange {
             }
             Event::Damaged { blob, chunk } => fetcher.on_chunk_damaged(blob, chunk),
             Event::VerificationFailed { request } => {
-                fetcher.on_verification_failed(now, request, out)
+                fetcher.on_verification_failed(now, request, out);
             }
             Event::Redirected { request, to } => fetcher.on_redirected(config, now, request, to),
             Event::Refused { request, reason } => fetcher.on_refused(config, now, request, reason),

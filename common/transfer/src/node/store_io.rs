@@ -152,7 +152,7 @@ pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Opt
         let ids = manifest.chunks().get(first as usize..).unwrap_or_default();
         let ids = &ids[..ids.len().min(MANIFEST_PAGE_IDS_MAX as usize)];
         let mut page = BytesMut::with_capacity(ids.len() * 32);
-        for id in ids.iter() {
+        for id in ids {
             page.put_slice(&id.0);
         }
         Ok(Some((manifest.bytes(), page.freeze())))

@@ -176,8 +176,8 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
                 last.during.end = last.during.end.max(during.end);
                 last.busy += busy;
                 *last.functions.entry(bar.span.function).or_default() += busy;
-                last.tasks = last.tasks + tasks;
-                last.failed = last.failed + failed;
+                last.tasks += tasks;
+                last.failed += failed;
                 last.is_single_bar = false;
             }
             None => {

@@ -71,7 +71,7 @@ fn expired_jobs_are_not_restored_by_log_replay() {
         journal.add_summary(summary).unwrap();
     }
     let files = journal.list();
-    for summary in all.iter() {
+    for summary in &all {
         journal.add_summary(summary).unwrap();
     }
     assert_eq!((over(&journal), journal.list()), (vec![31, 10], files));

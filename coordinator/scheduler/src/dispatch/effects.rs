@@ -32,7 +32,7 @@ impl Dispatcher {
             | Effect::Trust { .. } => {}
             Effect::Resident(resident) => self.values.add(&resident),
             Effect::ValueRemoved { task, place } => {
-                self.values.on_value_removed(&mut self.workers, state, task, place)
+                self.values.on_value_removed(&mut self.workers, state, task, place);
             }
             Effect::JobEnded(summary) => {
                 self.affinities.forget(summary.job);
@@ -46,7 +46,7 @@ impl Dispatcher {
                 }
             }
             Effect::SessionOpened { session } => {
-                self.clients.on_session_opened(self.workers.slots(), state, session, out)
+                self.clients.on_session_opened(self.workers.slots(), state, session, out);
             }
             Effect::SessionClosed { session } => {
                 self.clients.close(session, out);
@@ -79,7 +79,7 @@ impl Dispatcher {
                 self.clients.send(session, ToClient::Refused { batch, request, reason }, out);
             }
             Effect::BatchOpened { batch, tasks } => {
-                self.on_batch_opened(state, batch, TaskRange::new(0, tasks), out)
+                self.on_batch_opened(state, batch, TaskRange::new(0, tasks), out);
             }
             Effect::Appended { batch, range } => self.on_tasks_appended(state, batch, range),
             Effect::Sealed { batch } => {
@@ -98,7 +98,7 @@ impl Dispatcher {
                 self.on_tasks_ended(state, batch, range, out);
             }
             Effect::TasksCancelled { batch, range } => {
-                self.attempt_handler(now, state).on_tasks_cancelled(batch, range)
+                self.attempt_handler(now, state).on_tasks_cancelled(batch, range);
             }
             Effect::ReportCommitted { worker, attempt, batch, range } => {
                 self.attempt_handler(now, state)
@@ -107,7 +107,7 @@ impl Dispatcher {
             Effect::Superseded { task } => self.attempt_handler(now, state).supersede(task, out),
             Effect::NotForwarded { task } => self.task_handler(state).on_forward_failed(task),
             Effect::Charged { batch, index } => {
-                self.attempt_handler(now, state).on_charge_applied(batch, index)
+                self.attempt_handler(now, state).on_charge_applied(batch, index);
             }
             Effect::Started { batch, attempt, worker, range } => {
                 self.attempt_handler(now, state).on_start_committed(
@@ -126,7 +126,7 @@ impl Dispatcher {
                 self.blob_handler().on_call_with_arrays(holder, worker, &arrays, new, out);
             }
             Effect::CallsEnded { holder, arrays } => {
-                self.blob_handler().release_call_claims(holder, &arrays, out)
+                self.blob_handler().release_call_claims(holder, &arrays, out);
             }
             Effect::BatchEnded { batch } => self.on_batch_ended(now, state, batch, out),
             Effect::CallShrunk { batch, job, sequence, call } => {
@@ -142,7 +142,7 @@ impl Dispatcher {
                 self.on_batch_forgotten(now, state, batch, job, sequence, call);
             }
             Effect::JobBlobs { job, blobs } => {
-                self.blob_handler().update_job_claims(state, job, &blobs)
+                self.blob_handler().update_job_claims(state, job, &blobs);
             }
             Effect::Persisted { session, job, blobs } => {
                 self.blob_handler().on_persist_committed(state, session, job, &blobs, out);

@@ -269,7 +269,7 @@ impl Graph {
         let at = |index| TaskId { batch, index };
         let gone = self.blocked.range(at(range.start)..at(range.end));
         let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
-        for task in gone.iter() {
+        for task in &gone {
             self.blocked.remove(task);
         }
     }
@@ -290,7 +290,7 @@ impl Graph {
         // A worker runs tasks of many owners. Access was checked when the task began to wait.
         match self.pending_target(state, None, awaited) {
             Some((end, is_unknown)) => {
-                self.watch(end, Watcher::Worker(worker, awaited), is_unknown)
+                self.watch(end, Watcher::Worker(worker, awaited), is_unknown);
             }
             None => workers.send_outcome(state, worker, awaited),
         }

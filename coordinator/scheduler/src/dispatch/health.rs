@@ -281,7 +281,7 @@ impl AttemptHandler<'_> {
         streak.failed_tasks += u64::from(tasks);
         streak.last_error = (error, Some(task));
         if attempt >= streak.next_wave_start {
-            streak.waves = streak.waves + 1;
+            streak.waves += 1;
             streak.next_wave_start = self.attempts.next_id();
             streak.next_probe_at = self.now + streak.pause();
             self.timers.set(streak.next_probe_at, Timer::Wake);

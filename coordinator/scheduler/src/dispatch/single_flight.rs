@@ -82,7 +82,7 @@ impl SingleFlight {
         let computation = self.in_progress.remove(key)?;
         self.keys.remove(&computation.computing_task);
         self.with_foreign_waiters.remove(&computation.computing_task);
-        for task in computation.waiting.iter() {
+        for task in &computation.waiting {
             self.waiters.remove(task);
         }
         Some(computation)
@@ -459,7 +459,7 @@ impl TaskHandler<'_> {
         if is_task_specific {
             return self.single_flight.look_up_again(tasks);
         }
-        for task in tasks.iter() {
+        for task in tasks {
             self.send_to_workers(*task);
         }
     }

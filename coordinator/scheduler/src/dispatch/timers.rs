@@ -145,20 +145,20 @@ impl Dispatcher {
                 Timer::Resume => self.finish_resume(now, state, out),
                 Timer::Worker(worker) => self.check_worker_timeout(at, now, state, worker, out),
                 Timer::Session(session) => {
-                    self.clients.check_lease(&mut self.timers, at, now, state, session, out)
+                    self.clients.check_lease(&mut self.timers, at, now, state, session, out);
                 }
                 Timer::Batch(batch) => {
-                    self.attempt_handler(now, state).enforce_time_limits(batch, out)
+                    self.attempt_handler(now, state).enforce_time_limits(batch, out);
                 }
                 Timer::Job(job) => self.timers.check_job_expiry(now, state, job, out),
                 Timer::Class(class) => {
-                    self.task_handler(state).fail_if_unplaceable(now, class, out)
+                    self.task_handler(state).fail_if_unplaceable(now, class, out);
                 }
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.check_for_deadlock(now, state, out),
                 Timer::UnknownTask => self.task_handler(state).expire_unknown_task_waits(now),
                 Timer::Reservations => {
-                    self.single_flight.check_reservations(&mut self.timers, now, state)
+                    self.single_flight.check_reservations(&mut self.timers, now, state);
                 }
                 Timer::Values => self.values.timer_fired(),
                 Timer::Orders(id) => self.workers.flush_delayed_orders(id),

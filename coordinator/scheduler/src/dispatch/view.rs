@@ -112,7 +112,7 @@ impl Dispatcher {
             }
         }
         for job in state.shrunk_calls() {
-            for job in shown.get_mut(&job) {
+            if let Some(job) = shown.get_mut(&job) {
                 count_shrunk(job);
             }
         }

@@ -447,7 +447,7 @@ impl Workers {
         let over = |refusal: &Refusal| refusal.until <= now;
         if self.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
             self.update_capabilities(id, |worker| {
-                worker.refused.retain(|_, refusal| !over(refusal))
+                worker.refused.retain(|_, refusal| !over(refusal));
             });
         }
     }

@@ -193,7 +193,8 @@ mod tests {
     proptest! {
         #[test]
         fn batch_table_behaves_like_a_map(steps in prop::collection::vec((0u8..40, any::<bool>()), 0..200)) {
-            let (mut batches, mut map) = (Batches::default(), BTreeMap::new());
+            let mut batches = Batches::default();
+            let mut map = BTreeMap::new();
             for (sequence, (number, add)) in (0..).zip(steps) {
                 let id = id(number);
                 if add {

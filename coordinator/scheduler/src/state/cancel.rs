@@ -29,7 +29,7 @@ impl State {
                 .collect()
         });
         let mut alone = RangeSet::of(range);
-        for index in shared.iter() {
+        for index in &shared {
             alone.remove(TaskRange::new(*index, *index + 1));
         }
         for part in alone.iter() {
@@ -73,7 +73,7 @@ impl State {
             }
         };
         let left = self.batches.get_mut(&end.batch)?.links_mut().wanted_by.get_mut(&end.index)?;
-        for one in theirs.iter() {
+        for one in &theirs {
             left.remove(one);
         }
         left.is_empty().then_some(end)

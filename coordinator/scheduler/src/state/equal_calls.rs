@@ -45,7 +45,7 @@ impl CallKey {
             EqualCalls::Defer { key: Some(key) } => add(key),
             EqualCalls::Memo | EqualCalls::Defer { key: None } => {
                 add(&[segment.codec(), stand_ins]);
-                for string in strings[..arity].iter() {
+                for string in &strings[..arity] {
                     add(string);
                 }
             }

@@ -260,7 +260,7 @@ impl State {
                     inputs.extend(named.into_iter().flatten().map(|(on, _)| *on));
                 }
             }
-            for input in inputs.iter() {
+            for input in &inputs {
                 values.add_user(*input);
             }
             values.by_task.insert(task, LargeValue { bytes, place, is_dropped: false, inputs });

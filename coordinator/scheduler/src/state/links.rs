@@ -308,7 +308,7 @@ impl State {
                 let named =
                     batch_state.links_mut().dependencies.entry(dependency.index).or_default();
                 named.push((dependency.on, dependency.need));
-                for values in self.values.iter_mut() {
+                for values in &mut self.values {
                     values.add_user(dependency.on);
                 }
             }
@@ -367,7 +367,7 @@ impl State {
         let dependencies = take_range(&mut links.dependencies, ended);
         take_range(&mut links.wanted_by, ended);
         for (on, _) in dependencies.into_iter().flatten() {
-            for values in self.values.iter_mut() {
+            for values in &mut self.values {
                 values.remove_user(on, out);
             }
             if !crate::planted("dependency_pins_for_ever") {

@@ -101,7 +101,7 @@ impl State {
     pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
         self.unlink(batch, TaskRange::new(0, tasks), SurvivingChildren::None, out);
-        for values in self.values.iter_mut() {
+        for values in &mut self.values {
             values.forget(batch, out);
         }
         self.release_arrays(batch, out);
@@ -153,7 +153,7 @@ impl State {
         let batches = self.batches.iter().filter(|(_, batch)| mine(&batch.job));
         let batches: Vec<BatchId> = batches.map(|(id, _)| *id).collect();
         let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
-        for job in gone.iter() {
+        for job in &gone {
             self.close_summary(*job, out);
         }
         for batch in batches {

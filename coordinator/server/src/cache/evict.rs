@@ -128,7 +128,7 @@ mod tests {
 
     fn kept(there: &[(u32, u64)], room: CacheLimits) -> Vec<(u32, u64)> {
         let mut hours = UsageByHour::default();
-        for (hour, bytes) in there.iter() {
+        for (hour, bytes) in there {
             hours.add(&head(*hour, 0), *bytes);
         }
         let mut plan = hours.plan(room, 0);

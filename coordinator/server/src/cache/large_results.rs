@@ -84,7 +84,7 @@ impl LargeResults {
                 if let Err(error) = table.remove_orphan_files() {
                     tracing::debug!(target: LOG_TARGET, %error, "cannot clean up leftover files in the result cache");
                 }
-                for job in receiver.iter() {
+                for job in &receiver {
                     run_import(&table, &config, &pending, job);
                 }
             };

@@ -32,7 +32,7 @@ pub(crate) struct PendingRefresh {
 impl PendingRefresh {
     pub(super) fn new(keys: Vec<CacheKey>, registry: &Arc<UnwrittenKeys>) -> Self {
         let mut unwritten = registry.keys();
-        for key in keys.iter() {
+        for key in &keys {
             *unwritten.entry(*key).or_default() += 1;
         }
         drop(unwritten);

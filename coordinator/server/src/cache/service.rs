@@ -295,7 +295,7 @@ impl Service {
                 self.pending_refresh.extend(pending_refresh);
             }
             Request::BeginSpool { batch, owner, caching } => {
-                self.begin_spool(batch, &owner, &caching)
+                self.begin_spool(batch, &owner, &caching);
             }
             Request::EndSpool { batch } => self.end_spool(batch),
             Request::ListNeededBlobs => {

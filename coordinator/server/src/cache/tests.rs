@@ -51,7 +51,7 @@ fn key(number: u32) -> CacheKey {
 /// Arguments of calls with these keys.
 fn arguments(numbers: &[u32]) -> Rows {
     let mut builder = SegmentBuilder::new(1);
-    for n in numbers.iter() {
+    for n in numbers {
         builder.push(0, [&n.to_le_bytes()[..], &key(*n).0].into_iter());
     }
     rows(&mut builder)
@@ -66,7 +66,7 @@ fn rows(builder: &mut SegmentBuilder) -> Rows {
 /// Publishes values of `bytes` bytes, each its number.
 fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms: u64) {
     let mut builder = SegmentBuilder::new(1);
-    for n in numbers.iter() {
+    for n in numbers {
         builder.push(DONE, [&vec![*n as u8; bytes][..]].into_iter());
     }
     let arguments = arguments(numbers);
@@ -646,7 +646,10 @@ fn results_cached_by_other_processes_in_the_same_directory_are_found() {
     let named = std::env::var_os(WRITTEN_BY_OTHERS);
     if let Some(dir) = named {
         let mut cache = Cache::new(config(Path::new(&dir), u64::MAX));
-        for n in 0..200 { publish(&mut cache, "ann", &[n], 1, 0); } return;
+        for n in 0..200 {
+            publish(&mut cache, "ann", &[n], 1, 0);
+        }
+        return;
     }
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));

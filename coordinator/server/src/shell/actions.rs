@@ -56,7 +56,7 @@ impl Shell {
             }
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
-                for order in orders.iter_mut() {
+                for order in &mut orders {
                     self.fill_order(order);
                 }
                 self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
@@ -84,7 +84,7 @@ impl Shell {
                 self.links.send_to_session(session, message);
             }
             Action::WantValues { worker, ids } => {
-                self.links.send_to_worker(worker, ToWorker::WantValues(ids))
+                self.links.send_to_worker(worker, ToWorker::WantValues(ids));
             }
             Action::SendValue { to, id, segment } => self.send_stored_value(to, id, segment),
             Action::MayLeave { worker } => {
@@ -93,7 +93,7 @@ impl Shell {
                 }
             }
             Action::WantInventory { worker } => {
-                self.links.send_to_worker(worker, ToWorker::WantInventory)
+                self.links.send_to_worker(worker, ToWorker::WantInventory);
             }
             Action::LookUp { batch, range } => self.look_up(batch, range),
             Action::ShareOutcome { source, recipients } => self.share_outcome(source, recipients),
@@ -226,7 +226,7 @@ impl Shell {
             }
             other => {
                 let command: String = format!("{other:?}").chars().take(200).collect();
-                tracing::error!(target: LOG_TARGET, %command, bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it")
+                tracing::error!(target: LOG_TARGET, %command, bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it");
             }
         }
     }
@@ -253,7 +253,7 @@ impl Shell {
                 }
             }
             Order::AwaitedOutcome { owner, given } => {
-                *given = self.read_awaited(given.awaited, owner.as_deref())
+                *given = self.read_awaited(given.awaited, owner.as_deref());
             }
             Order::Batch(shared) => {
                 let batch = self.state.batches.get(&shared.batch);
@@ -265,7 +265,7 @@ impl Shell {
                             tracing::error!(target: LOG_TARGET,
                                 error = chain(&error),
                                 "cannot read the context data shared by a batch of tasks"
-                            )
+                            );
                         }
                     }
                 }

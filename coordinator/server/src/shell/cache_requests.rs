@@ -182,7 +182,7 @@ impl Shell {
                         });
                     }
                     Err(error) => {
-                        tracing::error!(target: LOG_TARGET, %error, "the result cache returned malformed data")
+                        tracing::error!(target: LOG_TARGET, %error, "the result cache returned malformed data");
                     }
                 }
             }

@@ -85,7 +85,7 @@ impl Shell {
     pub(crate) fn on_cache_page(&mut self, copied: CopiedPage) {
         match &self.catch_up {
             Some(catch_up) if copied.applied < catch_up.required_index => {
-                self.request_cache_page(copied.from)
+                self.request_cache_page(copied.from);
             }
             _ => self.cache.send(Request::ImportPage(copied)),
         }

@@ -60,7 +60,7 @@ impl Shell {
             .and_then(|job| self.links.clients.get(self.links.sessions.get(&job.session)?));
         match (client, self.dialable_address(worker)) {
             (Some(client), Some(worker)) => {
-                _ = client.out.send(ToClient::Dial(Some(worker.clone())))
+                _ = client.out.send(ToClient::Dial(Some(worker.clone())));
             }
             _ => self.links.send_to_worker(worker, ToWorker::NoLink { job }),
         }

@@ -47,7 +47,7 @@ pub(crate) struct Recording {
 impl Shell {
     /// Starts to record, when this coordinator becomes the leader.
     pub(super) fn begin_recording(&mut self) {
-        for dispatcher in self.dispatcher.iter_mut() {
+        for dispatcher in &mut self.dispatcher {
             dispatcher.enable_history();
         }
         self.recording.clock_offset_ms = 0;

@@ -141,27 +141,27 @@ impl Shell {
             }
             FromClient::QueryCache { .. } => {}
             FromClient::WantRelay { worker } => {
-                for session in session {
+                if let Some(session) = session {
                     self.arrange_relay(session, worker.clone());
                 }
             }
             FromClient::Arguments(worker, arguments) => {
-                for from in session {
+                if let Some(from) = session {
                     self.forward_arguments(from, *worker, arguments.clone());
                 }
             }
             FromClient::Tree(to, received) => {
-                for from in session {
+                if let Some(from) = session {
                     self.forward_to_workers(from, *to, received);
                 }
             }
             FromClient::Reader(FromReader::WantAddress(of)) => {
-                for it in session {
+                if let Some(it) = session {
                     self.send_worker_address(Reader::Session(it), *of);
                 }
             }
             FromClient::WantWorker => {
-                for session in session {
+                if let Some(session) = session {
                     self.suggest_worker(session);
                 }
             }
@@ -232,7 +232,7 @@ impl Shell {
         let (Some(worker), Some(_)) = (link.worker, link.term) else { return };
         match message {
             FromWorker::WantProgram { program, piece } => {
-                self.serve_program(worker, program, piece)
+                self.serve_program(worker, program, piece);
             }
             FromWorker::WantArguments(wanted) => self.forward_arguments_request(worker, wanted),
             FromWorker::Tree(job, received) => self.forward_to_program(worker, job, received),
@@ -242,7 +242,7 @@ impl Shell {
                     .send_to_worker(worker, ToWorker::Partner(job, self.partner(worker, job)));
             }
             FromWorker::Reader(FromReader::WantAddress(of)) => {
-                self.send_worker_address(Reader::Worker(worker), of)
+                self.send_worker_address(Reader::Worker(worker), of);
             }
             message => self.events.push(Event::Worker { worker, message }),
         }

@@ -253,7 +253,7 @@ pub(crate) fn encode(mut entry: Entry) -> Result<Bytes, EncodeError> {
     let mut bytes = BytesMut::with_capacity(length);
     bytes.put_u32_le(u32::try_from(head.len()).unwrap_or(u32::MAX));
     bytes.put_slice(&head);
-    for part in parts.iter() {
+    for part in &parts {
         bytes.put_slice(part);
     }
     Ok(bytes.freeze())
@@ -354,7 +354,7 @@ mod tests {
     fn part_of_a_batch_waits_for_the_rest_only_if_commits_are_slow() {
         let after = |commits_us: &[u64]| {
             let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
-            for us in commits_us.iter() {
+            for us in commits_us {
                 proposals.record_commit(Instant(*us));
             }
             proposals.push(Instant(0), append(1), Urgency::Partial).unwrap();

@@ -63,7 +63,7 @@ struct Threads(Option<Runtime>);
 impl Drop for Threads {
     fn drop(&mut self) {
         // Dropping a runtime blocks, which is not allowed in an async task.
-        for runtime in self.0.take() {
+        if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
     }
@@ -138,7 +138,7 @@ async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, p
     let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
     tokio::spawn(direct::serve(node.clone()));
     pass_through.set_node(node);
-    std::future::pending().await
+    std::future::pending().await;
 }
 
 impl Shell {

@@ -26,7 +26,7 @@ impl Shell {
     pub(super) fn send_stored_value(&self, to: Requester, id: ValueId, segment: Option<SegmentId>) {
         let read = segment.map(|segment| self.segments.read(segment)).transpose();
         let read = read.inspect_err(|error| {
-            tracing::error!(error = chain(error), "cannot read a task's outcome")
+            tracing::error!(error = chain(error), "cannot read a task's outcome");
         });
         let value = Value::new(id, read.ok().flatten());
         self.send_to_reader(to, ToReader::Value(value));

@@ -58,7 +58,7 @@ impl TrustWaiter {
         match (self, refused) {
             (Self::Operator(to, done), None) => _ = to.send(AdminResponse::Done(done)),
             (Self::Operator(to, _), Some(why)) => {
-                _ = to.send(AdminResponse::Refused(why.to_string()))
+                _ = to.send(AdminResponse::Refused(why.to_string()));
             }
             (Self::Joiner(to, reply), None) => _ = to.send(reply),
             (Self::Joiner(to, _), Some(why)) => {

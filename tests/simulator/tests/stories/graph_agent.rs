@@ -126,7 +126,7 @@ fn worker_reports_a_result_only_after_the_child_calls_of_the_task_are_committed(
     let mut worker = working(Policy::default());
     let parent = task(0, 0);
     let calls: Vec<ChildCall> = (0..2).map(|number| call(parent, attempt(0), number)).collect();
-    for one in calls.iter() {
+    for one in &calls {
         hear(&mut worker, ExecutorEvent::Called(one.clone()));
     }
     assert_eq!(sent_calls(&worker), calls);

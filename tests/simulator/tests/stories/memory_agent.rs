@@ -226,7 +226,7 @@ fn task_is_not_blamed_for_memory_that_earlier_tasks_leaked() {
 #[test]
 fn idle_executor_that_holds_state_is_stopped_only_as_a_last_resort_to_free_memory() {
     let mut host = Host::of(spec_with(Policy::default(), |it| {
-        (it.affinity, it.isolation) = (Some(1), Some(Isolation::Task))
+        (it.affinity, it.isolation) = (Some(1), Some(Isolation::Task));
     }));
     for index in 0..3 {
         host.run(index);

@@ -177,7 +177,7 @@ fn worker_reserves_slots_for_a_waiting_multi_core_task_only_for_a_limited_time()
     let wide = machine.run(0, 1, 2).spawned[0];
     machine.wait(500);
     let narrow = machine.run(1, 2, 1).spawned;
-    for executor in narrow.iter() {
+    for executor in &narrow {
         machine.ready(*executor);
     }
     machine.ready(wide);

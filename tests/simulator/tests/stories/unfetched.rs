@@ -118,8 +118,8 @@ fn batch_pauses_until_its_client_reads_results() {
         let how = RangeEnd::Ran { segment, run_us: 1_000_000, dependencies: Vec::new() };
         let actions = leader.end(worker, attempt, 0, range, how);
         given.extend(runs(&actions));
-        made = made + 1;
-        sent = sent + delivered(&actions).len() as u32;
+        made += 1;
+        sent += delivered(&actions).len() as u32;
     }
     // The ranges that were out at the limit go on.
     let limit = UNREAD_BYTES_MAX >> 20;

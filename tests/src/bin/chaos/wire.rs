@@ -107,7 +107,7 @@ impl Wire {
             let next = waiting.peek().map(|(due, ..)| due.0);
             let left = next.map_or(Duration::MAX, |due| due.duration_since(Instant::now()));
             if left.is_zero() {
-                for (_, to, packet) in waiting.pop() {
+                if let Some((_, to, packet)) = waiting.pop() {
                     self.arrive(to, &packet);
                 }
                 continue;

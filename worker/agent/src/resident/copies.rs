@@ -163,7 +163,7 @@ impl Agent {
                 };
                 match (reach, *partner) {
                     (Reachability::Connected, Partner::Assigned(worker)) => {
-                        self.send_copies(now, worker, &of.owner, one, out)
+                        self.send_copies(now, worker, &of.owner, one, out);
                     }
                     (Reachability::Unreachable, _) => one.pending_responses = 0,
                     (Reachability::Connected | Reachability::Connecting, _) => {}

@@ -103,7 +103,7 @@ impl Agent {
         else {
             return;
         };
-        for bytes in value.bytes() {
+        if let Some(bytes) = value.bytes() {
             self.residents.store.add_fetched(id, bytes);
         }
         for receiver in self.residents.inputs.receivers.remove(&id).unwrap_or_default() {
@@ -145,7 +145,7 @@ impl Agent {
                 }
             }
             Receiver::Requesters(_, owner) => {
-                for given in given.iter() {
+                for given in &given {
                     self.deliver_outcome(owner.as_deref(), given, out);
                 }
             }

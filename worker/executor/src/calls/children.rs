@@ -113,7 +113,7 @@ impl Children {
         let spec = calls.spec();
         let context = calls.context.clone();
         // Dependencies are indexed from the part's first call; a batch indexes from its own.
-        for dependency in cut.dependencies.iter_mut() {
+        for dependency in &mut cut.dependencies {
             dependency.index -= calls.submitted;
         }
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
@@ -137,7 +137,7 @@ impl Children {
         state.call_number = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
         calls.submitted = range.end;
-        calls.open_batches = calls.open_batches + 1;
+        calls.open_batches += 1;
         state
             .open
             .insert(batch, Child { part, range, remaining: tasks, next_segment: 0, request: None });
@@ -185,7 +185,7 @@ impl Children {
         let part = child.part;
         let first = child.range.start + given.first.min(child.range.len());
         let Some(calls) = parts.get_mut(&part) else { return };
-        child.next_segment = child.next_segment + 1;
+        child.next_segment += 1;
         child.request = None;
         let range = TaskRange::new(first, first + outcomes.tasks());
         let rest = (!child.range.covers(range)).then(|| failure_of(&outcomes));

@@ -71,7 +71,7 @@ pub(super) fn before_wait(on: &[Awaited]) {
         if due { unasked } else { Vec::new() }
     });
     if !next.is_empty() {
-        for promise in next.iter() {
+        for promise in &next {
             promise.request();
         }
         // If watching fails, the outcomes arrive when the task waits for them.

@@ -366,7 +366,7 @@ pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
         return CallStatus::Stored;
     }
     out.reserve(bytes);
-    for piece in pieces.iter() {
+    for piece in pieces {
         out.extend_from_slice(piece);
     }
     CallStatus::Done

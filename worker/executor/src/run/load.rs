@@ -281,7 +281,7 @@ impl Load {
         last_error::set_wanted(self.should_format_errors());
         // A kill from before this load must not count against its first task.
         self.exit_if_subprocess_killed(executor);
-        for workspace in workspace::current() {
+        if let Some(workspace) = workspace::current() {
             workspace.enter(self.batch.id);
         }
         executor.outcomes.restart_clock(self.sequence);

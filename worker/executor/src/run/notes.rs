@@ -119,7 +119,7 @@ impl Notes {
                 Ok(sender) => state.sender = Some(sender),
                 // Lines are still sent when their task ends.
                 Err(error) => {
-                    tracing::warn!(%error, "cannot start the thread that sends tasks' log lines")
+                    tracing::warn!(%error, "cannot start the thread that sends tasks' log lines");
                 }
             },
         }

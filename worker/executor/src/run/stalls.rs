@@ -54,7 +54,7 @@ impl Stalls {
             Some(own_threads::spawn(builder, move || watch(&executor)).ok()?.thread().clone())
         };
         if executor.is_native {
-            for thread in self.thread.get_or_init(start).iter() {
+            for thread in self.thread.get_or_init(start) {
                 thread.unpark();
             }
         }

@@ -178,7 +178,7 @@ impl CurrentTask {
         let held = self.lock(executor);
         let StartedTaskRef { sequence, position: index } = held.task;
         let running = Running { sequence, index, started_us: monotonic_us() };
-        for lane in held.lane() {
+        if let Some(lane) = held.lane() {
             executor.cell.set_running(lane, running);
         }
         done

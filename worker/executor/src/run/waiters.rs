@@ -109,7 +109,7 @@ impl Waiters {
     /// Counts one more future as awaiting each of these outcomes.
     pub(super) fn add_awaiter(&self, of: &[Awaited]) {
         let mut state = self.state();
-        for of in of.iter() {
+        for of in of {
             *state.awaited.entry(*of).or_default() += 1;
         }
     }

@@ -162,7 +162,7 @@ impl Lookups {
     /// Notes a call. It neither allocates nor locks.
     pub(super) fn observe(&self, site: &Site, call: Call<'_>) {
         let add = |tag, place: ResolvedPath<'_>| {
-            self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()])
+            self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()]);
         };
         let check = |path, tag| {
             self.with_user_path(site, path, |place, exists| match exists() {
@@ -175,7 +175,7 @@ impl Lookups {
         match call {
             // An interpreter reports the checks of the program's own code as reads.
             Call::Checks(path) if !self.is_native && is_data(path) => {
-                check(path, EXISTENCE_CHECKED)
+                check(path, EXISTENCE_CHECKED);
             }
             Call::Checks(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
             Call::Writes(path) if is_data(path) => self.with_user_path(site, path, |place, _| {

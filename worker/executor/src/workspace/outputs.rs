@@ -91,7 +91,7 @@ impl Outputs {
     ) -> Result<Option<OutputArchive>, Cause> {
         self.receiver = receiver(site);
         let mut unread = std::mem::take(&mut self.unread);
-        for task in end.executions.iter() {
+        for task in end.executions {
             unread.remove(&task.batch);
         }
         let Some(root) = &site.root else { return Ok(None) };

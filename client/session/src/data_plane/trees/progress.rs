@@ -18,7 +18,7 @@ impl Progress {
     pub(super) fn update(&mut self, name: &str, worker: WorkerId, missing_bytes: u64) {
         match &self.0 {
             None if missing_bytes > SILENT_BYTES_MAX => {
-                self.0 = Some((worker, start_bar(name, missing_bytes)))
+                self.0 = Some((worker, start_bar(name, missing_bytes)));
             }
             Some((followed, bar)) if *followed == worker && !bar.is_finished() => {
                 bar.set_position(bar.length().unwrap_or(0).saturating_sub(missing_bytes));
@@ -31,7 +31,7 @@ impl Progress {
     }
 
     pub(super) fn end(&self) {
-        for (_, bar) in self.0.iter() {
+        for (_, bar) in &self.0 {
             bar.finish_and_clear();
         }
     }

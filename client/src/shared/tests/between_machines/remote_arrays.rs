@@ -133,7 +133,7 @@ fn stored_array_gets_the_requested_replica_count() {
     let blob = BlobRef { id, bytes: content.len() as u64 };
     cluster.until_held(id, 2);
     array.clone().replicate(3).unwrap();
-    for worker in workers.iter() {
+    for worker in &workers {
         until_whole(worker, blob);
     }
     let pinned = |worker: &TestWorker| {

@@ -185,7 +185,7 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
                     match blob.read_chunk(seed % 24) {
                         Ok(read) => assert!(read == *chunk(content, seed % 24)),
                         Err(error) => {
-                            assert!(matches!(error, ReadError::Missing { .. }), "{error}")
+                            assert!(matches!(error, ReadError::Missing { .. }), "{error}");
                         }
                     }
                     assert!(*map == *right, "it is as it was");

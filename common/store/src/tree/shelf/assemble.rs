@@ -207,7 +207,7 @@ fn parse_python_string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
                         // A byte of a file's name that is not UTF-8.
                         code @ 0xdc80..=0xdcff => value.push(code as u8),
                         code => {
-                            value.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes())
+                            value.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());
                         }
                     }
                 }

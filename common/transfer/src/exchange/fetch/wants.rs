@@ -79,7 +79,7 @@ impl Fetcher {
         holders: &[(Peer, bool)],
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        for (peer, whole) in holders.iter() {
+        for (peer, whole) in holders {
             blob.add_holder(config, *peer, *whole);
         }
     }

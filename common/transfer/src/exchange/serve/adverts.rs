@@ -124,7 +124,7 @@ impl Adverts {
                     continue;
                 }
                 let chunks: Vec<ChunkRange> = follower.chunks.iter().take(HAVE_RUNS_MAX).collect();
-                for run in chunks.iter() {
+                for run in &chunks {
                     follower.chunks.remove(*run);
                 }
                 more |= !follower.chunks.is_empty();

@@ -54,7 +54,7 @@ impl Shell {
                 }
             }
             Action::Follow { peer, blob } => {
-                _ = self.send_request(peer, DataRequest::Follow { blob })
+                _ = self.send_request(peer, DataRequest::Follow { blob });
             }
             Action::Unfollow { peer, blob } => {
                 if self.holder_links.contains_key(&peer) {

@@ -29,7 +29,7 @@ impl ExpectedClients {
 
     /// Adds the clients of another list.
     pub(super) fn merge(&mut self, other: Self) {
-        for (name, whole) in other.0.iter() {
+        for (name, whole) in &other.0 {
             self.expect(name, *whole);
         }
     }

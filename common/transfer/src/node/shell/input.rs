@@ -56,7 +56,7 @@ impl Shell {
                 self.add_expected_holder(peer);
             }
             Input::Connection { node, response } => {
-                _ = response.send(self.peers.connection_with(&node))
+                _ = response.send(self.peers.connection_with(&node));
             }
             Input::AcceptDirect(applicants) => self.direct = Some(applicants),
             Input::Direct(applicant) => match self.direct.as_ref().map(mpsc::Sender::try_reserve) {
@@ -78,18 +78,18 @@ impl Shell {
                     self.sweeper.record_response(peer);
                     match response {
                         HolderResponse::Chunk { request, pieces } => {
-                            self.on_chunk(peer, request, pieces)
+                            self.on_chunk(peer, request, pieces);
                         }
                         HolderResponse::Other(response) => self.on_response(peer, response),
                     }
                 }
             }
             Input::HolderLinkEnded { peer, link, why } => {
-                self.on_holder_link_ended(peer, link, &why)
+                self.on_holder_link_ended(peer, link, &why);
             }
             Input::ChunkStored { request, blob, chunk, result } => match result {
                 WriteResult::Written(()) => {
-                    self.handle_event(Event::Stored { request, blob, chunk })
+                    self.handle_event(Event::Stored { request, blob, chunk });
                 }
                 WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
                 // A late response: no room is reserved for a chunk that nobody waits for.
@@ -114,7 +114,7 @@ impl Shell {
             },
             Input::Reserved { want, blob, reserved } => self.on_reserved(want, blob, reserved),
             Input::RequestReceived { peer, message, responses } => {
-                self.on_request(peer, message, &responses)
+                self.on_request(peer, message, &responses);
             }
             Input::RequesterLinkEnded { peer, responses } => {
                 if self.requesters.get(&peer).is_some_and(|held| held.same_channel(&responses)) {
@@ -134,7 +134,7 @@ impl Shell {
                         );
                     }
                     ChunkLookup::Absent if is_asked => {
-                        self.handle_event(Event::Served { ticket, found: false })
+                        self.handle_event(Event::Served { ticket, found: false });
                     }
                     ChunkLookup::Intact(_) | ChunkLookup::Absent => {}
                     ChunkLookup::Damaged => {
@@ -307,7 +307,7 @@ impl Shell {
         match response {
             // The link's reader turns these into `HolderResponse::Chunk`.
             DataResponse::Chunk { request, bytes } => {
-                self.on_chunk(peer, request, vec![bytes.bytes])
+                self.on_chunk(peer, request, vec![bytes.bytes]);
             }
             DataResponse::Manifest { request, bytes, first, ids } => {
                 let Some(mut pending) = self.requests.take(peer, request) else { return };
@@ -368,7 +368,7 @@ impl Shell {
                 }
             }
             DataResponse::NotHere { request } => {
-                self.on_refused(peer, request, RefusalReason::NotHere)
+                self.on_refused(peer, request, RefusalReason::NotHere);
             }
             DataResponse::Busy { request } => self.on_refused(peer, request, RefusalReason::Busy),
             DataResponse::Have { blob, chunks, mut others } => {

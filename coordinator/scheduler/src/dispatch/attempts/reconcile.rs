@@ -205,7 +205,7 @@ impl AttemptHandler<'_> {
                         }
                     }
                 }
-                for range in others.iter() {
+                for range in &others {
                     free.remove(*range);
                 }
                 for part in free.iter() {

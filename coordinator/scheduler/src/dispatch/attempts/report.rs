@@ -174,7 +174,7 @@ impl AttemptHandler<'_> {
                 }
             }
             RangeEnd::Cancelled | RangeEnd::Interrupted => {
-                self.task_handler().return_to_pending(batch, range)
+                self.task_handler().return_to_pending(batch, range);
             }
             RangeEnd::Bystander => {
                 for index in range.start..range.end {

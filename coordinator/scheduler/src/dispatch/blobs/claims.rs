@@ -94,7 +94,7 @@ impl Blobs {
             return Vec::new();
         };
         let at: Vec<WorkerId> = kept.replicas.keys().copied().collect();
-        for worker in at.iter() {
+        for worker in &at {
             self.remove_replica(*worker, blob);
         }
         self.claimed.remove(&blob);

@@ -197,7 +197,7 @@ impl ChunkLocations {
         let of_blob = self.last_assigned.range((blob, 0)..=(blob, u32::MAX));
         let gone = of_blob.filter(|(_, (_, worker))| is_gone(*worker));
         let gone: Vec<(BlobId, u32)> = gone.map(|(key, _)| *key).collect();
-        for key in gone.iter() {
+        for key in &gone {
             self.last_assigned.remove(key);
         }
     }

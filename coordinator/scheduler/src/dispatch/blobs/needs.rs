@@ -235,7 +235,7 @@ impl Blobs {
     ) {
         for (_, parts) in self.needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
-            for part in parts.iter() {
+            for part in parts {
                 locations.note_arrived(worker, part.blob, part.chunks);
             }
         }
@@ -250,7 +250,7 @@ impl Blobs {
     ) {
         for (_, parts) in self.needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
-            for part in parts.iter() {
+            for part in parts {
                 locations.unassign(worker, part.blob, part.chunks);
             }
         }
@@ -265,7 +265,7 @@ impl Blobs {
     ) {
         for (_, parts) in self.needs.split_by_chunks(batch, TaskRange::new(task, task + 1)) {
             let locations = &mut self.locations;
-            for part in parts.iter() {
+            for part in parts {
                 locations.forget(worker, part.blob);
             }
         }
@@ -323,7 +323,7 @@ mod tests {
     fn leader_forgets_which_chunks_a_task_needs_once_it_has_finished() {
         let mut needs = needs(&[10, 2, 10]);
         let end = |needs: &mut ChunkNeeds, start, end| {
-            needs.remove_tasks(BATCH, TaskRange::new(start, end))
+            needs.remove_tasks(BATCH, TaskRange::new(start, end));
         };
         end(&mut needs, 12, 15);
         assert_eq!(pieces(&needs, 10, 20), [(10, 20, Some(0))], "what ends in the middle stays");

@@ -40,7 +40,7 @@ impl Blobs {
 
     pub(super) fn remove_offers(&mut self, session: SessionId, blobs: &[BlobId]) {
         let Some(offers) = self.offers.get_mut(&session) else { return };
-        for blob in blobs.iter() {
+        for blob in blobs {
             offers.blobs.remove(blob);
         }
         if offers.blobs.is_empty() {

@@ -193,7 +193,7 @@ impl WaitSearch<'_> {
     ) -> Option<(&'a str, u64)> {
         let worker = self.workers.get(&id)?;
         let mut rest = worker.total.clone();
-        for kept in kept.get(&id) {
+        if let Some(kept) = kept.get(&id) {
             rest.subtract(kept);
         }
         need.missing(&rest).map(|(name, need, _)| (name, need))

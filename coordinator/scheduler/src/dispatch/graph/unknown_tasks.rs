@@ -78,11 +78,11 @@ impl TaskHandler<'_> {
             }
             match watcher {
                 Watcher::Dependant { task, named, .. } => {
-                    self.fail_dependant(task, expired_cause(named))
+                    self.fail_dependant(task, expired_cause(named));
                 }
                 // The shell will find no outcome, and send an error instead.
                 Watcher::Worker(worker, awaited) => {
-                    self.workers.send_outcome(self.state, worker, awaited)
+                    self.workers.send_outcome(self.state, worker, awaited);
                 }
                 Watcher::Session(session, awaited) => {
                     self.graph.adjust_awaited_count(session, false);

@@ -48,7 +48,7 @@ impl Dispatcher {
                 if self.workers.reinstate_for(now, class) {
                     continue;
                 }
-                for shares in shares.iter() {
+                for shares in &shares {
                     self.retract_for_fairness(now, shares, job);
                 }
                 // Other jobs of the class may fit on the slots that this one lends or avoids.
@@ -62,7 +62,7 @@ impl Dispatcher {
                 }
                 Err(Wait(until)) => {
                     skipped.push(batch);
-                    for until in until {
+                    if let Some(until) = until {
                         self.timers.set(until, Timer::Wake);
                     }
                 }

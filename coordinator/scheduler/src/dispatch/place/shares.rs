@@ -65,7 +65,7 @@ impl FairShare {
 impl<'a> Shares<'a> {
     pub(super) fn new(state: &'a State, queues: &Queues, workers: &Workers) -> Self {
         let mut ranges = BTreeMap::new();
-        for (job, held) in queues.running_ranges().iter() {
+        for (job, held) in queues.running_ranges() {
             *ranges.entry(owner(state, *job)).or_default() += held;
         }
         let can_run = |class| {

@@ -113,7 +113,7 @@ impl TaskHandler<'_> {
             }
             CacheStep::Release => {
                 let own = reserved.extract_if(key..=key, |_, one| one.caller == caller).next();
-                for (_, own) in own {
+                if let Some((_, own)) = own {
                     self.single_flight.look_up_again(&own.waiting);
                 }
             }

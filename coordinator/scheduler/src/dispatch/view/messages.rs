@@ -136,7 +136,7 @@ impl TaskMessages {
         let at = |index| TaskId { batch, index };
         let gone = messages.progress.range(at(range.start)..at(range.end));
         let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
-        for task in gone.iter() {
+        for task in &gone {
             messages.progress.remove(task);
         }
     }

@@ -303,7 +303,7 @@ impl Records {
         };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         record.copy_spans(&live, observed);
-        for number in live.stretch_numbers.iter() {
+        for number in &live.stretch_numbers {
             record.drop_evicted(*number);
         }
     }
@@ -496,7 +496,10 @@ impl Records {
             }
             match oldest.evicted.is_empty() {
                 true => _ = self.jobs.remove(&id),
-                false => {from = JobId(id.0 + 1); stay += 1;}
+                false => {
+                    from = JobId(id.0 + 1);
+                    stay += 1;
+                }
             }
         }
     }

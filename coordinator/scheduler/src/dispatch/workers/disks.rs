@@ -49,7 +49,7 @@ impl Workers {
         let helps =
             |worker: &Worker| worker.is_quarantined && worker.can_run(&class.need, &class.program);
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
-        for id in all.iter() {
+        for id in &all {
             self.reinstate(now, *id);
         }
         !all.is_empty()
@@ -60,7 +60,7 @@ impl Workers {
         if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.update(id, |worker| {
                 worker.is_quarantined = false;
-                for disk in worker.bad_disk.iter_mut() {
+                for disk in &mut worker.bad_disk {
                     disk.reinstated_until = now + REINSTATEMENT_PERIOD;
                 }
             });

@@ -172,7 +172,7 @@ impl AttemptHandler<'_> {
             return;
         };
         if unsent {
-            for range in open.iter() {
+            for range in &open {
                 self.put_back_unstarted(origin, *range, out);
             }
             return;
@@ -189,7 +189,7 @@ impl AttemptHandler<'_> {
         // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
-        for range in blocked.iter() {
+        for range in &blocked {
             self.task_handler().return_to_pending(origin.batch, *range);
         }
         let mut rest = open.iter();

@@ -40,11 +40,11 @@ impl Dispatcher {
             | FromWorker::Reader(FromReader::WantAddress(_))
             | FromWorker::WantArguments(_) => {}
             FromWorker::Reader(FromReader::Want(ids)) => {
-                self.values.on_values_requested(state, (Requester::Worker(id), None), ids, out)
+                self.values.on_values_requested(state, (Requester::Worker(id), None), ids, out);
             }
             FromWorker::Value(value) => self.values.on_value_received(id, value, out),
             FromWorker::HoldsResults(batches) => {
-                self.workers.note_held_batches(state, id, &batches, &[])
+                self.workers.note_held_batches(state, id, &batches, &[]);
             }
             FromWorker::WantBlob { blob, use_relay } => {
                 if !self.blobs.notify_source_changed(&self.workers, id, blob.id, out)
@@ -61,7 +61,7 @@ impl Dispatcher {
             }
             FromWorker::CorruptData { node, blob } => self.blobs.distrust(id, node, blob),
             FromWorker::HaveBlobs { added, removed } => {
-                self.blob_handler().on_blobs_changed(id, &added, &removed, out)
+                self.blob_handler().on_blobs_changed(id, &added, &removed, out);
             }
             FromWorker::Heartbeat { number, processed, inventory } => {
                 if self.accept_heartbeat(now, id, number, processed) {
@@ -69,7 +69,7 @@ impl Dispatcher {
                 }
             }
             FromWorker::ShortHeartbeat { .. } if worker.is_declared_lost => {
-                out.push(Action::WantInventory { worker: id })
+                out.push(Action::WantInventory { worker: id });
             }
             FromWorker::ShortHeartbeat { number, processed, running } => {
                 if self.accept_heartbeat(now, id, number, processed) {
@@ -82,7 +82,7 @@ impl Dispatcher {
                 for measurement in measurements.known() {
                     match measurement {
                         Measurement::Starting(all) => {
-                            self.workers.note_starting(&self.attempts, id, &all)
+                            self.workers.note_starting(&self.attempts, id, &all);
                         }
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
                         Measurement::Disk(fault) => self.note_disk_fault(now, state, id, fault),
@@ -94,7 +94,7 @@ impl Dispatcher {
                             self.clients.announce_slots(self.workers.slots(), out);
                         }
                         Measurement::MemoryNeeds(needs) => {
-                            self.record_memory_needs(now, id, &needs)
+                            self.record_memory_needs(now, id, &needs);
                         }
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {
@@ -112,10 +112,10 @@ impl Dispatcher {
                 }
             }
             FromWorker::Watch { owner, awaited } => {
-                self.graph.add_worker_waits(&mut self.workers, state, id, &owner, awaited)
+                self.graph.add_worker_waits(&mut self.workers, state, id, &owner, awaited);
             }
             FromWorker::Poll { owner, awaited } => {
-                self.graph.poll_outcome(&mut self.workers, state, id, &owner, awaited)
+                self.graph.poll_outcome(&mut self.workers, state, id, &owner, awaited);
             }
             FromWorker::Cancel { owner, batch, tasks } => {
                 cancel::cancel_tasks(state, &owner, batch, tasks, out);
@@ -142,11 +142,11 @@ impl Dispatcher {
                 }
             }
             FromWorker::CannotKeep { blob, reason } => {
-                self.blob_handler().on_keep_refused(id, blob, reason)
+                self.blob_handler().on_keep_refused(id, blob, reason);
             }
             FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => {
-                self.records.note_observation(&self.attempts, id, attempt, what)
+                self.records.note_observation(&self.attempts, id, attempt, what);
             }
             FromWorker::Draining => {
                 self.workers.update(id, |worker| worker.draining = true);

@@ -83,7 +83,7 @@ impl Dispatcher {
         match SilenceCheck::evaluate(last_seen + allowed, at, now, allowed) {
             SilenceCheck::RecheckAt(then) => self.timers.set(then, Timer::Worker(id)),
             SilenceCheck::TimedOut if worker.is_some() => {
-                self.declare_worker_lost(now, state, id, out)
+                self.declare_worker_lost(now, state, id, out);
             }
             SilenceCheck::TimedOut => {
                 let Some(record) = state.workers.get(&id) else { return };

@@ -58,7 +58,7 @@ impl Table {
             let uses = self.blobs.get(&txn, &id.0)?.and_then(<[u8]>::first_chunk);
             let uses = uses.copied().unwrap_or_default();
             let mut row = [uses, manifest.bytes().to_le_bytes()].concat();
-            for chunk in manifest.chunks().iter() {
+            for chunk in manifest.chunks() {
                 row.extend_from_slice(&chunk.0);
             }
             self.blobs.put(&mut txn, &id.0, &row)?;

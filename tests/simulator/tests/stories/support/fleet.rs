@@ -185,7 +185,7 @@ impl Fleet {
             let actions = self.leader.report(worker, ends);
             self.carry(actions);
         }
-        if now % 250 == 0 {
+        if now.is_multiple_of(250) {
             let mut actions =
                 self.leader.heartbeat(worker, now / 250 + 1, 0, self.inventory(worker));
             actions.extend(self.leader.client(FromClient::Heartbeat));
@@ -195,7 +195,7 @@ impl Fleet {
                 let measured = FromWorker::Measured([fault].into_iter().collect());
                 actions.extend(self.leader.worker(worker, measured));
             }
-            if now % 1000 == 0 {
+            if now.is_multiple_of(1000) {
                 let measured = FromWorker::Measured([listed].into_iter().collect());
                 actions.extend(self.leader.worker(worker, measured));
             }
