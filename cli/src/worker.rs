@@ -6,7 +6,7 @@
 //! DIR/users        the user id of each client identity, with --user-ids
 //! DIR/programs/    executables by their hash
 //! DIR/trees/       Python environments and other files of programs
-//! DIR/work/        the folders in which tasks run
+//! DIR/work/        the directories in which tasks run
 //! DIR/blobs/       the chunk store
 //! ```
 //!

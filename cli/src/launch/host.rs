@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/allhands-HASH, DIR/allhands   the command, and a link to it
 //! DIR/plan.json                     what runs here
-//! DIR/lock, DIR/pid                 locked while the keeper runs; its process
+//! DIR/lock, DIR/pid                 locked while the supervisor runs; its process id
 //! DIR/trouble                       why a daemon has failed
 //! DIR/state/                        identities, data directories and logs
 //! ```

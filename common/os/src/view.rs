@@ -2,8 +2,8 @@
 //! process enters it.
 //!
 //! ```text
-//! FOLDER/binds     for each mount: a letter for its kind, the source and the target, each ended by a zero byte
-//! FOLDER/view/in   where the new root is put together
+//! DIR/binds     for each mount: a letter for its kind, the source and the target, each ended by a zero byte
+//! DIR/view/in   where the new root is put together
 //! ```
 //!
 //! Any user but root needs a user namespace for that. The process keeps its user and group in it, and gains no rights.

@@ -5,7 +5,7 @@
 //! DIR/ca.key        its private key (mode 0600): it gives full control of the cluster; keep it off the machines
 //! DIR/cluster-id    32 hexadecimal digits
 //! DIR/issuer.*      the intermediate authority for joining with a token, see [`issuing`](super::issuing)
-//! DIR/NAME/         one folder per identity, see [`identity`](super::identity)
+//! DIR/NAME/         one directory per identity, see [`identity`](super::identity)
 //! ```
 //!
 //! Nothing is ever overwritten: an existing file is an error that names it.

@@ -30,7 +30,7 @@ pub const PRINTED_FIELD: &str = "printed";
 /// A line that has a second [`PRINTED_FIELD`] with this value is only for the history: the program has already received it over a direct link.
 pub const HISTORY_COPY: &str = "copy";
 
-/// The field that marks a warning about a task's surroundings. A program shows one warning for each value.
+/// The field that marks a warning about a task's environment. A program shows one warning for each value.
 pub const WARNING_TOPIC_FIELD: &str = "allhands.about";
 
 /// The field that marks a list of a task's lookups. Only the program can tell whether they are worth a warning. The value is the executor's random id, a space, and the number of such lists that the executor has sent before.

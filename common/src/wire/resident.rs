@@ -40,7 +40,7 @@ pub enum ToReplica {
     Keep { owner: String, value: Value },
 }
 
-/// A keeper's response.
+/// A replica's response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromReplica {
     Value(Value),

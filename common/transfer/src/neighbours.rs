@@ -5,8 +5,8 @@
 //! whole blob lends its file; the asking store shares that file, or copies from it if it cannot.
 //!
 //! ```text
-//! asker ── blob's id ──► lender
-//!       ◄── whether its file is a store's, length, file; the ids of its chunks ── (or nothing: it has not got it)
+//! requester ── blob's id ──► lender
+//!           ◄── whether its file is a store's, length, file; the ids of its chunks ── (or nothing: it has not got it)
 //! ```
 //! Neighbours are not trusted: their chunks are hashed before use, like those from the network.
 

@@ -3,7 +3,7 @@
 //! ```text
 //! fetch() ─► ┌──────────┐ ─► link to ask on, one a holder ─► its reader ─► back into the loop
 //!            │ one loop │
-//! askers ──► └──────────┘ ─► jobs on the blocking pool: read, or verify and write
+//! peers ───► └──────────┘ ─► jobs on the blocking pool: read, or verify and write
 //! ```
 //!
 //! One task owns the exchange and all peer state, and never blocks. Chunks are verified and written on the blocking pool while

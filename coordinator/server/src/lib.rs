@@ -1,7 +1,7 @@
 //! Serves clients and workers. One loop owns the replicated state, the dispatcher and the links of all connected peers.
 //!
 //! ```text
-//! clients, workers, operators ─► entrance ─► core loop ─► actions ─► links
+//! clients, workers, operators ──► handle ──► core loop ─► actions ─► links
 //!                                              │  ▲
 //!                                    proposals ▼  │ applied entries
 //!                                             log (replicated, or direct)

@@ -123,7 +123,7 @@ fn last(array: Shared<[u64]>) -> u64 {
     array[array.len() - 1]
 }
 
-/// A new program has long results in every way: its own, in a batch, as arrays, and for its tasks.
+/// A new program has large results in every way: its own, in a batch, as arrays, and for its tasks.
 fn ask_for_long(dev: &Dev, tally: &Path) {
     let cluster = connect(dev);
     let one = cluster.submit(long::delayed(2, tally)).unwrap();
@@ -146,7 +146,7 @@ fn all_are_kept_twice(dev: &Dev, blobs: usize) {
 }
 
 /// Workers keep large results and arrays for later programs, through the loss of a leader and of a worker. A result is computed again if it was cleared, or if all its holders are lost.
-pub(crate) fn long_cached_results_are_served_by_workers() {
+pub(crate) fn large_cached_results_are_served_by_workers() {
     let dev = cluster();
     let directory = tempfile::tempdir().unwrap();
     let tally = directory.path().join("tally");

@@ -49,7 +49,7 @@ pub(crate) fn large_results_are_downloaded_from_workers() {
 }
 
 /// The leader ends while results come.
-pub(crate) fn long_results_survive_leader_loss() {
+pub(crate) fn large_results_survive_leader_loss() {
     let dev = cluster();
     let cluster = connect(&dev);
     let results = Parallel::new().on(&cluster).run_iter((0..16).map(delayed(numbers)));

@@ -226,8 +226,8 @@ fn stopping_an_idle_task_process_fails_no_task() {
 }
 
 #[test]
-fn batch_without_long_results_is_listed_until_it_is_forgotten() {
-    let name = "outcomes::batch_without_long_results_is_listed_until_it_is_forgotten";
+fn batch_without_large_results_is_listed_until_it_is_forgotten() {
+    let name = "outcomes::batch_without_large_results_is_listed_until_it_is_forgotten";
     with_pool(name, async |rig| {
         let executor = rig.executor(1).await;
         rig.load(executor, 1, &calls((0..3).map(delayed(square))));

@@ -3,9 +3,9 @@
 //! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It must produce the same bytes, because others may have read the first ones. The exception is an undelivered large result of a `Parallel`: it has had no reader, so any new outcome replaces the old one.
 //!
 //! ```text
-//! a caller reads it ──────────► make_again ── batch of one task ──► leader
-//! a long result is not there ──► │  ▲                                 │
-//! a task lacks it (`Lost`) ────► │  └──────── remade ◄────────────────┘
+//! a caller reads it ──────────► recompute ─── batch of one task ──► leader
+//! a large result is missing ───► │  ▲                                 │
+//! a task lacks it ─────────────► │  └─── on_rerun_outcome ◄───────────┘
 //! ```
 
 use std::sync::Arc;

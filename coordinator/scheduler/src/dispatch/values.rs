@@ -158,7 +158,7 @@ impl LargeValues {
         self.is_due = true;
     }
 
-    /// Handles a keeper's response.
+    /// Handles a replica's response.
     pub(super) fn on_value_received(
         &mut self,
         worker: WorkerId,

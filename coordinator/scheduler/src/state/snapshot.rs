@@ -8,7 +8,7 @@ use super::State;
 
 const VERSION: u8 = 14;
 
-/// The version without long values. It is written until the log's protocol has them.
+/// The version without large values. It is written until the log's protocol has them.
 const VERSION_WITHOUT_VALUES: u8 = 13;
 /// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the protocol, the
 /// clock and the summaries.

@@ -14,7 +14,7 @@ use super::table::{Changes, Table};
 use super::{Config, evict};
 
 /// Log filters use this name, so it does not follow the path of the module.
-const LOG_TARGET: &str = "allhands_server::cache::long_results";
+const LOG_TARGET: &str = "allhands_server::cache::large_results";
 
 /// Limit on pending bytes, which must all fit into the program's store. If the cache's disk cannot keep up, further results are
 /// not cached.

@@ -17,7 +17,7 @@ const BLOB: BlobId = BlobId([1; 32]);
 const SOURCE: Peer = Peer(1);
 const SECONDARY: Peer = Peer(2);
 
-/// A node that wants a blob of so many chunks, of which it knows a fellow.
+/// A node that wants a blob of so many chunks, of which it knows a secondary source.
 struct Wants(Exchange);
 
 impl Wants {

@@ -2,11 +2,11 @@
 //!
 //! The least loaded worker with room (`fallback`) gets a task unless another worker, the *holder*, has more of its data. In that case the task goes to:
 //!
-//! | the holder | `roomy` is idle | `roomy` is busy |
+//! | the holder | `fallback` is idle | `fallback` is busy |
 //! |---|---|---|
 //! | is idle | the holder | the holder |
 //! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
-//! | finishes later, or at an unknown time | `roomy` | the holder, or waits |
+//! | finishes later, or at an unknown time | `fallback` | the holder, or waits |
 //!
 //! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle worker no longer than the transfer would take. Links are not measured: all are assumed to carry [`TRANSFER_BYTES_PER_S`].
 //!
