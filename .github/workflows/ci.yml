@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/prepare
       - run: .ci/run
 
   nightly:
@@ -31,9 +31,12 @@ jobs:
         with:
           # Releases are built from the history.
           fetch-depth: 0
-      # ansible-core 2.15 supports no later one.
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
-      - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/nightly
+      - uses: ./.github/actions/prepare
+      # 77 means that no step has failed, but that some cannot run here: Kubernetes needs control groups of version 1.
+      - run: |
+          .ci/nightly || code=$?
+          if [ "${code:-0}" = 77 ]; then
+            echo "::warning::Some steps cannot run on this runner. The end of the log names them."
+          else
+            exit "${code:-0}"
+          fi
