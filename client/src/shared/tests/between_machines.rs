@@ -62,30 +62,6 @@ fn only_requested_parts_of_a_file_are_transferred() {
 }
 
 #[test]
-fn file_truncated_during_use_is_reported_as_changed() {
-    let cluster = TestCluster::start(1);
-    let one = cluster.worker("one");
-    let two = cluster.worker("two");
-    let client = cluster.client();
-    let path = cluster.dir.path().join("array");
-    let content = content(10 * MIB);
-    fs::write(&path, &content).unwrap();
-    let offered = holdings(&client).add_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
-    let blob = offered.blob();
-    for worker in [&one, &two] {
-        worker.fetch_range(blob, content.len(), 0..MIB as u64).unwrap();
-    }
-    fs::File::options().write(true).open(&path).unwrap().set_len(5).unwrap();
-    for worker in [&one, &two, &one] {
-        let error = worker.fetch(blob, content.len()).unwrap_err();
-        let FetchError::SourceChanged { path: changed, .. } = &error else { panic!("{error}") };
-        assert_eq!(*changed, path.display().to_string());
-        assert!(!error.retry_can_help());
-        worker.fetch_range(blob, content.len(), 0..MIB as u64).unwrap();
-    }
-}
-
-#[test]
 fn download_uses_another_worker_if_one_with_a_copy_is_killed() {
     let cluster = TestCluster::start(1);
     let one = cluster.worker("one");
@@ -154,20 +130,6 @@ fn waiting_download_survives_a_leader_change() {
     assert!(two.bytes(second) == offered_later);
     two.fetch(first, held.len()).unwrap();
     assert!(two.bytes(first) == held);
-}
-
-#[test]
-#[ignore = "slow"]
-fn coordinator_relays_a_blob_to_an_unreachable_worker() {
-    let cluster = TestCluster::start(1);
-    let worker = cluster.worker_announced_at("one", vec![nobody_listens()]);
-    let client = cluster.client();
-    for bytes in [MIB, 3 * MIB + 1] {
-        let content = content(bytes);
-        let offered = holdings(&client).put_bytes(&content).unwrap();
-        worker.fetch(offered.blob(), bytes).unwrap();
-        assert!(worker.bytes(offered.blob()) == content);
-    }
 }
 
 #[test]

@@ -68,11 +68,6 @@ pub(super) fn content(bytes: usize) -> Vec<u8> {
     content
 }
 
-/// An address that never responds, because whatever listens there does not speak QUIC.
-pub(super) fn nobody_listens() -> SocketAddr {
-    (LOOPBACK, 9).into()
-}
-
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 fn identity(authority: &Authority, role: Role, name: &str) -> Identity {
     let now = SystemTime::now();
@@ -205,21 +200,11 @@ impl TestCluster {
     }
 
     pub(super) fn worker(&self, name: &str) -> TestWorker {
-        self.worker_with(name, Vec::new(), 1 << 30)
+        self.worker_with(name, 1 << 30)
     }
 
-    /// A worker that says that it can be dialled there; nowhere: where it can.
-    pub(super) fn worker_announced_at(&self, name: &str, at: Vec<SocketAddr>) -> TestWorker {
-        self.worker_with(name, at, 1 << 30)
-    }
-
-    /// The same, whose store may take so many bytes.
-    pub(super) fn worker_with(
-        &self,
-        name: &str,
-        at: Vec<SocketAddr>,
-        quota_bytes: u64,
-    ) -> TestWorker {
+    /// A worker whose store may hold `quota_bytes`.
+    pub(super) fn worker_with(&self, name: &str, quota_bytes: u64) -> TestWorker {
         let dir = self.dir.path().join(name);
         for part in ["programs", "blobs", "scratch"] {
             std::fs::create_dir_all(dir.join(part)).unwrap();
@@ -236,7 +221,7 @@ impl TestCluster {
             local::run(async move {
                 let endpoint = Endpoint::bind_bulk(identity.clone(), (LOOPBACK, 0).into()).unwrap();
                 let own = endpoint.local_address().unwrap();
-                let addresses = if at.is_empty() { vec![own] } else { at };
+                let addresses = vec![own];
                 let bulk = TransferConfig {
                     endpoint,
                     addresses,

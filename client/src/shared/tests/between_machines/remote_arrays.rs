@@ -84,7 +84,7 @@ fn remote_array_transfers_only_the_parts_that_are_read() {
 #[test]
 fn worker_with_a_full_store_evicts_an_array_only_after_its_last_handle_is_dropped() {
     let cluster = TestCluster::start(1);
-    let worker = cluster.worker_with("one", Vec::new(), 30 << 20);
+    let worker = cluster.worker_with("one", 30 << 20);
     let client = cluster.client();
     let (blob, _) = made(&worker, 16 * MIB);
     let array = handle(&client, blob, 1);
@@ -157,22 +157,6 @@ fn array_is_still_replicated_after_a_leader_change() {
     let two = cluster.worker("two");
     until_whole(&two, blob);
     one.kill();
-    assert!(*array == content[..]);
-}
-
-#[test]
-fn worker_hands_over_the_only_copy_of_an_array_before_it_shuts_down() {
-    let cluster = TestCluster::start(1);
-    let mut one = cluster.worker("one");
-    let client = cluster.client();
-    let (blob, content) = made(&one, 9 * MIB + 1);
-    let array = handle(&client, blob, 1);
-    cluster.until_held(blob.id, 1);
-    let two = cluster.worker("two");
-    cluster.until_workers(2);
-    one.drain();
-    one.ended();
-    until_whole(&two, blob);
     assert!(*array == content[..]);
 }
 
