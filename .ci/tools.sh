@@ -33,3 +33,18 @@ use_venv() {
     "target/$1/bin/pip" install --quiet --no-compile "${@:2}"
     PATH=$PWD/target/$1/bin:$PATH
 }
+
+# Has tests report their skips to a new file, for `.ci/skips`.
+collect_skips() {
+    mkdir -p target
+    export TEST_SKIPS_FILE=$PWD/target/skips
+    : >"$TEST_SKIPS_FILE"
+}
+
+# Installs the programs that tests start.
+install_test_tools() {
+    from_debian cc gcc libc6-dev
+    from_debian xz xz-utils
+    from_debian ip iproute2
+    from_debian mkfs.ext4 e2fsprogs
+}

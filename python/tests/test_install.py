@@ -59,7 +59,7 @@ def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, 
 
 
 @pytest.mark.remote
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can start tasks as another user")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to start tasks as another user")
 def test_python_next_to_the_worker_binary_is_found_when_tasks_run_as_another_user(
     program, tmp_path
 ):

@@ -55,6 +55,7 @@ async fn waits(begun: &Path, gate: Execution<u64>, n: u64) -> Result<(u32, u64, 
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn thousands_of_async_tasks_wait_without_threads() {
     const TASKS: u64 = 2_000;
     let cluster = one_slot();
@@ -88,6 +89,7 @@ async fn deep(depth: u64) -> Result<(u64, u64), Failure> {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn async_tasks_can_nest_a_thousand_deep_on_one_core() {
     let (depth, most) = one_slot().submit(deep::delayed(1000)).unwrap().ok().unwrap();
     assert_eq!(depth, 1000);
@@ -129,6 +131,7 @@ fn blocking_and_async_tasks_can_call_each_other() {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn nested_async_tasks_work_with_prefer_threads() {
     let parallel = Parallel::new().prefer(Prefer::Threads).n_jobs(4);
     let sums = parallel.try_run((0..400).map(|n| tree::delayed(n % 4))).unwrap();

@@ -35,7 +35,7 @@ pub(crate) fn again(test: &str, role: &str, directory: &Path) -> String {
     let output = Command::new("sh")
         .args(["-c", script])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture"])
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
         .env(ROLE, role)
         .env("TMPDIR", directory)
         .env_remove("ALLHANDS_CLUSTER")

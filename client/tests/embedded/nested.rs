@@ -121,6 +121,7 @@ fn many(calls: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn task_can_submit_a_hundred_thousand_child_tasks() {
     let calls = 100_000;
     let expected: u64 = (0..calls).map(|n| 2 * (square(n) % 3)).sum();

@@ -20,6 +20,7 @@ fn written() -> u64 {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn mapped_file_is_never_copied_and_an_arc_argument_is_written_to_disk_once() {
     if role().is_none() {
         return alone(

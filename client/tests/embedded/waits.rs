@@ -67,6 +67,7 @@ fn calls_many(calls: u64) -> Result<(), Failure> {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn task_can_make_many_calls_while_an_earlier_one_stays_pending() {
     let called = one_slot().submit(calls_many::delayed(1_200)).unwrap();
     called.result_timeout(TIMEOUT).unwrap().unwrap();
@@ -319,6 +320,7 @@ fn wide(width: u64) -> Result<u64, Failure> {
 }
 
 #[allhands::test]
+#[ignore = "slow"]
 fn deeply_and_widely_nested_tasks_complete_on_one_core() {
     let cluster = one_slot();
     assert_eq!(cluster.submit(deep::delayed(1_000)).unwrap().ok().unwrap(), 1_000);

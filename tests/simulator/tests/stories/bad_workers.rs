@@ -77,6 +77,7 @@ fn worker_that_has_recovered_gets_calls_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_bad_workers_and_a_change_of_leader_fail_no_call() {
     for (how, tries) in [(Try::Fails(0), 1), (Try::Fails(300), 1), (Try::Crashes, 0)] {
         for ms in [10, 50, 400, 700, 3_000] {
@@ -88,6 +89,7 @@ fn three_bad_workers_and_a_change_of_leader_fail_no_call() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn retry_waits_for_a_proof_under_a_leader_that_finds_all_workers_idle() {
     for ms in [10, 50, 400] {
         let mut fleet = with_bad(3, Try::Fails(0), retries(1));
@@ -139,6 +141,7 @@ fn bad_inputs_exclude_nobody_and_idle_nobody() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn calls_that_fail_by_chance_exclude_nobody() {
     for percent in [5, 30, 70] {
         let fails = move |index, tries| mixed(u64::from(index) << 8 | tries as u64) < percent;

@@ -79,6 +79,7 @@ fn draining_and_disconnected_workers_get_no_share_of_the_n_jobs_threads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_worker_gets_no_tasks_while_other_workers_use_all_threads_that_n_jobs_allows() {
     let mut leader = Leader::with_workers(2, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));
@@ -94,6 +95,7 @@ fn new_worker_gets_no_tasks_while_other_workers_use_all_threads_that_n_jobs_allo
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_leader_counts_threads_assigned_by_the_previous_leader_toward_n_jobs() {
     let mut leader = Leader::with_workers(3, 2);
     let given = runs(&leader.submit(0, 1_000_000, threaded(4)));

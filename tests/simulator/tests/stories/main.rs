@@ -35,6 +35,7 @@ mod resident;
 mod resources;
 mod rounds;
 mod runs;
+mod seeds;
 mod shares;
 mod speculation;
 mod starts;

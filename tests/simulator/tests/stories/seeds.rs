@@ -1,6 +1,6 @@
 //! A few hundred simulated clusters, in-process; `--bin sim` runs as many as you like.
 
-/// Clusters that the gate simulates, each twice.
+/// Clusters that the slow tier simulates, each twice.
 const SEEDS: u64 = 200;
 
 /// Threads that share them.
