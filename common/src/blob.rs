@@ -1,8 +1,8 @@
 //! Blobs: immutable bytes of any length, named by their hash.
 //!
-//! A blob is a sequence of chunks of 1 MiB. The last may be shorter, and an empty blob has none. Each chunk is hashed
-//! separately, so chunks can be verified, fetched and shared one by one. An array edited in one place shares all other
-//! chunks with its earlier version.
+//! A blob is a sequence of chunks of 1 MiB. The last may be shorter, and an empty blob has none.
+//! Each chunk is hashed separately, so chunks can be verified, fetched and shared one by one. An
+//! array edited in one place shares all other chunks with its earlier version.
 //!
 //! ```text
 //! chunk id = blake3(chunk's bytes)
@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::id::{BlobId, ChunkId};
 
-/// The chunk size. Large enough that an id and a request (about 100 bytes) are negligible, small enough that a
-/// broadcast can be forwarded while it still arrives.
+/// The chunk size. Large enough that an id and a request (about 100 bytes) are negligible, small
+/// enough that a broadcast can be forwarded while it still arrives.
 pub const CHUNK_BYTES: u32 = 1 << 20;
 
 /// The maximum number of chunks of a blob. That is 16 TiB, with a manifest of 512 MiB.
@@ -119,7 +119,8 @@ pub struct FileRef {
 }
 
 impl FileRef {
-    /// A pseudo blob id for the file, for places that accept only blobs. It never equals a real blob's id.
+    /// A pseudo blob id for the file, for places that accept only blobs. It never equals a real
+    /// blob's id.
     pub fn pseudo_blob(&self) -> BlobRef {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 file in place");
         for number in &[self.device, self.inode, self.bytes] {
@@ -169,7 +170,8 @@ impl fmt::Display for Content {
     }
 }
 
-/// A blob's id and length. Replaces an argument or result that is too large to travel with its task.
+/// A blob's id and length. Replaces an argument or result that is too large to travel with its
+/// task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobRef {
     pub id: BlobId,

@@ -1,7 +1,8 @@
-//! The bulk of a message: segments, contexts and chunks. These bytes follow the encoded message, and the codec sees
-//! only their length.
+//! The bulk of a message: segments, contexts and chunks. These bytes follow the encoded message,
+//! and the codec sees only their length.
 //!
-//! A type lists its [`Bulk`] fields by implementing [`HasBulk`]. [`gather`] collects their bytes for the frame in that order, and [`attach`] puts them back on the receiving side.
+//! A type lists its [`Bulk`] fields by implementing [`HasBulk`]. [`gather`] collects their bytes
+//! for the frame in that order, and [`attach`] puts them back on the receiving side.
 
 use alloc::vec::Vec;
 

@@ -1,8 +1,9 @@
 //! Types of the result cache: settings of a batch, requests and statistics.
 //!
-//! All tasks of a batch with [`Caching`] call the same function. Each task has one extra byte string after its
-//! arguments: its [`CacheKey`], or an empty string if it has none. The caller computes the key, because only it knows
-//! the arguments' types. To everybody else the key is 32 opaque bytes.
+//! All tasks of a batch with [`Caching`] call the same function. Each task has one extra byte
+//! string after its arguments: its [`CacheKey`], or an empty string if it has none. The caller
+//! computes the key, because only it knows the arguments' types. To everybody else the key is 32
+//! opaque bytes.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -160,7 +161,8 @@ pub enum CacheResponse {
     Failed { cause: String },
 }
 
-/// The maximum number of functions in one response. At a few hundred bytes each, they fill a fifth of a message.
+/// The maximum number of functions in one response. At a few hundred bytes each, they fill a fifth
+/// of a message.
 pub const FUNCTIONS_SHOWN_MAX: usize = 1000;
 
 /// Metadata of a cached result.

@@ -1,9 +1,9 @@
 //! The one bincode module: every message, log entry and snapshot is encoded here.
 //!
-//! bincode 2.0.1 is unmaintained (RUSTSEC-2025-0141). With its defaults, hostile bytes can abort or spin the decoding
-//! process (measured, see `docs/decisions/`). Four rules prevent that: always set a limit, use no recursive types, use
-//! no zero-sized element types, and refuse trailing bytes. Bulk bytes never pass through the codec: see
-//! [`crate::bulk`].
+//! bincode 2.0.1 is unmaintained (RUSTSEC-2025-0141). With its defaults, hostile bytes can abort or
+//! spin the decoding process (measured, see `docs/decisions/`). Four rules prevent that: always set
+//! a limit, use no recursive types, use no zero-sized element types, and refuse trailing bytes.
+//! Bulk bytes never pass through the codec: see [`crate::bulk`].
 //!
 //! Integers have variable length, because messages consist mostly of small numbers.
 
@@ -14,11 +14,12 @@ use bincode::enc::write::{SizeWriter, Writer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The maximum memory that decoding one value may allocate, as bincode counts it. A frame's head is at most 1 MiB on the wire, and a one-byte varint can grow to eight bytes in memory.
+/// The maximum memory that decoding one value may allocate, as bincode counts it. A frame's head is
+/// at most 1 MiB on the wire, and a one-byte varint can grow to eight bytes in memory.
 pub const DECODE_BYTES_MAX: usize = 16 << 20;
 
-/// The limit for snapshots of the replicated state. They are our own and a digest is checked before decoding, but the
-/// rule to set a limit has no exception.
+/// The limit for snapshots of the replicated state. They are our own and a digest is checked before
+/// decoding, but the rule to set a limit has no exception.
 pub const SNAPSHOT_BYTES_MAX: usize = 4 << 30;
 
 /// A value that cannot be encoded.
@@ -29,7 +30,8 @@ pub struct EncodeError {
     reason: String,
 }
 
-/// Bytes that do not decode. Retrying cannot help: the sender has another version, or the bytes were damaged.
+/// Bytes that do not decode. Retrying cannot help: the sender has another version, or the bytes
+/// were damaged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode {what}: {reason}")]
 pub struct DecodeError {

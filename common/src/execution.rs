@@ -9,7 +9,8 @@ use crate::bulk::Bulk;
 use crate::function::FunctionName;
 use crate::id::{BatchId, TaskId};
 
-/// A reference from one task to another. The outcome of `on` is kept until the referring task has ended.
+/// A reference from one task to another. The outcome of `on` is kept until the referring task has
+/// ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dependency {
     /// The referring task's index in its batch.
@@ -26,8 +27,9 @@ impl Dependency {
 /// The kind of a [`Dependency`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum DependencyKind {
-    /// The task takes the other's value as an argument, and starts once that exists. If there is no value, the task
-    /// does not run and ends as [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
+    /// The task takes the other's value as an argument, and starts once that exists. If there is no
+    /// value, the task does not run and ends as
+    /// [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
     Value,
     /// Like `Value`, but an `Err` returned by the function counts as a value.
     Returned,
@@ -55,15 +57,16 @@ impl DependencyKind {
     }
 }
 
-/// What a task needs to know of its earlier tries. Repeating a call of an earlier try finds the same batch, except as
-/// these fields say.
+/// What a task needs to know of its earlier tries. Repeating a call of an earlier try finds the
+/// same batch, except as these fields say.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlierTries {
     /// The task's index in its batch.
     pub index: u32,
     /// The round of a recurring task. It is 0 in the first round, and differs in each later one.
     pub round: u32,
-    /// Its earlier calls that ended without a value, sorted by id. These are submitted as new batches.
+    /// Its earlier calls that ended without a value, sorted by id. These are submitted as new
+    /// batches.
     pub failed: Vec<BatchId>,
 }
 
@@ -79,44 +82,49 @@ impl Awaited {
     /// An upper bound of its encoded size.
     pub const BYTES: usize = 16 + 5 + 1;
 
-    /// Requests the `number`-th outcome segment of a batch, from 0. A segment has the outcomes of tasks that ended together. A task
-    /// that has called many others as one batch reads their outcomes this way, in order of completion, at one request
-    /// per segment.
+    /// Requests the `number`-th outcome segment of a batch, from 0. A segment has the outcomes of
+    /// tasks that ended together. A task that has called many others as one batch reads their
+    /// outcomes this way, in order of completion, at one request per segment.
     pub const fn segment(batch: BatchId, number: u32) -> Self {
         Self { task: TaskId { batch, index: SEGMENT_IDS_START + number }, follow: false }
     }
 }
 
-/// Task indices are below this value. Indices from here on denote outcome segments ([`Awaited::segment`]).
+/// Task indices are below this value. Indices from here on denote outcome segments
+/// ([`Awaited::segment`]).
 pub const SEGMENT_IDS_START: u32 = 1 << 31;
 
 /// The response to an [`Awaited`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct OutcomeReply {
     pub awaited: Awaited,
-    /// The index in the batch of the first row's task. If the requested segment will never exist, this is beyond all
-    /// tasks, and the row is the error of the tasks without an outcome.
+    /// The index in the batch of the first row's task. If the requested segment will never exist,
+    /// this is beyond all tasks, and the row is the error of the tasks without an outcome.
     pub first: u32,
-    /// One task's outcome, or a whole outcome segment. For an unknown or forgotten task, it holds an error that says so.
+    /// One task's outcome, or a whole outcome segment. For an unknown or forgotten task, it holds
+    /// an error that says so.
     pub outcome: Bulk,
 }
 
-/// A placeholder for an argument's bytes in a segment. The tag says which arguments are placeholders
-/// ([`crate::segment::argument_tag`]).
+/// A placeholder for an argument's bytes in a segment. The tag says which arguments are
+/// placeholders ([`crate::segment::argument_tag`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StandIn {
     /// The argument is in a blob.
     Blob(BlobRef),
-    /// The argument is built from outcomes, which are sent with the task ([`DependencyKind::Value`]).
+    /// The argument is built from outcomes, which are sent with the task
+    /// ([`DependencyKind::Value`]).
     Outcomes(Filling),
 }
 
 /// How an argument is built from outcomes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filling {
-    /// The program's function that builds it. It gets one string per outcome: a codec byte, then the outcome's bytes.
+    /// The program's function that builds it. It gets one string per outcome: a codec byte, then
+    /// the outcome's bytes.
     pub builder: FunctionName,
-    /// Whether the single outcome's bytes can be used as the argument unchanged, if both have the same codec.
+    /// Whether the single outcome's bytes can be used as the argument unchanged, if both have the
+    /// same codec.
     pub is_passthrough: bool,
     /// The tasks, in order. A task that is used several times appears several times.
     pub tasks: Vec<TaskId>,
@@ -129,7 +137,8 @@ pub const TASK_ID_BYTES: usize = 20;
 const BLOB_TAG: u8 = 0;
 /// First byte of a filling.
 const OUTCOMES_TAG: u8 = 1;
-/// The size of an encoded [`Filling`] before its task ids: the tag, the function, and `is_passthrough`.
+/// The size of an encoded [`Filling`] before its task ids: the tag, the function, and
+/// `is_passthrough`.
 const FILLING_HEAD_BYTES: usize = 1 + 2 + 8 + 1;
 
 impl TaskId {

@@ -37,7 +37,8 @@ pub enum Cause {
         signal: Option<i32>,
         /// Its exit code, where no signal ended it.
         exit: Option<i32>,
-        /// The worker's diagnosis, if it has one, then the last lines of the process's standard error.
+        /// The worker's diagnosis, if it has one, then the last lines of the process's standard
+        /// error.
         stderr_tail: String,
         /// How many executors the task has killed.
         deaths: u8,
@@ -64,7 +65,8 @@ pub enum Cause {
     },
     /// Every worker that it was given to was lost.
     Lost { workers: u8 },
-    /// It is not idempotent, it had been started, and its worker was lost: whether it ran is unknown.
+    /// It is not idempotent, it had been started, and its worker was lost: whether it ran is
+    /// unknown.
     Abandoned,
     /// An argument does not decode as the function's parameter.
     BadArgument {

@@ -8,35 +8,37 @@
 //! └──────┴─────────┴───────┴───────────┴───────────┴─────────────┴─────────────┘
 //! ```
 //!
-//! *head* is one message, encoded by the codec; *bulk* is raw bytes (segments, chunks) and never passes
-//! through the codec. The kind names the link and direction; the messages of that direction are a closed enum
-//! inside the head. Lengths are checked against the caps of the kind when the header is decoded, before
-//! anything else is read or allocated.
+//! *head* is one message, encoded by the codec; *bulk* is raw bytes (segments, chunks) and never
+//! passes through the codec. The kind names the link and direction; the messages of that direction
+//! are a closed enum inside the head. Lengths are checked against the caps of the kind when the
+//! header is decoded, before anything else is read or allocated.
 //!
-//! The layout of these 16 bytes never changes, whatever the protocol version: two processes of different
-//! versions can always tell each other so.
+//! The layout of these 16 bytes never changes, whatever the protocol version: two processes of
+//! different versions can always tell each other so.
 //!
 //! # Releases that run together
 //!
-//! Every header names the newest protocol version of its sender. A link uses the lower version of its two sides, and a
-//! side that no longer supports that version refuses. So machines can be upgraded one at a time, if messages are added
-//! like this:
+//! Every header names the newest protocol version of its sender. A link uses the lower version of
+//! its two sides, and a side that no longer supports that version refuses. So machines can be
+//! upgraded one at a time, if messages are added like this:
 //!
-//! 1. Existing types stay as they are, since the codec writes no names of fields or variants. A new message or log
-//!    command is a new variant *at the end* of its enum. A new part of the replicated state goes at the end of the
-//!    state.
-//! 2. The first new message of a release raises [`PROTOCOL_VERSION`] by one. [`OLDEST_VERSION`] stays that of the last release.
-//! 3. The message is sent only over a link whose `version` has reached the new number. The command is proposed, and the
-//!    new state written into snapshots, only once the state's `protocol` has reached it. The leader raises `protocol`
-//!    when all coordinators support the new version.
+//! 1. Existing types stay as they are, since the codec writes no names of fields or variants. A new
+//!    message or log command is a new variant *at the end* of its enum. A new part of the
+//!    replicated state goes at the end of the state.
+//! 2. The first new message of a release raises [`PROTOCOL_VERSION`] by one. [`OLDEST_VERSION`]
+//!    stays that of the last release.
+//! 3. The message is sent only over a link whose `version` has reached the new number. The command
+//!    is proposed, and the new state written into snapshots, only once the state's `protocol` has
+//!    reached it. The leader raises `protocol` when all coordinators support the new version.
 //!
 //! A worker's [measurements](crate::wire::measurement) need no new version, nor do the fields of an
 //! [`InspectResponse`](crate::wire::admin::InspectResponse) and its request: a reader skips those
 //! that it does not know.
 //!
-//! The handshake messages ([`Kind::Hello`] to [`Kind::Refused`]) and the join messages never change, except for new
-//! link purposes. A peer that does not know a purpose closes the connection. If anything else must change,
-//! [`OLDEST_VERSION`] becomes the new number, and clusters have to stop once.
+//! The handshake messages ([`Kind::Hello`] to [`Kind::Refused`]) and the join messages never
+//! change, except for new link purposes. A peer that does not know a purpose closes the connection.
+//! If anything else must change, [`OLDEST_VERSION`] becomes the new number, and clusters have to
+//! stop once.
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -56,7 +58,8 @@ pub const RESIDENT_VERSION: u16 = 18;
 /// The oldest supported protocol: that of the last release.
 pub const OLDEST_VERSION: u16 = 18;
 
-/// The newest protocol that this process speaks. A test can make it claim a later one, which differs only in its number.
+/// The newest protocol that this process speaks. A test can make it claim a later one, which
+/// differs only in its number.
 pub fn newest_version() -> u16 {
     #[cfg(all(debug_assertions, feature = "net"))]
     {
@@ -72,23 +75,26 @@ pub fn newest_version() -> u16 {
 /// Length of the encoded [`Header`].
 pub const HEADER_BYTES: usize = 16;
 
-/// Bulk cap of every working link. A log entry is at most 4 MiB and a chunk 1 MiB: 8 MiB leaves room for a
-/// bundle of both, and bounds what one peer can make us allocate for one frame.
+/// Bulk cap of every working link. A log entry is at most 4 MiB and a chunk 1 MiB: 8 MiB leaves
+/// room for a bundle of both, and bounds what one peer can make us allocate for one frame.
 const BULK_BYTES_MAX: u32 = 8 << 20;
 
-/// Bulk cap of a worker's link. A bundle of ranges or outcomes is cut at 4 MiB. But a single range has up to 4 MiB of
-/// arguments, estimated from the average task size. At each of its ends it may also reach into a 4 MiB segment in which
-/// one task takes nearly all bytes.
+/// Bulk cap of a worker's link. A bundle of ranges or outcomes is cut at 4 MiB. But a single range
+/// has up to 4 MiB of arguments, estimated from the average task size. At each of its ends it may
+/// also reach into a 4 MiB segment in which one task takes nearly all bytes.
 const WORKER_BULK_BYTES_MAX: u32 = 16 << 20;
 
-/// Head cap of every working link: control messages are bundles of ranges and ids, measured in kilobytes.
+/// Head cap of every working link: control messages are bundles of ranges and ids, measured in
+/// kilobytes.
 const HEAD_BYTES_MAX: u32 = 1 << 20;
 
-/// Head cap of a worker's link. A bundle is cut when its head reaches 1 MiB. But the references of a single task, up to
-/// 2 MiB, are never split, and an inventory lists the awaited outcomes of all blocked tasks.
+/// Head cap of a worker's link. A bundle is cut when its head reaches 1 MiB. But the references of
+/// a single task, up to 2 MiB, are never split, and an inventory lists the awaited outcomes of all
+/// blocked tasks.
 const WORKER_HEAD_BYTES_MAX: u32 = 16 << 20;
 
-/// Head cap of a client's link: it names all open batches of a session when it attaches, 21 bytes each.
+/// Head cap of a client's link: it names all open batches of a session when it attaches, 21 bytes
+/// each.
 const CLIENT_HEAD_BYTES_MAX: u32 = 6 << 20;
 
 /// Head cap while the peer's purpose is not yet known.
@@ -263,7 +269,8 @@ impl Header {
         bytes
     }
 
-    /// Reads a header. The version is checked before the kind and the lengths, whose meaning it decides.
+    /// Reads a header. The version is checked before the kind and the lengths, whose meaning it
+    /// decides.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let [m0, m1, m2, m3, v0, v1, k0, k1, h0, h1, h2, h3, b0, b1, b2, b3] = *bytes;
         let magic = [m0, m1, m2, m3];

@@ -1,5 +1,5 @@
-//! Identifiers. Each is a type of its own, so ids cannot be mixed up, and all print alike. One macro defines counted
-//! ids, the other random and hashed ones.
+//! Identifiers. Each is a type of its own, so ids cannot be mixed up, and all print alike. One
+//! macro defines counted ids, the other random and hashed ones.
 
 use core::fmt;
 use core::str::FromStr;
@@ -41,7 +41,8 @@ macro_rules! counted_id {
     };
 }
 
-/// Defines an id that prints as `$digits` hexadecimal digits: random bits, or a prefix of a blake3 hash.
+/// Defines an id that prints as `$digits` hexadecimal digits: random bits, or a prefix of a blake3
+/// hash.
 macro_rules! hex_id {
     ($(#[$meta:meta])* $name:ident($digits:literal), $what:literal) => {
         $(#[$meta])*
@@ -91,7 +92,8 @@ hex_id! {
     SessionId(32), "a session id"
 }
 hex_id! {
-    /// One batch. The submitter chooses the id before sending anything, which makes submitting idempotent.
+    /// One batch. The submitter chooses the id before sending anything, which makes submitting
+    /// idempotent.
     BatchId(32), "a batch id"
 }
 hex_id! {
@@ -145,8 +147,8 @@ counted_id! {
     WorkerId(u64), "a worker id"
 }
 counted_id! {
-    /// One job: a counter in the replicated state, never reused. An absent id is expired if it is below the counter,
-    /// and unknown otherwise.
+    /// One job: a counter in the replicated state, never reused. An absent id is expired if it is
+    /// below the counter, and unknown otherwise.
     JobId(u64), "a job id"
 }
 counted_id! {
@@ -184,8 +186,9 @@ impl BatchId {
         Self::from_hash(hasher.finalize())
     }
 
-    /// The id of the `number`-th identical call that the task `parent` submits. `call` is the hash of functions and
-    /// arguments. A task that runs again and makes the same calls gets the same ids.
+    /// The id of the `number`-th identical call that the task `parent` submits. `call` is the hash
+    /// of functions and arguments. A task that runs again and makes the same calls gets the same
+    /// ids.
     pub fn of_task(parent: TaskId, call: &[u8; 32], number: u32) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 batch of a task");
         hasher.update(&parent.to_bytes());
@@ -225,8 +228,8 @@ impl FromStr for TaskId {
     }
 }
 
-/// One attempt to run a range of tasks. The id contains the term, so no two leaders issue the same one, and a later
-/// attempt always compares greater.
+/// One attempt to run a range of tasks. The id contains the term, so no two leaders issue the same
+/// one, and a later attempt always compares greater.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]

@@ -1,19 +1,22 @@
-//! Limits that several crates must agree on. Each name ends with its unit, and each comment says why that number.
+//! Limits that several crates must agree on. Each name ends with its unit, and each comment says
+//! why that number.
 
 /// Default disk space for cached results, on a coordinator or on a machine with embedded clusters.
 pub const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 
-/// The maximum size of a log entry. One replicates in a few milliseconds, and four in flight fit a control connection's window.
+/// The maximum size of a log entry. One replicates in a few milliseconds, and four in flight fit a
+/// control connection's window.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 /// The maximum number of commands in one entry, which bounds the cost of one apply step.
 pub const ENTRY_COMMANDS_MAX: usize = 4096;
 
-/// The maximum number of entries that wait for their quorum at once: one on the wire, one on each disk, one being built, one spare.
+/// The maximum number of entries that wait for their quorum at once: one on the wire, one on each
+/// disk, one being built, one spare.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 
-/// The size at which a client cuts argument segments. Small enough that a batch's first tasks start while the rest is
-/// being encoded, large enough that the cost per segment (~1 µs) is negligible.
+/// The size at which a client cuts argument segments. Small enough that a batch's first tasks start
+/// while the rest is being encoded, large enough that the cost per segment (~1 µs) is negligible.
 pub const SEGMENT_BYTES_TARGET: usize = 256 << 10;
 
 /// The maximum size of a segment inside a log entry, which leaves room for the entry's commands.
@@ -22,10 +25,12 @@ pub const SEGMENT_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 /// The maximum number of tasks in a segment.
 pub const SEGMENT_TASKS_MAX: u32 = 1 << 20;
 
-/// Segments of at least this size are *large*, and bypass the log over a direct link. For a smaller one, the bytes cost the leader less than the command does, so an extra round trip does not pay.
+/// Segments of at least this size are *large*, and bypass the log over a direct link. For a smaller
+/// one, the bytes cost the leader less than the command does, so an extra round trip does not pay.
 pub const DIRECT_BYTES_MIN: usize = 8 << 10;
 
-/// Only segments of at least this size wait for a direct link to be set up, so a job with a few small results never waits.
+/// Only segments of at least this size wait for a direct link to be set up, so a job with a few
+/// small results never waits.
 pub const LINK_WAIT_BYTES_MIN: usize = 64 << 10;
 
 /// How long a segment waits for a direct link: three round trips between continents.
@@ -40,7 +45,8 @@ pub const DELIVER_BYTES_MAX: usize = 16 << 20;
 /// Outcome bytes of a batch that its client has not read; above it no new range is dispatched.
 pub const UNREAD_BYTES_MAX: u64 = 256 << 20;
 
-/// The size at which a message of several ranges or outcomes between coordinator and worker is cut. A larger item is sent alone.
+/// The size at which a message of several ranges or outcomes between coordinator and worker is cut.
+/// A larger item is sent alone.
 pub const BUNDLE_BYTES_MAX: usize = 4 << 20;
 
 /// How many replies above a session's low-water mark are remembered, to answer repeated requests.
@@ -55,10 +61,13 @@ pub const WORKER_LOST_MS: u64 = 2_000;
 /// The interval between heartbeats.
 pub const HEARTBEAT_MS: u64 = 250;
 
-/// The run time that a range aims at on a small cluster, in milliseconds: enough to amortise its overhead.
+/// The run time that a range aims at on a small cluster, in milliseconds: enough to amortise its
+/// overhead.
 pub const RANGE_MS: u64 = 50;
 
-/// The target run time of a range on a cluster of `slots` slots. It grows so that the leader handles some 400 ranges a second. It is capped at half a second, because a more urgent task may have to wait for the end of a range.
+/// The target run time of a range on a cluster of `slots` slots. It grows so that the leader
+/// handles some 400 ranges a second. It is capped at half a second, because a more urgent task may
+/// have to wait for the end of a range.
 #[must_use]
 pub fn range_ms(slots: u32) -> u64 {
     (u64::from(slots) * 5 / 2).clamp(RANGE_MS, 500)
@@ -73,10 +82,13 @@ pub const EXECUTOR_DEATHS_MAX: u8 = 3;
 /// The length of an executor's stderr tail that is kept for the error of the task that killed it.
 pub const STDERR_TAIL_BYTES_MAX: usize = 4 << 10;
 
-/// The maximum number of blobs that a worker reports: pinned ones first, then the most recently used. Each takes 33 bytes of its registration, which has room for 1 MiB. Other nodes fetch unreported blobs from their origin.
+/// The maximum number of blobs that a worker reports: pinned ones first, then the most recently
+/// used. Each takes 33 bytes of its registration, which has room for 1 MiB. Other nodes fetch
+/// unreported blobs from their origin.
 pub const WORKER_BLOBS_MAX: usize = 8192;
 
-/// The maximum number of blobs in one message that adds, removes, offers or withdraws blobs. They take about 40 KiB.
+/// The maximum number of blobs in one message that adds, removes, offers or withdraws blobs. They
+/// take about 40 KiB.
 pub const BLOB_UPDATES_MAX: usize = 1024;
 
 /// The path of a changed file is truncated to this length.
@@ -85,25 +97,32 @@ pub const CHANGED_PATH_BYTES_MAX: usize = 1024;
 /// The maximum number of blobs that a session may offer at a time. They take 2 MiB at the leader.
 pub const SESSION_OFFERS_MAX: usize = 1 << 16;
 
-/// The maximum number of a blob's holders that are reported to a worker. That is two or three more than it fetches from at once.
+/// The maximum number of a blob's holders that are reported to a worker. That is two or three more
+/// than it fetches from at once.
 pub const HOLDERS_LISTED_MAX: usize = 8;
 
-/// The maximum number of blobs that one worker may request at a time. It requests further ones later.
+/// The maximum number of blobs that one worker may request at a time. It requests further ones
+/// later.
 pub const WORKER_WANTS_MAX: usize = 1024;
 
-/// The maximum number of blobs that one session may request at a time, which is sixteen times the number that it fetches at once.
+/// The maximum number of blobs that one session may request at a time, which is sixteen times the
+/// number that it fetches at once.
 pub const SESSION_WANTS_MAX: usize = 1024;
 
-/// The maximum number of batches that a worker lists in one message, such as its registration. Each takes 16 bytes.
+/// The maximum number of batches that a worker lists in one message, such as its registration. Each
+/// takes 16 bytes.
 pub const WORKER_RESULTS_MAX: usize = 8192;
 
-/// The maximum number of blobs that are pinned on workers for one session's handles. They take about 6 MiB at the leader.
+/// The maximum number of blobs that are pinned on workers for one session's handles. They take
+/// about 6 MiB at the leader.
 pub const SESSION_PINS_MAX: usize = 1 << 16;
 
-/// The maximum number of blobs that are pinned on workers for cached results. Further ones may be evicted by the workers' stores, and are then recomputed.
+/// The maximum number of blobs that are pinned on workers for cached results. Further ones may be
+/// evicted by the workers' stores, and are then recomputed.
 pub const CACHE_PINS_MAX: usize = 1 << 16;
 
-/// The maximum number of blobs that workers keep for one detached job. They are in the log, and take 45 bytes each in every snapshot. Further blobs of its results have a single holder.
+/// The maximum number of blobs that workers keep for one detached job. They are in the log, and
+/// take 45 bytes each in every snapshot. Further blobs of its results have a single holder.
 pub const JOB_BLOBS_MAX: usize = 1 << 16;
 
 /// Default number of copies of a detached job's blobs. It survives the loss of one worker.
@@ -115,29 +134,34 @@ pub const REFUSAL_BYTES_MAX: usize = 1024;
 /// The maximum number of copies of one blob that can be requested.
 pub const REPLICAS_MAX: u8 = 8;
 
-/// How long a worker keeps a blob that an earlier leader told it to keep and the current leader has not confirmed.
-/// Longer than a client may take to reconnect and ask again.
+/// How long a worker keeps a blob that an earlier leader told it to keep and the current leader has
+/// not confirmed. Longer than a client may take to reconnect and ask again.
 pub const PIN_GRACE_MS: u64 = CLIENT_LEASE_MS + 5_000;
 
-/// The limit on the bytes of a batch's large results that its client has not fetched. Above it, no new range is dispatched. These results are in the stores of the workers that computed them.
+/// The limit on the bytes of a batch's large results that its client has not fetched. Above it, no
+/// new range is dispatched. These results are in the stores of the workers that computed them.
 pub const UNFETCHED_BYTES_MAX: u64 = 1 << 30;
 
 /// How long a draining worker waits for other nodes to fetch more of the blobs that only it has.
 pub const DRAIN_TRANSFER_TIMEOUT_MS: u64 = 30_000;
 
-/// How long a worker waits for a holder to appear, if a blob has none. An offer, or a registration with a new leader, takes less than a second to arrive.
+/// How long a worker waits for a holder to appear, if a blob has none. An offer, or a registration
+/// with a new leader, takes less than a second to arrive.
 pub const BLOB_TIMEOUT_MS: u64 = 5_000;
 
-/// The maximum number of references from one segment's tasks to other tasks. Each takes 25 bytes in a log command.
+/// The maximum number of references from one segment's tasks to other tasks. Each takes 25 bytes in
+/// a log command.
 pub const DEPENDENCIES_MAX: usize = 1 << 16;
 
-/// The maximum number of an attached job's batches that a client reads at a time. Each may have [`DELIVER_BYTES_MAX`] in flight.
+/// The maximum number of an attached job's batches that a client reads at a time. Each may have
+/// [`DELIVER_BYTES_MAX`] in flight.
 pub const READ_BATCHES_MAX: usize = 16;
 
 /// The maximum number of outcomes that one client awaits at a time. Each takes 21 bytes.
 pub const AWAITED_MAX: usize = 1 << 16;
 
-/// The maximum number of outcomes that a task lists when it blocks. It is small because each inventory of the worker repeats the list. Further outcomes are requested with `Watch`.
+/// The maximum number of outcomes that a task lists when it blocks. It is small because each
+/// inventory of the worker repeats the list. Further outcomes are requested with `Watch`.
 pub const BLOCKED_ON_MAX: usize = 64;
 
 /// The maximum number of outcomes in one `Watch` message. They take 84 KiB.

@@ -2,23 +2,26 @@
 //!
 //! From the bottom up:
 //!
-//! * [`authority`] makes certificates (`allhands init`), [`identity`] loads one, [`peer`] reads the other
-//!   side's. A certificate carries cluster, role and name.
-//! * [`join`] gets a certificate for a machine that has only a token. [`issuing`] is the intermediate authority with
-//!   which coordinators sign it.
-//! * [`endpoint`] is the UDP port of a process, and [`connection`] one authenticated QUIC connection on it. [`cause`]
-//!   explains in plain words why a connection failed.
+//! * [`authority`] makes certificates (`allhands init`), [`identity`] loads one, [`peer`] reads the
+//!   other side's. A certificate carries cluster, role and name.
+//! * [`join`] gets a certificate for a machine that has only a token. [`issuing`] is the
+//!   intermediate authority with which coordinators sign it.
+//! * [`endpoint`] is the UDP port of a process, and [`connection`] one authenticated QUIC
+//!   connection on it. [`cause`] explains in plain words why a connection failed.
 //! * [`tunnel`] carries an endpoint's datagrams through `ssh`, where UDP is blocked.
-//! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way over a QUIC stream. The embedded
-//!   cluster has a [`channel`] in its place.
-//! * [`handshake`] turns a fresh stream into a link after [`access`] has said that this role may open it.
-//! * [`host_port`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them, [`roster`] tracks which links should exist, and [`log_throttle`] rate-limits warnings about missing ones.
+//! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way over a QUIC
+//!   stream. The embedded cluster has a [`channel`] in its place.
+//! * [`handshake`] turns a fresh stream into a link after [`access`] has said that this role may
+//!   open it.
+//! * [`host_port`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them,
+//!   [`roster`] tracks which links should exist, and [`log_throttle`] rate-limits warnings about
+//!   missing ones.
 //! * [`random`] reads the system's random bytes, and [`local`] runs a single-threaded runtime.
 //!
 //! **There is no insecure mode.** An [`endpoint::Endpoint`] cannot be made without an
-//! [`identity::Identity`], so a process without certificates has no address on any network, not even on
-//! loopback. The embedded cluster needs none: its messages stay inside the process. A cluster for development
-//! uses generated certificates.
+//! [`identity::Identity`], so a process without certificates has no address on any network, not
+//! even on loopback. The embedded cluster needs none: its messages stay inside the process. A
+//! cluster for development uses generated certificates.
 //!
 //! Nothing here survives a crash except the files of [`authority`] and [`identity`].
 

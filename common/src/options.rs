@@ -1,6 +1,8 @@
-//! The options of a batch beyond its [`Policy`](crate::policy::Policy), whose released layout cannot grow.
+//! The options of a batch beyond its [`Policy`](crate::policy::Policy), whose released layout
+//! cannot grow.
 //!
-//! Everybody reads and writes the fields of [`BatchOptions`]. Only [`variables`] knows how they are encoded.
+//! Everybody reads and writes the fields of [`BatchOptions`]. Only [`variables`] knows how they are
+//! encoded.
 
 pub mod environment;
 pub mod variables;
@@ -13,16 +15,18 @@ use crate::blob::BlobRef;
 use crate::limit::{PIECES_MAX, WIDE_PIECES_MAX};
 use variables::Variables;
 
-/// What a batch asks of the leader, of workers and of executors. A new option is a field here, with its name, its
-/// text and its size in [`variables`].
+/// What a batch asks of the leader, of workers and of executors. A new option is a field here, with
+/// its name, its text and its size in [`variables`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Variables", into = "Variables")]
 pub struct BatchOptions {
     /// Extra environment variables of its executors. The leader reads none of them.
     pub env: Variables,
-    /// How the batch's executors are isolated. With `None`, they serve any job of the program, and run other tasks while one waits.
+    /// How the batch's executors are isolated. With `None`, they serve any job of the program, and
+    /// run other tasks while one waits.
     pub isolation: Option<Isolation>,
-    /// Calls of one job with the same number go to the same worker, where they find the state that earlier ones have left.
+    /// Calls of one job with the same number go to the same worker, where they find the state that
+    /// earlier ones have left.
     pub affinity: Option<u64>,
     /// See [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
     pub cache_step: Option<CacheStep>,
@@ -31,18 +35,21 @@ pub struct BatchOptions {
     pub trees: Trees,
     /// Whether a task that takes far longer than its peers starts again on an idle worker.
     pub speculates: bool,
-    /// The files and directories that come back from its tasks: a list of absolute paths, in hexadecimal.
+    /// The files and directories that come back from its tasks: a list of absolute paths, in
+    /// hexadecimal.
     pub outputs: Option<String>,
 }
 
 impl BatchOptions {
-    /// These options without those that are only for the leader. The calls of tasks inherit the rest.
+    /// These options without those that are only for the leader. The calls of tasks inherit the
+    /// rest.
     #[must_use]
     pub fn for_executors(&self) -> Self {
         Self { cache_step: None, speculates: false, ..self.clone() }
     }
 
-    /// The maximum number of task ranges that an executor with this many threads holds. Calls that arrive one by one are a range each, and may all have to run at once.
+    /// The maximum number of task ranges that an executor with this many threads holds. Calls that
+    /// arrive one by one are a range each, and may all have to run at once.
     pub const fn pieces_max(&self, threads: u32) -> usize {
         let is_wide = self.has_many_threads && threads as usize > PIECES_MAX;
         if is_wide { WIDE_PIECES_MAX } else { PIECES_MAX }
@@ -63,13 +70,15 @@ pub struct Trees {
 /// How a worker finds a tree.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tree {
-    /// The tree's id, and fingerprints by which a worker checks whether it sees the same files. `None` if the batch has no such tree.
+    /// The tree's id, and fingerprints by which a worker checks whether it sees the same files.
+    /// `None` if the batch has no such tree.
     pub stamp: Option<String>,
     /// The blob with the tree's listing, for a job that runs on without its program.
     pub listing: Option<BlobRef>,
 }
 
-/// Which tasks may share an executor process. This matters because an interpreter's globals belong to the whole process.
+/// Which tasks may share an executor process. This matters because an interpreter's globals belong
+/// to the whole process.
 ///
 /// An isolated executor ends with its job, and its temporary files outlive it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,12 +91,14 @@ pub enum Isolation {
 
 /// A step of a cached call that its caller computes. Each step is a task with the call's key.
 ///
-/// The task returns its first argument, which is encoded as its result. So the leader can end it without a worker.
+/// The task returns its first argument, which is encoded as its result. So the leader can end it
+/// without a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheStep {
     /// Ends with the cached result, if there is one.
     Find,
-    /// Like `Find`, but waits while another caller has reserved the key. After a miss the key is reserved for this caller.
+    /// Like `Find`, but waits while another caller has reserved the key. After a miss the key is
+    /// reserved for this caller.
     Reserve,
     /// Ends the reservation without a result.
     Release,

@@ -1,5 +1,5 @@
-//! The files that a task has written into the program's *outputs*. They are a part of its outcome, so they come only from the
-//! attempt that counts, and are cached and kept with its value.
+//! The files that a task has written into the program's *outputs*. They are a part of its outcome,
+//! so they come only from the attempt that counts, and are cached and kept with its value.
 //!
 //! ```text
 //! after the names   0 | archive,  or  1 | the reference of a blob with the archive

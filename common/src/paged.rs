@@ -1,7 +1,7 @@
 //! A map from counted ids to small values, for ids that come in order and mostly go in order.
 //!
-//! A B-tree that only grows at its end is half empty, and stores a key for each entry. Here sixteen consecutive ids
-//! share one key and one allocation.
+//! A B-tree that only grows at its end is half empty, and stores a key for each entry. Here sixteen
+//! consecutive ids share one key and one allocation.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

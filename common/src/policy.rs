@@ -21,11 +21,12 @@ pub struct Policy {
     pub retries: u32,
     /// The delay before a retry.
     pub backoff: Backoff,
-    /// The program's function that decides whether an `Err` or a panic is retried. Without one, all are.
+    /// The program's function that decides whether an `Err` or a panic is retried. Without one, all
+    /// are.
     pub retry_when: Option<FunctionName>,
-    /// Makes the task recurring: the program's function that turns a result into the final one, or says that there is
-    /// none yet. In that case the task runs another *round* after its delay, without limit. Rounds do not count as
-    /// retries.
+    /// Makes the task recurring: the program's function that turns a result into the final one, or
+    /// says that there is none yet. In that case the task runs another *round* after its delay,
+    /// without limit. Rounds do not count as retries.
     pub recurs: Option<FunctionName>,
     /// A label for display, and for cancelling tasks together. At most [`GROUP_BYTES_MAX`].
     pub group: Option<String>,
@@ -39,8 +40,8 @@ pub struct Policy {
     pub delay_ms: Option<u64>,
     /// How long a task may run, from its start on the executor.
     pub timeout_ms: Option<u64>,
-    /// How long a task may wait for a slot. Counts from when it is ready: it is submitted, its delay is over, and its
-    /// dependencies have ended.
+    /// How long a task may wait for a slot. Counts from when it is ready: it is submitted, its
+    /// delay is over, and its dependencies have ended.
     pub queue_timeout_ms: Option<u64>,
     /// How long the whole batch may take, from its opening.
     pub deadline_ms: Option<u64>,
@@ -54,7 +55,8 @@ pub struct Policy {
     pub idempotent: bool,
     /// Whether the tasks run in processes or in threads.
     pub prefer: Prefer,
-    /// The limit on tasks that run at once. -1 means all slots of the cluster, -2 all but one, and so on, but at least one.
+    /// The limit on tasks that run at once. -1 means all slots of the cluster, -2 all but one, and
+    /// so on, but at least one.
     pub n_jobs: i32,
     /// A fixed number of tasks per range; `None` adapts it.
     pub batch_size: Option<u32>,
@@ -104,12 +106,15 @@ impl Policy {
         self.delay_ms.unwrap_or(ROUND_WAIT_MS)
     }
 
-    /// Whether segments may travel over direct links, in a batch whose outcomes the cluster does not keep. The cache must read the segments, and a task that must not run twice should depend on as few links as possible.
+    /// Whether segments may travel over direct links, in a batch whose outcomes the cluster does
+    /// not keep. The cache must read the segments, and a task that must not run twice should depend
+    /// on as few links as possible.
     pub const fn may_bypass_log(&self) -> bool {
         self.idempotent && self.caching.is_none()
     }
 
-    /// Whether only a cluster can enforce this policy. A caller's own thread cannot be stopped, holds no resources, and has no cache.
+    /// Whether only a cluster can enforce this policy. A caller's own thread cannot be stopped,
+    /// holds no resources, and has no cache.
     pub fn needs_cluster(&self) -> bool {
         self.timeout_ms.or(self.deadline_ms).or(self.task_deadline_ms).is_some()
             || self.caching.is_some()
@@ -170,8 +175,8 @@ impl Backoff {
         self.first_ms.saturating_mul(1 << doublings).min(self.max_ms)
     }
 
-    /// Like [`Self::after`], with a jitter of up to a quarter that depends on the task. Tasks that failed together are
-    /// then not retried together.
+    /// Like [`Self::after`], with a jitter of up to a quarter that depends on the task. Tasks that
+    /// failed together are then not retried together.
     pub fn spread(self, failures: u32, task: TaskId) -> u64 {
         let wait = self.after(failures);
         // Mix in the batch id: each call made by a task is a batch of its own.
@@ -195,7 +200,8 @@ pub struct BatchSpec {
 }
 
 impl BatchSpec {
-    /// Gives each task a process to itself if the batch has outputs. Otherwise nobody could tell which task has written a file.
+    /// Gives each task a process to itself if the batch has outputs. Otherwise nobody could tell
+    /// which task has written a file.
     pub const fn isolate_outputs(&mut self) {
         if self.options.outputs.is_some() {
             self.options.isolation = Some(Isolation::Task);
@@ -209,7 +215,8 @@ impl BatchSpec {
         self.policy.caching.as_ref().and(self.options.cache_step)
     }
 
-    /// The function's label, or the call's name if the batch has several functions. Truncated for display.
+    /// The function's label, or the call's name if the batch has several functions. Truncated for
+    /// display.
     pub fn label(&self) -> &str {
         let label = match self.functions.as_slice() {
             [only] => &only.label,

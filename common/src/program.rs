@@ -21,12 +21,13 @@ pub struct Program {
 /// The unit in which a program is transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Piece {
-    /// The encoded [`Manifest`](crate::blob::Manifest). Sent first, so that the receiver can skip chunks that it has.
+    /// The encoded [`Manifest`](crate::blob::Manifest). Sent first, so that the receiver can skip
+    /// chunks that it has.
     Manifest,
     /// One chunk.
     Chunk(u32),
-    /// One chunk, compressed: as its difference from the earlier build `base`, if there is one. Only asked of a client that
-    /// [compresses](crate::wire::client::FromClient::OfferCompression).
+    /// One chunk, compressed: as its difference from the earlier build `base`, if there is one.
+    /// Only asked of a client that [compresses](crate::wire::client::FromClient::OfferCompression).
     Compressed { chunk: u32, base: Option<ProgramId> },
 }
 
@@ -38,12 +39,14 @@ pub struct Platform {
     /// Operating system, as `std::env::consts::OS` names it.
     pub os: String,
     /// The newest glibc version that the program asks for, or that the worker has: (major, minor).
-    /// `None` for a program that asks for none (static, musl), or a worker without glibc. See also [`Self::PORTABLE`].
+    /// `None` for a program that asks for none (static, musl), or a worker without glibc. See also
+    /// [`Self::PORTABLE`].
     pub glibc: Option<(u16, u16)>,
 }
 
 impl Platform {
-    /// The `glibc` value that marks a script which runs on any processor. Releases before 0.1.2 read it as a requirement that every glibc meets, and still check `arch`.
+    /// The `glibc` value that marks a script which runs on any processor. Releases before 0.1.2
+    /// read it as a requirement that every glibc meets, and still check `arch`.
     pub const PORTABLE: Option<(u16, u16)> = Some((0, 0));
 
     /// Whether a program built for `self` suits this processor.

@@ -1,6 +1,9 @@
-//! *Resident* values: large results of executions (from 8 KiB on) that stay in the memory of two workers, their *replicas*.
+//! *Resident* values: large results of executions (from 8 KiB on) that stay in the memory of two
+//! workers, their *replicas*.
 //!
-//! The outcome in the log has the tag [`RESIDENT`], and says where the value is. Readers [fetch] it from a replica. The worker that has computed it reports the outcome only after another has a copy, so the loss of one worker loses no committed value.
+//! The outcome in the log has the tag [`RESIDENT`], and says where the value is. Readers [fetch] it
+//! from a replica. The worker that has computed it reports the outcome only after another has a
+//! copy, so the loss of one worker loses no committed value.
 
 pub mod fetch;
 
@@ -16,7 +19,8 @@ use crate::failure::{Cause, Failed};
 use crate::id::{AttemptId, BootId, TaskId, WorkerId};
 use crate::segment::{ARITY_MAX, DONE, ERROR, RESIDENT, Segment, SegmentBuilder};
 
-/// Identifies a value. It includes the attempt, because another attempt of the same task may have produced other bytes.
+/// Identifies a value. It includes the attempt, because another attempt of the same task may have
+/// produced other bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ValueId {
     pub task: TaskId,
@@ -72,7 +76,8 @@ impl Resident {
     }
 }
 
-/// Copies `outcomes`, with each resident value in place of its reference. One that `find` lacks becomes an error.
+/// Copies `outcomes`, with each resident value in place of its reference. One that `find` lacks
+/// becomes an error.
 pub fn inline_values(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>) -> Bytes {
     rewrite(outcomes, |_, tag, string| {
         let resident = Resident::from_outcome(tag, string)?;
@@ -88,7 +93,8 @@ fn failure(lost: &Resident) -> Bytes {
     string.into()
 }
 
-/// Copies `outcomes`, with the tag and the string that `replace(row, tag, string)` returns for a row. Damaged ones stay as they are.
+/// Copies `outcomes`, with the tag and the string that `replace(row, tag, string)` returns for a
+/// row. Damaged ones stay as they are.
 pub fn rewrite(
     outcomes: &Bytes,
     replace: impl Fn(u32, u16, &[u8]) -> Option<(u16, Bytes)>,

@@ -6,8 +6,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Amounts by name, for a task (what it needs) or a worker (what it has). `cpus` are slots; the rest
-/// are counts of whatever the operator names ("gpu", "licence").
+/// Amounts by name, for a task (what it needs) or a worker (what it has). `cpus` are slots; the
+/// rest are counts of whatever the operator names ("gpu", "licence").
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Resources {
     /// Number of slots.

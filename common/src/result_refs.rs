@@ -1,7 +1,9 @@
-//! The list of arrays that a task's result has handles on. It travels beside the result, so that nodes on the way can
-//! keep those arrays without decoding the result.
+//! The list of arrays that a task's result has handles on. It travels beside the result, so that
+//! nodes on the way can keep those arrays without decoding the result.
 //!
-//! An outcome that has handles carries the encoded [`ResultRefs`] as its second string. So does an outcome that is too large to travel and stays on its worker, and one with [outputs](crate::outputs), which follow the references in that string.
+//! An outcome that has handles carries the encoded [`ResultRefs`] as its second string. So does an
+//! outcome that is too large to travel and stays on its worker, and one with
+//! [outputs](crate::outputs), which follow the references in that string.
 
 use alloc::vec::Vec;
 
@@ -12,14 +14,15 @@ use crate::codec::{self, DecodeError};
 use crate::id::WorkerId;
 use crate::segment::{DONE, STORED};
 
-/// The maximum number of handles in one result. They take about 700 KiB, which fit a log entry beside a result of 1 MiB.
+/// The maximum number of handles in one result. They take about 700 KiB, which fit a log entry
+/// beside a result of 1 MiB.
 pub const RESULT_REFS_MAX: usize = 1 << 14;
 
 /// The arrays that one result refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResultRefs {
-    /// The worker that ran the task and holds the blobs that it made. `None` for a cached result, whose blobs may be
-    /// anywhere.
+    /// The worker that ran the task and holds the blobs that it made. `None` for a cached result,
+    /// whose blobs may be anywhere.
     pub worker: Option<WorkerId>,
     /// Each distinct blob or file, and whether the task's worker has stored it as a result.
     pub contents: Vec<(Content, bool)>,
@@ -45,8 +48,9 @@ impl ResultRefs {
     }
 }
 
-/// The blobs that an outcome depends on: those that it has handles on, and its own if it is stored. Returns `None` for
-/// an outcome without a value, and for one that refers to a file used in place and so cannot outlive its program.
+/// The blobs that an outcome depends on: those that it has handles on, and its own if it is stored.
+/// Returns `None` for an outcome without a value, and for one that refers to a file used in place
+/// and so cannot outlive its program.
 pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     let (value, refs) = match (tag, strings) {
         (DONE, [_]) => return Some(Vec::new()),
@@ -67,8 +71,8 @@ pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     Some(blobs)
 }
 
-/// Everything that an outcome refers to, with or without a value, and its own blob if it is stored. Damaged parts are
-/// skipped.
+/// Everything that an outcome refers to, with or without a value, and its own blob if it is stored.
+/// Damaged parts are skipped.
 pub fn contents_of(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
     let [value, refs] = strings else { return Vec::new() };
     let large = if tag == STORED { BlobRef::from_bytes(value) } else { None };

@@ -1,10 +1,11 @@
 //! Columnar segments: the bytes of a task range, arguments or outcomes.
 //!
-//! A segment is a sequence of *runs*. All tasks of a run have the same tag (the function, or how the task ended) and
-//! the same number of byte strings (one per argument, or the value). If the strings have the same lengths in all tasks
-//! of a run, the lengths are stored once. Otherwise a column stores each string's end in four bytes. So a million
-//! `fn(u64) -> u64` calls cost eight bytes each, plus a header. If all tasks of a run have identical strings (such as
-//! the error of a million tasks that waited too long), the strings are stored once.
+//! A segment is a sequence of *runs*. All tasks of a run have the same tag (the function, or how
+//! the task ended) and the same number of byte strings (one per argument, or the value). If the
+//! strings have the same lengths in all tasks of a run, the lengths are stored once. Otherwise a
+//! column stores each string's end in four bytes. So a million `fn(u64) -> u64` calls cost eight
+//! bytes each, plus a header. If all tasks of a run have identical strings (such as the error of a
+//! million tasks that waited too long), the strings are stored once.
 //!
 //! ```text
 //! segment   version u8 = 1 | codec u8 | zero u16 | tasks u32 | runs u32 | run...
@@ -12,7 +13,8 @@
 //!           layout = 0: tasks x arity x u32 ends;  layout = 1, 2: arity x u32 lengths
 //!           payload: the strings, task by task;  layout = 2: those of one task, which are all tasks'
 //! ```
-//! Integers are little-endian. The codec byte says how user values in the strings are encoded. The cluster reads it only to recognise a [stub].
+//! Integers are little-endian. The codec byte says how user values in the strings are encoded. The
+//! cluster reads it only to recognise a [stub].
 
 pub mod stub;
 mod tag;
@@ -164,7 +166,8 @@ impl SegmentBuilder {
         bytes.into()
     }
 
-    /// Builds a segment of `tasks` tasks with identical strings, which are stored once. At most [`ARITY_MAX`] strings.
+    /// Builds a segment of `tasks` tasks with identical strings, which are stored once. At most
+    /// [`ARITY_MAX`] strings.
     pub fn repeated(codec: u8, tag: u16, strings: &[&[u8]], tasks: u32) -> Bytes {
         debug_assert!(strings.len() <= ARITY_MAX);
         let payload: usize = strings.iter().map(|string| string.len()).sum();
@@ -211,7 +214,8 @@ impl SegmentBuilder {
             run.lengths = Some(*lengths);
             return;
         }
-        // Compare one by one: there are usually only one or two, and comparing the arrays costs a function call.
+        // Compare one by one: there are usually only one or two, and comparing the arrays costs a
+        // function call.
         let mut shared = run.lengths.iter().flatten().zip(lengths).take(arity);
         if run.lengths.is_some() && shared.all(|(shared, length)| shared == length) {
             return;
@@ -278,7 +282,8 @@ fn write_run_header(
     out.extend_from_slice(&saturating_u32(payload).to_le_bytes());
 }
 
-/// A parsed segment. Parsing is linear in runs, not in tasks. A string's bounds are checked when it is read.
+/// A parsed segment. Parsing is linear in runs, not in tasks. A string's bounds are checked when it
+/// is read.
 #[derive(Debug, Clone)]
 pub struct Segment {
     bytes: Bytes,
@@ -390,8 +395,8 @@ impl Segment {
         self.runs.iter().map(|run| (run.tag, run.tasks))
     }
 
-    /// Writes the strings of task `index` to `strings`, as many as fit, and returns the task's tag and number of
-    /// strings. Returns `None` if there is no such task or its column is corrupt.
+    /// Writes the strings of task `index` to `strings`, as many as fit, and returns the task's tag
+    /// and number of strings. Returns `None` if there is no such task or its column is corrupt.
     #[inline]
     pub fn row<'a>(&'a self, index: u32, strings: &mut [&'a [u8]]) -> Option<(u16, usize)> {
         let at = match self.runs.as_slice() {
@@ -430,7 +435,8 @@ impl Segment {
         }
     }
 
-    /// The tasks of an outcome segment that have [`ResultRefs`](crate::names::ResultRefs) as a second string.
+    /// The tasks of an outcome segment that have [`ResultRefs`](crate::names::ResultRefs) as a
+    /// second string.
     pub fn ranges_with_names(&self) -> impl Iterator<Item = TaskRange> + '_ {
         self.runs.iter().filter(|run| run.arity == 2).map(|run| run.tasks)
     }
@@ -444,8 +450,9 @@ impl Segment {
         }
     }
 
-    /// The third string of an outcome: the call in the first line, then the error that the function returned, or
-    /// the stack of a task that has timed out. An outcome has one if it has no value, and other tasks may depend on it or the history records it.
+    /// The third string of an outcome: the call in the first line, then the error that the function
+    /// returned, or the stack of a task that has timed out. An outcome has one if it has no value,
+    /// and other tasks may depend on it or the history records it.
     pub fn description(&self, index: u32) -> Option<&str> {
         let mut strings = [&[][..]; 3];
         match self.row(index, &mut strings)? {
@@ -454,8 +461,8 @@ impl Segment {
         }
     }
 
-    /// Builds a segment of the tasks in `range`, counted from this segment's first. Copies their headers and strings,
-    /// unless the range is the whole segment.
+    /// Builds a segment of the tasks in `range`, counted from this segment's first. Copies their
+    /// headers and strings, unless the range is the whole segment.
     ///
     /// # Errors
     /// When the range is not within the segment, or a column is corrupt.
@@ -481,7 +488,8 @@ impl Segment {
         Ok(out.into())
     }
 
-    /// Concatenates the rows of several segments. Returns `None` if their codecs differ, or if one is corrupt or a stub. Stubs cannot be merged because only their first row is read.
+    /// Concatenates the rows of several segments. Returns `None` if their codecs differ, or if one
+    /// is corrupt or a stub. Stubs cannot be merged because only their first row is read.
     pub fn concat<'a>(segments: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
         let mut builder = None;
         for bytes in segments {

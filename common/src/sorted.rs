@@ -1,8 +1,13 @@
 //! A sorted map and set that are quick to compile.
 //!
-//! The standard B-tree takes half a second to compile for each pair of key and value types, and the state machines use over a hundred pairs. These types have the same behaviour and order, with a quarter of the code. The entries are in a list of sorted chunks. A lookup is two binary searches. An update moves entries within one chunk, and only rarely changes the list.
+//! The standard B-tree takes half a second to compile for each pair of key and value types, and the
+//! state machines use over a hundred pairs. These types have the same behaviour and order, with a
+//! quarter of the code. The entries are in a list of sorted chunks. A lookup is two binary
+//! searches. An update moves entries within one chunk, and only rarely changes the list.
 //!
-//! A B-tree is a fifth faster up to a thousand entries, and two to three times as fast at a million. So B-trees are still used for maps with an entry per range or per task, and for the public maps of the replicated state.
+//! A B-tree is a fifth faster up to a thousand entries, and two to three times as fast at a
+//! million. So B-trees are still used for maps with an entry per range or per task, and for the
+//! public maps of the replicated state.
 
 mod set;
 #[cfg(test)]
@@ -83,7 +88,8 @@ impl<K, V> SortedMap<K, V> {
         self.chunks.dedup_by(|next, chunk| merge(chunk, next, entries_max));
     }
 
-    /// The chunk size grows with the number of chunks, so that shifting the list of chunks stays as cheap as shifting the entries of one.
+    /// The chunk size grows with the number of chunks, so that shifting the list of chunks stays as
+    /// cheap as shifting the entries of one.
     fn chunk_entries_max(&self) -> usize {
         let by_size = CHUNK_BYTES_MAX / size_of::<(K, V)>().max(1);
         by_size.max(CHUNK_ENTRIES_MIN).max(self.chunks.len() / 256)
@@ -130,7 +136,8 @@ impl<K, V> SortedMap<K, V> {
     }
 }
 
-/// Moves the entries of `next` to `chunk` if one is empty or both are sparse. Returns whether it did.
+/// Moves the entries of `next` to `chunk` if one is empty or both are sparse. Returns whether it
+/// did.
 fn merge<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, entries_max: usize) -> bool {
     let merges = chunk.is_empty() || next.is_empty() || chunk.len() + next.len() <= entries_max / 2;
     if merges {

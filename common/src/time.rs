@@ -32,7 +32,8 @@ impl Sub for Instant {
     }
 }
 
-/// Cluster time in milliseconds. The leader stamps it on each log entry from its monotonic clock. It never goes backwards, and may run slower than real time but never faster.
+/// Cluster time in milliseconds. The leader stamps it on each log entry from its monotonic clock.
+/// It never goes backwards, and may run slower than real time but never faster.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]

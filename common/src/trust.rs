@@ -1,7 +1,7 @@
 //! Admission to a running cluster: join tokens, the identities issued for them, and revoked names.
 //!
-//! Times here are wall-clock times, as in certificates. A token for one hour must not last a week because the cluster
-//! was switched off.
+//! Times here are wall-clock times, as in certificates. A token for one hour must not last a week
+//! because the cluster was switched off.
 
 use alloc::string::String;
 use core::fmt;
@@ -23,8 +23,8 @@ pub const REVOKED_MAX: usize = 1 << 14;
 /// Most identities in one answer to an operator: half a message.
 pub const IDENTITIES_SHOWN_MAX: usize = 4096;
 
-/// The roles that can join with a token. Operators and coordinators control the cluster, so their identities come only
-/// from `allhands init`.
+/// The roles that can join with a token. Operators and coordinators control the cluster, so their
+/// identities come only from `allhands init`.
 pub const JOINABLE_ROLES: [Role; 2] = [Role::Worker, Role::Client];
 
 /// Serial number of a certificate, unique within a cluster.
@@ -128,7 +128,8 @@ pub enum TrustError {
     Full { count: u32, what: String },
 }
 
-/// Longest name: it becomes a directory and part of a URI; 63 bytes is what a host name's label may have.
+/// Longest name: it becomes a directory and part of a URI; 63 bytes is what a host name's label may
+/// have.
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Whether `name` is a valid name for an identity.

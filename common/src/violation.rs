@@ -1,4 +1,5 @@
-//! The error of the state machines' invariant checks, which tests and the simulator run after each step.
+//! The error of the state machines' invariant checks, which tests and the simulator run after each
+//! step.
 
 use alloc::string::String;
 

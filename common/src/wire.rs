@@ -1,5 +1,6 @@
-//! The protocol's messages: one enum for each direction of each link. A handshake (`net::handshake`) opens a link.
-//! After it, only the link's two enums travel on it, so a peer's certificate decides which messages the peer can send.
+//! The protocol's messages: one enum for each direction of each link. A handshake
+//! (`net::handshake`) opens a link. After it, only the link's two enums travel on it, so a peer's
+//! certificate decides which messages the peer can send.
 //!
 //! Variants and fields are only appended, never edited: their order is the encoding.
 

@@ -4,7 +4,8 @@
 //! * [`cache`]: an executor's cache of mappings. [`task`]: the arrays that the running task uses.
 //! * [`blob_socket`]: an executor's requests to its worker.
 //! * [`transport`]: the traits through which arrays use the session to move between machines.
-//! * [`handles`]: records the handles in a call's arguments, so that the call keeps their arrays alive.
+//! * [`handles`]: records the handles in a call's arguments, so that the call keeps their arrays
+//!   alive.
 
 pub mod blob_socket;
 pub mod cache;

@@ -1,5 +1,6 @@
-//! The interface that takes all calls: those of `Parallel` and of `submit`, in Rust and in Python. In a program the caller is
-//! the session, in a task it is the worker. Calls work the same in both places, and consist of bytes only.
+//! The interface that takes all calls: those of `Parallel` and of `submit`, in Rust and in Python.
+//! In a program the caller is the session, in a task it is the worker. Calls work the same in both
+//! places, and consist of bytes only.
 //!
 //! | to | many calls, each outcome read once | one call, whose outcome can be passed on |
 //! |---|---|---|
@@ -27,7 +28,8 @@ pub trait Caller: OutcomeSource {
     /// Opens a run of calls whose outcomes arrive in `inbox`.
     fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier>;
 
-    /// Takes a single call. `spec` is called if a batch must be opened. Blocks while too many calls are under way.
+    /// Takes a single call. `spec` is called if a batch must be opened. Blocks while too many calls
+    /// are under way.
     ///
     /// # Errors
     /// The session has ended, or the task cannot make calls.

@@ -10,8 +10,8 @@ thread_local! {
     static CONTEXT: RefCell<Option<(Bytes, BatchId)>> = const { RefCell::new(None) };
 }
 
-/// Calls `read` with the encoded context and the id of the running task's batch. The id can key a cache of decoded contexts.
-/// Returns `None` if no task runs on this thread.
+/// Calls `read` with the encoded context and the id of the running task's batch. The id can key a
+/// cache of decoded contexts. Returns `None` if no task runs on this thread.
 pub fn with_context<T>(read: impl FnOnce(&Bytes, BatchId) -> T) -> Option<T> {
     let (bytes, batch) = CONTEXT.with_borrow(Clone::clone)?;
     Some(read(&bytes, batch))

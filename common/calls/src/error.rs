@@ -1,6 +1,7 @@
 //! Errors between a program and its cluster, as users read them.
 //!
-//! Each message names the thing, the cause and the remedy. `retry_can_help` says whether a retry might succeed.
+//! Each message names the thing, the cause and the remedy. `retry_can_help` says whether a retry
+//! might succeed.
 
 mod message;
 
@@ -48,7 +49,8 @@ pub enum Kind {
     Embedded { cause: String },
     /// The embedded cluster has ended unexpectedly.
     EmbeddedEnded { cause: String },
-    /// A thread, a socket or the executable of this process is unavailable. `what` is the action that failed.
+    /// A thread, a socket or the executable of this process is unavailable. `what` is the action
+    /// that failed.
     LocalResource { what: &'static str, cause: String },
     /// The cluster does not run this program.
     ProgramRefused { reason: String },
@@ -76,7 +78,8 @@ pub enum Kind {
     HandleBeforeConnect,
     /// An array was put into another cluster than the one that is to use it.
     OtherCluster,
-    /// This process has no session with an execution's cluster. `others` says whether it has a session with another cluster.
+    /// This process has no session with an execution's cluster. `others` says whether it has a
+    /// session with another cluster.
     NoSession { cluster: ClusterId, others: bool },
     /// A call names an execution of another cluster.
     OtherExecution { execution: TaskId, cluster: ClusterId },
@@ -154,8 +157,8 @@ impl Error {
         Self::new(Kind::Blob(cause))
     }
 
-    /// The cause, if the error is about data on workers: [`Cause::BlobLost`] if the data is lost, [`Cause::Unlent`] if it may
-    /// be available later.
+    /// The cause, if the error is about data on workers: [`Cause::BlobLost`] if the data is lost,
+    /// [`Cause::Unlent`] if it may be available later.
     pub fn cause(&self) -> Option<&Cause> {
         match &*self.kind {
             Kind::Blob(cause) => Some(cause),
@@ -163,7 +166,8 @@ impl Error {
         }
     }
 
-    /// The arrays and large arguments of a detached job that are not stored on workers, each with its status.
+    /// The arrays and large arguments of a detached job that are not stored on workers, each with
+    /// its status.
     pub fn unplaced(&self) -> Option<&[(BlobId, Placement)]> {
         match &*self.kind {
             Kind::Unplaced { blobs, .. } => Some(blobs),

@@ -1,7 +1,8 @@
 //! The inbox of a call: the outcome segments of its parts (one part per outbox), and their ends.
 //!
-//! The session writes and one caller reads. The caller states what it waits for, so that it is woken once, not for every
-//! segment. It parks on its own condition variable or leaves a waker, and never blocks in a runtime.
+//! The session writes and one caller reads. The caller states what it waits for, so that it is
+//! woken once, not for every segment. It parks on its own condition variable or leaves a waker, and
+//! never blocks in a runtime.
 
 mod arguments;
 
@@ -26,12 +27,14 @@ pub struct Inbox {
     condvar: Condvar,
     rules: OutcomeRules,
     call: CallNumber,
-    /// Whether outcomes have arrived since the caller last checked. It checks for each task, so this is outside the lock.
+    /// Whether outcomes have arrived since the caller last checked. It checks for each task, so
+    /// this is outside the lock.
     has_arrivals: AtomicBool,
     leaves_large_on_workers: AtomicBool,
 }
 
-/// The number of the first batch that was opened for a call. All batches with this number share one `n_jobs`.
+/// The number of the first batch that was opened for a call. All batches with this number share one
+/// `n_jobs`.
 pub type CallNumber = Arc<OnceLock<u32>>;
 
 /// How a call treats its outcomes.
@@ -82,7 +85,8 @@ pub struct ArrivedSegment {
     pub arguments: Vec<PendingSegment>,
 }
 
-/// The condition that a caller waits for. It is also woken when the call is over or reaches its failure limit.
+/// The condition that a caller waits for. It is also woken when the call is over or reaches its
+/// failure limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitCondition {
     /// Any outcome.
@@ -117,7 +121,8 @@ impl Inbox {
             && self.has_arrivals.swap(false, Ordering::Relaxed)
     }
 
-    /// Sets whether large results stay on their workers, like arrays, for a caller that only passes them on.
+    /// Sets whether large results stay on their workers, like arrays, for a caller that only passes
+    /// them on.
     pub fn leave_large_on_workers(&self, leaves: bool) {
         self.leaves_large_on_workers.store(leaves, Ordering::Relaxed);
     }
@@ -183,7 +188,8 @@ impl Inbox {
         state.sealed && state.parts == 1
     }
 
-    /// Records a closed argument segment as pending. `stored` is the extra weight of its stored arguments, in bytes.
+    /// Records a closed argument segment as pending. `stored` is the extra weight of its stored
+    /// arguments, in bytes.
     pub fn add_pending(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
         self.state().pending_of(part).push(tasks, arguments, stored);
     }
@@ -302,7 +308,8 @@ impl InboxState {
         self.is_over() || self.is_stopped(rules) || self.is_met(wanted)
     }
 
-    /// The factor by which the window grows on a large cluster: it holds 1 MiB for each slot, up to 256 slots.
+    /// The factor by which the window grows on a large cluster: it holds 1 MiB for each slot, up to
+    /// 256 slots.
     fn window_scale(&self) -> usize {
         (self.slots as usize / 16).clamp(1, 16)
     }

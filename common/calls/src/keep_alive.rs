@@ -1,5 +1,5 @@
-//! Keeps alive the values that a batch's calls refer to, until their outcomes are taken. An array must still exist when its
-//! task runs, even if the program has dropped it.
+//! Keeps alive the values that a batch's calls refer to, until their outcomes are taken. An array
+//! must still exist when its task runs, even if the program has dropped it.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -42,7 +42,8 @@ impl KeepAlives {
         }
     }
 
-    /// Whether the last call refers to `mapping` too, in which case the array was already provided to the workers.
+    /// Whether the last call refers to `mapping` too, in which case the array was already provided
+    /// to the workers.
     pub fn last_call_uses(&self, mapping: &Arc<Mapping>) -> bool {
         let address = Arc::as_ptr(mapping).cast::<()>();
         let last = self.0.back();
@@ -63,7 +64,8 @@ impl KeepAlives {
         run.filter(|run| run.indices.contains(&index)).map_or(&[], |run| &run.values)
     }
 
-    /// Releases the call at `index`. Returns the values that no call needs any more; drop them while no lock is held.
+    /// Releases the call at `index`. Returns the values that no call needs any more; drop them
+    /// while no lock is held.
     #[inline]
     pub fn release(&mut self, index: usize) -> Vec<KeepAlive> {
         if self.0.is_empty() { Vec::new() } else { self.release_one(index) }

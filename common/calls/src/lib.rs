@@ -6,7 +6,8 @@
 //! * [`arrays`]: the mappings behind array handles.
 //! * [`outputs`]: the files that come with outcomes. [`lookups`]: those that tasks have looked for.
 //!
-//! This crate knows no type of the user's program: functions are names, arguments and results are byte strings.
+//! This crate knows no type of the user's program: functions are names, arguments and results are
+//! byte strings.
 
 pub mod arrays;
 pub mod caller;

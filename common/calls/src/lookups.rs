@@ -1,4 +1,6 @@
-//! The files and variables that tasks on other machines have tried to access. Their executor reports each *lookup*. Their program compares it with its own machine, and warns only of differences.
+//! The files and variables that tasks on other machines have tried to access. Their executor
+//! reports each *lookup*. Their program compares it with its own machine, and warns only of
+//! differences.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs;
@@ -15,7 +17,8 @@ pub struct Lookup {
     pub kind: Kind,
     /// The path as it is on the program's machine.
     pub path: PathBuf,
-    /// The [stamp](allhands_store::tree::stamp::of_path) of the worker's own file at that path, if it has one. For a search, this is the number of matches.
+    /// The [stamp](allhands_store::tree::stamp::of_path) of the worker's own file at that path, if
+    /// it has one. For a search, this is the number of matches.
     pub found: String,
     pub detail: String,
 }
@@ -31,13 +34,16 @@ pub enum Kind {
     Written,
     /// The task has searched a directory. The detail is the pattern.
     Searched,
-    /// The executor cannot observe all lookups of its tasks. The path is the program's directory, and the detail says why.
+    /// The executor cannot observe all lookups of its tasks. The path is the program's directory,
+    /// and the detail says why.
     Unseen,
     /// The task has opened a shared library by name, but did not get the file at this path.
     Library,
-    /// The task has read a variable that is not set. The path is its name, or `*` if the task has read all variables.
+    /// The task has read a variable that is not set. The path is its name, or `*` if the task has
+    /// read all variables.
     Variable,
-    /// Tasks have looked up too many files in this directory to report each one. This is treated as a search.
+    /// Tasks have looked up too many files in this directory to report each one. This is treated as
+    /// a search.
     Probed,
 }
 
@@ -73,7 +79,8 @@ impl Lookup {
     }
 }
 
-/// Whether this is a file that Python's import system looks up. Such files are sent to workers without being listed in `files`.
+/// Whether this is a file that Python's import system looks up. Such files are sent to workers
+/// without being listed in `files`.
 pub fn is_code(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let directories = ["__pycache__", "site-packages", "dist-packages", ".git"];
@@ -82,7 +89,8 @@ pub fn is_code(path: &Path) -> bool {
         || path.iter().any(|name| directories.iter().any(|directory| name == *directory))
 }
 
-/// The paths in `directory` that match a glob pattern, except for code files. As in the shell, `*` leaves out hidden files.
+/// The paths in `directory` that match a glob pattern, except for code files. As in the shell, `*`
+/// leaves out hidden files.
 pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
     let parts: Vec<&str> = pattern.split('/').filter(|part| !part.is_empty()).collect();
     let mut to_visit = vec![(directory.to_owned(), 0)];
@@ -130,7 +138,8 @@ fn name_matches(pattern: &str, name: &OsStr) -> bool {
         && both.is_some_and(|(pattern, name)| observe::name_matches(&pattern, &name))
 }
 
-/// Advice on how to add `path` to the option `what`, which is `files` or `outputs`. `is_native` selects Rust's syntax instead of Python's.
+/// Advice on how to add `path` to the option `what`, which is `files` or `outputs`. `is_native`
+/// selects Rust's syntax instead of Python's.
 pub fn option_hint(what: &str, path: &Path, is_native: bool) -> String {
     let path = path.to_string_lossy();
     let variable = what.to_uppercase();

@@ -1,5 +1,5 @@
-//! Tells the leader which chunks tasks map (`common::wire::needs`). The needs are collected as runs of equal tasks while a
-//! segment is written. If there are too many runs, neighbours are merged.
+//! Tells the leader which chunks tasks map (`common::wire::needs`). The needs are collected as runs
+//! of equal tasks while a segment is written. If there are too many runs, neighbours are merged.
 
 use std::ops::Range;
 
@@ -95,7 +95,8 @@ impl NeedsBuilder {
         }
     }
 
-    /// Takes the needs of all `tasks` tasks, with `common` added to each. Returns `None` if they map nothing.
+    /// Takes the needs of all `tasks` tasks, with `common` added to each. Returns `None` if they
+    /// map nothing.
     pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<SegmentNeeds>> {
         let Self { runs, tasks: named } = std::mem::take(self);
         let mut rest = Self { runs, tasks: named };

@@ -1,6 +1,10 @@
 //! The outbox passes one batch from the calling thread to the session's thread.
 //!
-//! The caller writes tasks into the open segment. The segment is cut when the caller asks, when it is full, or when it has been open for one *beat*, a tick of the session's timer. The last rule keeps a blocking iterator from holding back earlier tasks, and requires a lock on the open segment. That lock is nearly always free and costs a task some ten nanoseconds. Nothing else is shared per task.
+//! The caller writes tasks into the open segment. The segment is cut when the caller asks, when it
+//! is full, or when it has been open for one *beat*, a tick of the session's timer. The last rule
+//! keeps a blocking iterator from holding back earlier tasks, and requires a lock on the open
+//! segment. That lock is nearly always free and costs a task some ten nanoseconds. Nothing else is
+//! shared per task.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -174,8 +178,8 @@ impl Outbox {
         self.polled.store(polled, Ordering::Relaxed);
     }
 
-    /// Adds a function and returns its index. Returns `None` if the batch is already open, which fixes its functions, or if
-    /// the specification is full.
+    /// Adds a function and returns its index. Returns `None` if the batch is already open, which
+    /// fixes its functions, or if the specification is full.
     pub fn add_function(&self, function: Function) -> Option<u8> {
         let mut state = self.state();
         let (spec, _) = state.spec.as_mut()?;
@@ -232,7 +236,8 @@ impl Outbox {
         handles::blob_refs(&mappings.collect::<Vec<_>>())
     }
 
-    /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task, the calls are handed over.
+    /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task,
+    /// the calls are handed over.
     pub fn release(&self, tasks: TaskRange) {
         let mut state = self.state();
         if state.keep_alives.is_empty() {
@@ -245,7 +250,8 @@ impl Outbox {
         drop(gone);
     }
 
-    /// Adds a task. `stored` is the extra weight of its stored arguments. `last` means that no other task follows.
+    /// Adds a task. `stored` is the extra weight of its stored arguments. `last` means that no
+    /// other task follows.
     #[inline]
     pub fn push<'a>(
         &self,
@@ -290,8 +296,9 @@ impl Outbox {
         state.notify()
     }
 
-    /// Records that the caller has consumed `segments` more outcome segments of `bytes` bytes. The session is notified only
-    /// once that matters to the cluster. Until then it sees the count with the next change.
+    /// Records that the caller has consumed `segments` more outcome segments of `bytes` bytes. The
+    /// session is notified only once that matters to the cluster. Until then it sees the count with
+    /// the next change.
     pub fn consume(&self, segments: u32, bytes: usize) -> Notify {
         let mut state = self.state();
         state.consumed += segments;
@@ -332,7 +339,8 @@ impl Outbox {
         state.take_changes()
     }
 
-    /// Takes the changes at a beat. Cuts the open segment if nothing was cut since the previous beat.
+    /// Takes the changes at a beat. Cuts the open segment if nothing was cut since the previous
+    /// beat.
     pub fn take_at_beat(&self) -> OutboxChanges {
         let mut state = self.state();
         if state.writer.open_tasks() == 0 {
@@ -344,7 +352,8 @@ impl Outbox {
         state.take_changes()
     }
 
-    /// Cuts the open segment. The inbox keeps its arguments until its tasks have ended, to measure how much is in flight.
+    /// Cuts the open segment. The inbox keeps its arguments until its tasks have ended, to measure
+    /// how much is in flight.
     fn cut(&self, state: &mut OutboxState) {
         if let Some(cut) = state.writer.cut() {
             self.inbox.add_pending(self.part, cut.tasks, cut.segment.clone(), cut.stored);
@@ -357,7 +366,9 @@ impl Outbox {
 /// The session is notified after this many consumed bytes: an eighth of the delivery window.
 const NOTIFY_CONSUMED_BYTES: usize = DELIVER_BYTES_MAX / 8;
 
-/// The maximum encoded size of a batch's specification. It shares one log entry with the context and the first segment, so the limit is the entry size minus the largest segment, minus 16 KiB for the entry's own fields.
+/// The maximum encoded size of a batch's specification. It shares one log entry with the context
+/// and the first segment, so the limit is the entry size minus the largest segment, minus 16 KiB
+/// for the entry's own fields.
 pub const SPEC_BYTES_MAX: usize = ENTRY_BYTES_MAX - SEGMENT_BYTES_MAX - (16 << 10);
 
 /// The encoded length of `spec`.

@@ -1,4 +1,5 @@
-//! Outcomes as a caller receives them: a segment, and the large results (above 1 MiB) that it refers to.
+//! Outcomes as a caller receives them: a segment, and the large results (above 1 MiB) that it
+//! refers to.
 
 use std::fmt::Debug;
 use std::ops::Deref;
@@ -19,7 +20,8 @@ use crate::arrays::mapping::{self, Mapping};
 #[derive(Debug, Clone)]
 pub struct Outcomes {
     segment: Segment,
-    /// The large results, which are held so that they stay in the store. There are few, as each is above 1 MiB.
+    /// The large results, which are held so that they stay in the store. There are few, as each is
+    /// above 1 MiB.
     stored: Vec<LargeResult>,
     /// The arrays that its values refer to.
     arrays: Vec<Arc<Mapping>>,
@@ -81,7 +83,8 @@ impl Outcomes {
         self.arrays.iter().find(|mapping| mapping.content() == content)
     }
 
-    /// Runs `read`, which decodes values of this segment. Their handles resolve to this segment's arrays.
+    /// Runs `read`, which decodes values of this segment. Their handles resolve to this segment's
+    /// arrays.
     #[inline]
     pub fn while_decoding<R>(&self, read: impl FnOnce() -> R) -> R {
         mapping::with_preferred(&self.arrays, read)
@@ -115,7 +118,8 @@ impl Outcomes {
         large_result_rows(segment).map(|(_, reference)| reference).collect()
     }
 
-    /// Wraps a segment with its fetched results. A task whose fetch failed gets an error as its outcome.
+    /// Wraps a segment with its fetched results. A task whose fetch failed gets an error as its
+    /// outcome.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -216,7 +220,8 @@ pub fn replace_outcome(
     Segment::parse(builder.finish())
 }
 
-/// Copies `segment`, with a `ResultLost` error in each row for which `why(row, tag, string)` returns a reason.
+/// Copies `segment`, with a `ResultLost` error in each row for which `why(row, tag, string)`
+/// returns a reason.
 #[cold]
 pub fn mark_lost(
     segment: &Segment,
@@ -233,7 +238,8 @@ pub fn mark_lost(
     )
 }
 
-/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause. In the other rows, `keep` filters the encoded list of what the value refers to.
+/// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause.
+/// In the other rows, `keep` filters the encoded list of what the value refers to.
 #[cold]
 pub(crate) fn rewrite_rows(
     segment: &Segment,
@@ -248,7 +254,8 @@ pub(crate) fn rewrite_rows(
             Some(cause) => {
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
                 let mut string = Vec::new();
-                // Encoding this cannot fail. If it did, the empty string would decode as damage, not as a value.
+                // Encoding this cannot fail. If it did, the empty string would decode as damage,
+                // not as a value.
                 if codec::encode(&failed, &mut string).is_err() {
                     string.clear();
                 }

@@ -1,7 +1,9 @@
-//! Extracts the [output files](allhands_common::outputs) from outcomes, and writes them before the outcomes are read. A program does this for its calls. A task does it for its children, whose files thereby become its own outputs.
+//! Extracts the [output files](allhands_common::outputs) from outcomes, and writes them before the
+//! outcomes are read. A program does this for its calls. A task does it for its children, whose
+//! files thereby become its own outputs.
 //!
-//! Two calls that overlap in time must not write different contents to one path: the result would depend on their order. A call
-//! that was made after the file had arrived may replace it.
+//! Two calls that overlap in time must not write different contents to one path: the result would
+//! depend on their order. A call that was made after the file had arrived may replace it.
 
 pub mod archive;
 mod destination;
@@ -27,16 +29,20 @@ use crate::arrays::mapping::Mapping;
 use crate::outcomes::rewrite_rows;
 use destination::Destination;
 
-/// The maximum number of replaced files that are kept open, to be restored after a conflict. Conflicts nearly always occur among the first tasks.
+/// The maximum number of replaced files that are kept open, to be restored after a conflict.
+/// Conflicts nearly always occur among the first tasks.
 const ORIGINALS_MAX: usize = 256;
 
-/// The maximum number of task-created directories that are watched for removal. An executor keeps far fewer.
+/// The maximum number of task-created directories that are watched for removal. An executor keeps
+/// far fewer.
 const DIRECTORIES_MAX: usize = 1024;
 
-/// The directories that this program has received from its tasks, and the counter that [`removals`] returns.
+/// The directories that this program has received from its tasks, and the counter that [`removals`]
+/// returns.
 static DIRECTORIES: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
 
-/// Returns a counter that grows whenever this function finds that the program has removed a directory that a task had created. Blocks.
+/// Returns a counter that grows whenever this function finds that the program has removed a
+/// directory that a task had created. Blocks.
 pub fn removals() -> u64 {
     let (directories, removals) = &mut *DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
     let before = directories.len();
@@ -105,7 +111,9 @@ impl OutputReceiver {
         }
     }
 
-    /// Writes the outputs of `outcomes`, whose first row belongs to the task `first`. Returns the outcomes without the outputs, since a caller may keep them for a long time. A task whose outputs cannot be written gets an error. `find` maps a large archive. Blocks.
+    /// Writes the outputs of `outcomes`, whose first row belongs to the task `first`. Returns the
+    /// outcomes without the outputs, since a caller may keep them for a long time. A task whose
+    /// outputs cannot be written gets an error. `find` maps a large archive. Blocks.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -165,7 +173,8 @@ impl OutputReceiver {
         })
     }
 
-    /// Fails if a concurrent task has written different contents to `path`. The program's original file is then restored.
+    /// Fails if a concurrent task has written different contents to `path`. The program's original
+    /// file is then restored.
     fn check_conflict(&mut self, task: TaskId, path: &Path, contents: Contents) -> io::Result<()> {
         // The calls of a task were made no earlier than that task was.
         let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);

@@ -1,6 +1,9 @@
 //! [`Promise`]: the cell in which one task's outcome arrives, however many handles wait for it.
 //!
-//! A promise is settled once, by its *home*: the [`OutcomeSource`] that it belongs to. Waiting registers a [`Waiter`]; nothing polls. The handles of this process on one task share a promise, or have promises that share one request. Dropping the last handle drops the promise and notifies its home.
+//! A promise is settled once, by its *home*: the [`OutcomeSource`] that it belongs to. Waiting
+//! registers a [`Waiter`]; nothing polls. The handles of this process on one task share a promise,
+//! or have promises that share one request. Dropping the last handle drops the promise and notifies
+//! its home.
 
 pub mod referenced;
 pub mod signal;
@@ -27,10 +30,12 @@ use crate::keep_alive::KeepAlive;
 
 /// The source of outcomes: a session, or the worker of an executor.
 pub trait OutcomeSource: fmt::Debug + Send + Sync {
-    /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per promise.
+    /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per
+    /// promise.
     fn request(&self, promise: &Arc<Promise>);
 
-    /// Returns the existing promise for `of`. Otherwise the error says whether a new one is `counted`.
+    /// Returns the existing promise for `of`. Otherwise the error says whether a new one is
+    /// `counted`.
     fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool>;
 
     /// Called when a requested promise is dropped without its outcome.
@@ -39,7 +44,8 @@ pub trait OutcomeSource: fmt::Debug + Send + Sync {
     /// Called when a counted promise of `task` is dropped.
     fn release(&self, task: TaskId);
 
-    /// Cancels the task of `promise`, unless it has ended. Returns whether the request could be sent.
+    /// Cancels the task of `promise`, unless it has ended. Returns whether the request could be
+    /// sent.
     fn cancel(&self, promise: &Promise) -> bool;
 
     /// Fetches the large result `reference` into `promise`.
@@ -64,19 +70,23 @@ pub struct Promise {
     /// The id of the task's cluster, or zero if that is unknown.
     cluster: ClusterId,
     home: Arc<dyn OutcomeSource>,
-    /// Whether the home keeps a reference count of this promise, as it does for the tasks of its own batches.
+    /// Whether the home keeps a reference count of this promise, as it does for the tasks of its
+    /// own batches.
     counted: bool,
     /// The function, if this process made the call.
     function: Option<&'static dyn Function>,
     /// The function's return type, if the cluster reported it.
     returns: Option<ReturnType>,
-    /// The execution whose result contained this one. The cluster keeps this one no longer than its origin.
+    /// The execution whose result contained this one. The cluster keeps this one no longer than its
+    /// origin.
     origin: Option<Arc<Self>>,
-    /// Whether the origin returns this execution in an `Ok`. Its `Err` has another type than this execution's results.
+    /// Whether the origin returns this execution in an `Ok`. Its `Err` has another type than this
+    /// execution's results.
     flattens: bool,
     /// Whether the outcome will arrive without a further request.
     will_arrive: AtomicBool,
-    /// Whether the execution was passed to another call. Its value is then not fetched before it is read.
+    /// Whether the execution was passed to another call. Its value is then not fetched before it is
+    /// read.
     is_passed: AtomicBool,
     settled: WaitCell<Settled>,
     /// The large result that the outcome refers to. Set when its value is first requested.
@@ -136,7 +146,8 @@ pub struct Outcome {
     pub error: Option<Box<str>>,
 }
 
-/// The text of the error that the function of the task in `row` returned, or its stack if it has timed out.
+/// The text of the error that the function of the task in `row` returned, or its stack if it has
+/// timed out.
 pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
     let (_, error) = segment.description(row)?.split_once('\n')?;
     Some(error.into())
@@ -255,7 +266,8 @@ impl Promise {
         self.cluster
     }
 
-    /// The origin, if it returns this execution in an `Ok`. It may return an `Err` of its own instead.
+    /// The origin, if it returns this execution in an `Ok`. It may return an `Err` of its own
+    /// instead.
     pub fn flattened_origin(&self) -> Option<&Arc<Self>> {
         self.origin.as_ref().filter(|_| self.flattens)
     }
@@ -319,7 +331,8 @@ impl Promise {
         self.will_arrive.load(Ordering::Relaxed)
     }
 
-    /// Registers `waiter` and requests the outcome. If the promise is settled, the waiter is notified at once.
+    /// Registers `waiter` and requests the outcome. If the promise is settled, the waiter is
+    /// notified at once.
     pub fn add_waiter(self: &Arc<Self>, waiter: Waiter) {
         self.settled.add_waiter(waiter);
         self.request();
@@ -336,7 +349,8 @@ impl Promise {
 }
 
 impl Promise {
-    /// Returns the outcome's large result `reference`, or registers `waker` and returns `None`. The first call starts the fetch.
+    /// Returns the outcome's large result `reference`, or registers `waker` and returns `None`. The
+    /// first call starts the fetch.
     pub fn poll_large(
         self: &Arc<Self>,
         reference: ResultReference,

@@ -80,7 +80,8 @@ pub trait BatchingKey: Any + fmt::Debug + Send + Sync {
     /// The group of these calls.
     fn group(&self) -> Option<&str>;
 
-    /// The cell for the call number under which the cluster counts several batches together, for `n_jobs`.
+    /// The cell for the call number under which the cluster counts several batches together, for
+    /// `n_jobs`.
     fn call_number(&self) -> Option<&OnceLock<u32>> {
         None
     }

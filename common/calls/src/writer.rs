@@ -1,5 +1,6 @@
-//! Writes the arguments of outgoing calls into one open segment, and collects their dependencies and chunk needs. Every way
-//! of calling uses this writer, and decides itself when to cut a segment.
+//! Writes the arguments of outgoing calls into one open segment, and collects their dependencies
+//! and chunk needs. Every way of calling uses this writer, and decides itself when to cut a
+//! segment.
 
 use allhands_common::execution::Dependency;
 use allhands_common::limit::{
@@ -18,10 +19,12 @@ pub const DEPENDENCY_BYTES: usize = 26;
 /// The maximum encoded size, in a command of the log, of one array that a task's call refers to.
 pub const ARRAY_BYTES: usize = 48;
 
-/// Bytes of a segment reserved for its header, and for the length columns of runs whose lengths differ.
+/// Bytes of a segment reserved for its header, and for the length columns of runs whose lengths
+/// differ.
 const RESERVED_BYTES: usize = 64 << 10;
 
-/// This many bytes in a store count as one byte in flight. So a window of 16 MiB allows 1 GiB of stored arguments or results.
+/// This many bytes in a store count as one byte in flight. So a window of 16 MiB allows 1 GiB of
+/// stored arguments or results.
 pub const STORED_WEIGHT_DIVISOR: usize = 64;
 
 /// The maximum size of one call's arguments and dependencies.
@@ -104,7 +107,8 @@ impl Writer {
         self.chunk_needs.add(self.open.tasks(), parts);
     }
 
-    /// Adds a call, which must fit. `named` are its dependencies, and `stored` is the extra weight of its stored arguments.
+    /// Adds a call, which must fit. `named` are its dependencies, and `stored` is the extra weight
+    /// of its stored arguments.
     #[inline]
     pub fn push<'a>(
         &mut self,

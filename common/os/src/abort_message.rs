@@ -1,6 +1,7 @@
 //! Prints a suppressed panic message if the panic goes on to abort the process.
 //!
-//! A panic hook cannot tell whether its panic will unwind: that depends on how the final program was linked.
+//! A panic hook cannot tell whether its panic will unwind: that depends on how the final program
+//! was linked.
 
 #![expect(unsafe_code, reason = "neither std nor rustix handles signals")]
 
@@ -16,7 +17,9 @@ thread_local! {
 /// The action for SIGABRT before [`record`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Records `message`, to be printed if this thread aborts the process while it panics. Call it in a panic hook. Earlier messages are kept, up to `bytes_max` in all, because a panic that cannot unwind raises another.
+/// Records `message`, to be printed if this thread aborts the process while it panics. Call it in a
+/// panic hook. Earlier messages are kept, up to `bytes_max` in all, because a panic that cannot
+/// unwind raises another.
 pub fn record(message: &str, bytes_max: usize) {
     static INSTALLED: Once = Once::new();
     // This fails only while the thread ends.

@@ -7,10 +7,12 @@ use rustix::process::Pid;
 
 use crate::proc;
 
-/// A sleep that only another thread of the process can end: it has no time limit, and waits for no file.
+/// A sleep that only another thread of the process can end: it has no time limit, and waits for no
+/// file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockedOn {
-    /// The thread waits on the futex at this address, for a lock, a channel, or the end of a thread.
+    /// The thread waits on the futex at this address, for a lock, a channel, or the end of a
+    /// thread.
     Futex(u64),
     /// The thread waits in an async runtime that has no timer and no socket.
     Runtime,
@@ -53,7 +55,8 @@ fn read(thread: Pid, file: &str) -> Option<String> {
     proc::read_text(&format!("self/task/{}/{file}", thread.as_raw_pid()))
 }
 
-/// Whether `file` is an epoll that watches only what tokio itself registers, under the tokens 0 and 1.
+/// Whether `file` is an epoll that watches only what tokio itself registers, under the tokens 0
+/// and 1.
 fn is_idle_epoll(file: u64) -> bool {
     let text = proc::read_text(&format!("self/fdinfo/{file}")).unwrap_or_default();
     let mut tokens = text.split("data:").skip(1).map(|rest| rest.split_whitespace().next());

@@ -3,8 +3,8 @@
 /// Buffers of at least this size use huge pages.
 const HUGE_BYTES_MIN: usize = 4 << 20;
 
-/// Returns an empty buffer with capacity for `bytes`. A large one asks for huge pages, because faulting in small pages
-/// takes several times as long as copying the data.
+/// Returns an empty buffer with capacity for `bytes`. A large one asks for huge pages, because
+/// faulting in small pages takes several times as long as copying the data.
 #[expect(unsafe_code, reason = "how pages are given is said by their address")]
 pub fn allocate_buffer(bytes: usize) -> Vec<u8> {
     let mut buffer: Vec<u8> = Vec::with_capacity(bytes);
@@ -14,8 +14,8 @@ pub fn allocate_buffer(bytes: usize) -> Vec<u8> {
         let before = all.as_ptr().align_offset(page).min(all.len());
         let pages = &mut all[before..];
         let whole = pages.len() / page * page;
-        // SAFETY: these are whole pages of the buffer that was just allocated, which nobody else sees. The advice
-        // affects the page size, not the contents.
+        // SAFETY: these are whole pages of the buffer that was just allocated, which nobody else
+        // sees. The advice affects the page size, not the contents.
         let advised = unsafe {
             rustix::mm::madvise(pages.as_mut_ptr().cast(), whole, rustix::mm::Advice::LinuxHugepage)
         };

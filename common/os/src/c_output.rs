@@ -1,4 +1,5 @@
-//! Controls the C library's buffer for standard output. On a pipe, that buffer is by default flushed only when it is full, or when the process ends.
+//! Controls the C library's buffer for standard output. On a pipe, that buffer is by default
+//! flushed only when it is full, or when the process ends.
 
 use libc::FILE;
 

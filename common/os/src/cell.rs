@@ -1,8 +1,8 @@
-//! The executor's cell: memory that a worker shares with one executor process, so that taking a task,
-//! giving tasks back and naming the culprit of a crash need no message.
+//! The executor's cell: memory that a worker shares with one executor process, so that taking a
+//! task, giving tasks back and naming the culprit of a crash need no message.
 //!
-//! The worker makes it (a sealed memfd), the executor maps the descriptor that it is handed. Nothing
-//! in it survives the executor; the worker reads it once more after the executor's death.
+//! The worker makes it (a sealed memfd), the executor maps the descriptor that it is handed.
+//! Nothing in it survives the executor; the worker reads it once more after the executor's death.
 //!
 //! ```text
 //!     0  magic u64 | zero
@@ -11,15 +11,17 @@
 //!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64 | thread u64 | zero
 //!  2176  lane 1 ...                                                   (272 lanes, 64 bytes each)
 //! ```
-//! A *load* is a range of tasks given to the executor, which holds at most 32. The worker numbers them. Load `sequence`
-//! uses slot `sequence % 32`, which the worker arms again once that slot's load has finished. `index` counts from the
-//! load's first task. A *lane* is a thread of the executor that runs tasks. An executor with n lanes uses the first n +
-//! 16 entries. The extra ones are for tasks that resume after waiting. A *wide* cell, for many threads, has 4,096 slots and 4,112
-//! lanes. The length of the file tells which it is.
+//! A *load* is a range of tasks given to the executor, which holds at most 32. The worker numbers
+//! them. Load `sequence` uses slot `sequence % 32`, which the worker arms again once that slot's
+//! load has finished. `index` counts from the load's first task. A *lane* is a thread of the
+//! executor that runs tasks. An executor with n lanes uses the first n + 16 entries. The extra ones
+//! are for tasks that resume after waiting. A *wide* cell, for many threads, has 4,096 slots and
+//! 4,112 lanes. The length of the file tells which it is.
 //!
-//! Both numbers of a slot are one atomic word. One compare-and-swap either takes a task (raises `next`, below `limit`)
-//! or gives tasks back (lowers `limit`, not below `next`). So each task is run or given back, never both. User code can
-//! overwrite the cell, so the worker trusts it only about that executor's own tasks.
+//! Both numbers of a slot are one atomic word. One compare-and-swap either takes a task (raises
+//! `next`, below `limit`) or gives tasks back (lowers `limit`, not below `next`). So each task is
+//! run or given back, never both. User code can overwrite the cell, so the worker trusts it only
+//! about that executor's own tasks.
 
 mod line;
 
@@ -34,17 +36,20 @@ use rustix::process::Pid;
 
 use self::line::Line;
 
-/// The maximum number of task threads of one executor, enough for tasks that mostly wait. Their lanes take 16 KiB of the cell.
+/// The maximum number of task threads of one executor, enough for tasks that mostly wait. Their
+/// lanes take 16 KiB of the cell.
 pub const LANES_MAX: u32 = 256;
 
-/// Extra lanes of each executor, for tasks that resume while all regular lanes are busy. Further such tasks wait for
-/// one of them.
+/// Extra lanes of each executor, for tasks that resume while all regular lanes are busy. Further
+/// such tasks wait for one of them.
 pub const EXTRA_LANES: u32 = 16;
 
-/// The maximum number of loads of one executor. Short loads queue, so the executor need not wait for a message after each.
+/// The maximum number of loads of one executor. Short loads queue, so the executor need not wait
+/// for a message after each.
 pub const SLOTS: usize = 32;
 
-/// The maximum number of loads, and of task threads, with a wide cell. Only the pages that are used take memory.
+/// The maximum number of loads, and of task threads, with a wide cell. Only the pages that are used
+/// take memory.
 pub const WIDE_SLOTS: usize = 4096;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
@@ -155,13 +160,14 @@ impl Cell {
         self.lanes().len() as u32 - EXTRA_LANES
     }
 
-    /// Arms the slot of load `sequence` with `tasks` tasks. Worker only, before it announces the load.
+    /// Arms the slot of load `sequence` with `tasks` tasks. Worker only, before it announces the
+    /// load.
     pub fn arm(&self, sequence: u32, tasks: u32) {
         self.slot(sequence).arm(tasks);
     }
 
-    /// Takes the next task of load `sequence` for `lane`; `None` if none is left. With `timed`, records the start time
-    /// for the worker's timeout. Executor only.
+    /// Takes the next task of load `sequence` for `lane`; `None` if none is left. With `timed`,
+    /// records the start time for the worker's timeout. Executor only.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -178,7 +184,8 @@ impl Cell {
         self.lane(lane).rest();
     }
 
-    /// Notes that the task in `lane` has returned, so the remaining work does not count towards its timeout. Executor only.
+    /// Notes that the task in `lane` has returned, so the remaining work does not count towards its
+    /// timeout. Executor only.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -194,7 +201,8 @@ impl Cell {
         self.lane(lane).started_us.load(Ordering::Relaxed)
     }
 
-    /// Notes that `lane` runs a task that was already taken, with the start time `started_us`. Executor only.
+    /// Notes that `lane` runs a task that was already taken, with the start time `started_us`.
+    /// Executor only.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -218,9 +226,9 @@ impl Cell {
         Pid::from_raw(i32::try_from(thread).ok()?)
     }
 
-    /// Takes back untaken tasks from the end of load `sequence`. `keep(taken, limit)` returns the new limit. Returns
-    /// the start and end of the range taken back. Called by the worker, and by an executor when one of its tasks
-    /// blocks.
+    /// Takes back untaken tasks from the end of load `sequence`. `keep(taken, limit)` returns the
+    /// new limit. Returns the start and end of the range taken back. Called by the worker, and by
+    /// an executor when one of its tasks blocks.
     pub fn lower_limit(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
         self.slot(sequence).lower(keep)
     }
@@ -230,7 +238,8 @@ impl Cell {
         self.slot(sequence).taken()
     }
 
-    /// The running tasks of an executor with `lanes` lanes. A lane that is just switching tasks may be left out.
+    /// The running tasks of an executor with `lanes` lanes. A lane that is just switching tasks may
+    /// be left out.
     pub fn running(&self, lanes: u32) -> impl Iterator<Item = Running> + '_ {
         self.lanes().iter().take((lanes + EXTRA_LANES) as usize).filter_map(Line::running)
     }
@@ -256,8 +265,8 @@ impl Cell {
         let first = self.map.as_ptr().cast::<Line>();
         let lines = self.map.len() / size_of::<Line>();
         // SAFETY: the map has room for so many lines, is aligned to a page, and lives as long as
-        // `self`; the memfd is sealed against shrinking, so every byte stays there. `Line` is made of
-        // atomics only: any bit pattern is valid and the other process may write at any time.
+        // `self`; the memfd is sealed against shrinking, so every byte stays there. `Line` is made
+        // of atomics only: any bit pattern is valid and the other process may write at any time.
         unsafe { std::slice::from_raw_parts(first, lines) }
     }
 }

@@ -1,6 +1,8 @@
 //! Brings a program's command line to its executors on other machines.
 //!
-//! A worker of any release starts the program without arguments. The executor finds them in a variable of its batch, and executes itself again with them. Every batch repeats its variables, so a command line above 1 KiB is appended to the executable instead.
+//! A worker of any release starts the program without arguments. The executor finds them in a
+//! variable of its batch, and executes itself again with them. Every batch repeats its variables,
+//! so a command line above 1 KiB is appended to the executable instead.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -13,10 +15,12 @@ use std::sync::OnceLock;
 use crate::hex;
 use crate::proc::OWN_EXECUTABLE;
 
-/// The environment variable that holds the command line in hexadecimal, or `@` and its length if it is appended to the executable.
+/// The environment variable that holds the command line in hexadecimal, or `@` and its length if it
+/// is appended to the executable.
 const VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 
-/// The longest command line that is sent in the variable. This is about what a coordinator stores anyway for each single call of a task.
+/// The longest command line that is sent in the variable. This is about what a coordinator stores
+/// anyway for each single call of a task.
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
 
 /// The name and the arguments, with a zero byte between them.
@@ -45,7 +49,8 @@ pub fn variable() -> Option<(&'static str, String)> {
     Some((VARIABLE, value))
 }
 
-/// In an executor that lacks its program's command line: replaces this process with one that has it.
+/// In an executor that lacks its program's command line: replaces this process with one that has
+/// it.
 ///
 /// # Errors
 /// The command line cannot be read, or the program cannot be started with it.

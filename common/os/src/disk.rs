@@ -1,7 +1,8 @@
-//! The disk operations of stores and small durable files, as traits, so that tests can inject failures.
+//! The disk operations of stores and small durable files, as traits, so that tests can inject
+//! failures.
 //!
-//! [`RealDisk`] is the file system. Positions are explicit: a file has no cursor that two threads could
-//! share. All calls block.
+//! [`RealDisk`] is the file system. Positions are explicit: a file has no cursor that two threads
+//! could share. All calls block.
 
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File};
@@ -28,16 +29,19 @@ pub enum Access {
 
 /// An open file. Its descriptor can be mapped.
 pub trait DiskFile: AsFd + Debug + Send + Sync {
-    /// Allocates space for this range, extending the file if necessary. A full disk fails here, and not in later writes.
+    /// Allocates space for this range, extending the file if necessary. A full disk fails here, and
+    /// not in later writes.
     fn allocate(&self, bytes: Range<u64>) -> io::Result<()>;
     /// Punches a hole: frees this range, which then reads as zeros. The range must not be mapped.
     fn free(&self, bytes: Range<u64>) -> io::Result<()>;
-    /// Sets the length. Growing allocates nothing, shrinking frees space. Only for files that were never handed out.
+    /// Sets the length. Growing allocates nothing, shrinking frees space. Only for files that were
+    /// never handed out.
     fn set_length(&self, bytes: u64) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Writes two consecutive pieces from `offset` on. Linux caches and maps data that is written two mebibytes at a
-    /// time in huge pages (ext4 since 6.16, XFS, tmpfs), so readers have fewer page faults and faster lookups.
+    /// Writes two consecutive pieces from `offset` on. Linux caches and maps data that is written
+    /// two mebibytes at a time in huge pages (ext4 since 6.16, XFS, tmpfs), so readers have fewer
+    /// page faults and faster lookups.
     fn write_both_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
         self.write_at(first, offset)?;
         self.write_at(second, offset + first.len() as u64)
@@ -73,7 +77,8 @@ pub trait Disk: Debug + Send + Sync {
     /// Makes the names in a directory durable.
     fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Replaces a file durably and atomically: after a crash it has the old bytes or the new. The crash may leave a file at [`replacement_path`] behind.
+    /// Replaces a file durably and atomically: after a crash it has the old bytes or the new. The
+    /// crash may leave a file at [`replacement_path`] behind.
     fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let new = replacement_path(path);
         _ = self.remove(&new);
@@ -195,7 +200,8 @@ impl DiskFile for File {
     }
 }
 
-/// Space is allocated in steps of this size. A signal undoes an interrupted `fallocate`, so under a profiler one call for a large file would never finish.
+/// Space is allocated in steps of this size. A signal undoes an interrupted `fallocate`, so under a
+/// profiler one call for a large file would never finish.
 const ALLOCATE_STEP_BYTES: u64 = 16 << 20;
 
 fn fallocate(file: &File, flags: FallocateFlags, bytes: Range<u64>) -> io::Result<()> {
@@ -211,7 +217,8 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether the error is a shortage of descriptors or memory, or an interruption, and so no fault of the disk.
+/// Whether the error is a shortage of descriptors or memory, or an interruption, and so no fault of
+/// the disk.
 pub fn is_shortage(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR))

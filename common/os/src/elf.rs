@@ -1,8 +1,9 @@
-//! Reads the libraries and the glibc version that an ELF file needs, or the version that `libc.so.6` provides.
+//! Reads the libraries and the glibc version that an ELF file needs, or the version that
+//! `libc.so.6` provides.
 //!
-//! Pure parsing of bytes that may be damaged or hostile: every offset is checked, every loop bounded
-//! by the file's length. It goes by the program headers, which the system loader needs as well; the
-//! section headers may be stripped.
+//! Pure parsing of bytes that may be damaged or hostile: every offset is checked, every loop
+//! bounded by the file's length. It goes by the program headers, which the system loader needs as
+//! well; the section headers may be stripped.
 
 /// A glibc version, as `(2, 36)`.
 pub type Version = (u16, u16);
@@ -31,7 +32,8 @@ const DT_RUNPATH: u64 = 29;
 const DT_VERDEF: u64 = 0x6fff_fffc;
 const DT_VERNEED: u64 = 0x6fff_fffe;
 
-/// The maximum number of steps through a chain of records. No real file comes near it, but a chain may be circular.
+/// The maximum number of steps through a chain of records. No real file comes near it, but a chain
+/// may be circular.
 const RECORDS_MAX: usize = 10_000;
 
 /// Processors by their `e_machine`.
@@ -49,14 +51,16 @@ pub struct Dependencies {
     pub libraries: Vec<String>,
     /// The library's `SONAME`, by which other files refer to it.
     pub soname: Option<String>,
-    /// Directories that are searched before `LD_LIBRARY_PATH`, also for indirect dependencies. They are ignored if there is a `runpath`.
+    /// Directories that are searched before `LD_LIBRARY_PATH`, also for indirect dependencies. They
+    /// are ignored if there is a `runpath`.
     pub rpath: Vec<String>,
     /// Directories that are searched after `LD_LIBRARY_PATH`, only for direct dependencies.
     pub runpath: Vec<String>,
     pub glibc: Option<Version>,
 }
 
-/// What the executable or library in `file` needs; `None` if it is static, or for another processor.
+/// What the executable or library in `file` needs; `None` if it is static, or for another
+/// processor.
 ///
 /// # Errors
 /// As [`glibc_needed`].
@@ -108,7 +112,8 @@ pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
     Err(ElfError::Damaged("list of needed symbol versions"))
 }
 
-/// The newest glibc version that the library in `file` (`libc.so.6`) has; `None` where it is no glibc.
+/// The newest glibc version that the library in `file` (`libc.so.6`) has; `None` where it is no
+/// glibc.
 ///
 /// # Errors
 /// As [`glibc_needed`].
@@ -201,7 +206,8 @@ impl<'a> DynamicSection<'a> {
         self.checked_offset((address - load.address).saturating_add(load.offset))
     }
 
-    /// Checks that an offset is within the file, so that adding a few records to it cannot overflow.
+    /// Checks that an offset is within the file, so that adding a few records to it cannot
+    /// overflow.
     fn checked_offset(&self, offset: u64) -> Result<usize, ElfError> {
         let inside = usize::try_from(offset).ok().filter(|offset| *offset < self.file.len());
         inside.ok_or(ElfError::Damaged("table"))

@@ -1,7 +1,8 @@
 //! The variables and the working directory that this program had when it made a call.
 //!
-//! Each distinct state gets a number, which is a variable of the call's batch. So calls of different states never share an
-//! executor, and the embedded worker, which is in this process, looks the state up when it starts one. No value leaves the process.
+//! Each distinct state gets a number, which is a variable of the call's batch. So calls of
+//! different states never share an executor, and the embedded worker, which is in this process,
+//! looks the state up when it starts one. No value leaves the process.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -32,7 +33,8 @@ struct Snapshot {
 /// The path, device and inode. A directory that was removed and made again is another one.
 type Directory = Option<(PathBuf, u64, u64)>;
 
-/// All states so far. They are never dropped, because a worker may start an executor for a call at any time.
+/// All states so far. They are never dropped, because a worker may start an executor for a call at
+/// any time.
 #[derive(Debug, Default)]
 struct Snapshots {
     initial: Variables,
@@ -48,7 +50,8 @@ fn snapshots() -> Option<MutexGuard<'static, Snapshots>> {
     Some(SNAPSHOTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Enables [`SnapshotId::now`]. An interpreter does not call this, because it sends its changes with each call.
+/// Enables [`SnapshotId::now`]. An interpreter does not call this, because it sends its changes
+/// with each call.
 pub fn enable() {
     SNAPSHOTS
         .get_or_init(|| Mutex::new(Snapshots { initial: variables(), ..Snapshots::default() }));
@@ -101,7 +104,8 @@ impl SnapshotId {
     }
 }
 
-/// Applies the snapshot that a batch's variables name to `command`, in place of the current environment. Returns whether they name one.
+/// Applies the snapshot that a batch's variables name to `command`, in place of the current
+/// environment. Returns whether they name one.
 pub fn restore(env: &[(String, String)], command: &mut Command) -> bool {
     let named = env.iter().find(|(name, _)| name == VARIABLE);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
@@ -114,7 +118,8 @@ pub fn restore(env: &[(String, String)], command: &mut Command) -> bool {
             None => command.env_remove(name),
         };
     }
-    // A program may be in a directory that it cannot reach by its path. The executor then inherits it.
+    // A program may be in a directory that it cannot reach by its path. The executor then inherits
+    // it.
     if let Some((path, ..)) = state.directory.as_ref().filter(|(path, ..)| path.is_dir()) {
         command.current_dir(path);
     }

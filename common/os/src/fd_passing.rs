@@ -1,7 +1,7 @@
 //! Messages with file descriptors, between processes of one machine.
 //!
-//! A worker passes an executor its cell and its blob socket with the first bytes on their connection. Later it
-//! passes the files to map over message-oriented sockets ([`pair`]).
+//! A worker passes an executor its cell and its blob socket with the first bytes on their
+//! connection. Later it passes the files to map over message-oriented sockets ([`pair`]).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -24,7 +24,8 @@ pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
-/// Sends `message` with `files`. Returns the bytes sent, which is all of them on a message-oriented socket.
+/// Sends `message` with `files`. Returns the bytes sent, which is all of them on a message-oriented
+/// socket.
 ///
 /// # Errors
 /// The other end is closed, there are more than [`FILES_MAX`] files, or the system call fails.
@@ -68,11 +69,12 @@ fn send_with(
     }
 }
 
-/// Waits for the next bytes, at most `bytes_max`, and their files. Returns no bytes once the other end is closed.
+/// Waits for the next bytes, at most `bytes_max`, and their files. Returns no bytes once the other
+/// end is closed.
 ///
 /// # Errors
-/// The system call fails, a message is too long (`InvalidData`), or its files were lost because this process has too
-/// many open (`QuotaExceeded`).
+/// The system call fails, a message is too long (`InvalidData`), or its files were lost because
+/// this process has too many open (`QuotaExceeded`).
 pub fn receive(socket: impl AsFd, bytes_max: usize) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut bytes = vec![0; bytes_max];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];

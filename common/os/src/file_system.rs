@@ -1,11 +1,12 @@
-//! Tells which directories belong to one machine, and which ones other machines may use at the same time. Those machines do not
-//! see this machine's locks.
+//! Tells which directories belong to one machine, and which ones other machines may use at the same
+//! time. Those machines do not see this machine's locks.
 
 use std::path::Path;
 
 use rustix::fs::statfs;
 
-/// The `statfs` magic numbers of network file systems, and of FUSE and VM shares, which may be backed by a network.
+/// The `statfs` magic numbers of network file systems, and of FUSE and VM shares, which may be
+/// backed by a network.
 const SHARED_FILE_SYSTEMS: [u32; 19] = [
     0x6969,      // NFS
     0x517b,      // SMB

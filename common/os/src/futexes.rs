@@ -1,6 +1,7 @@
 //! Enlarges the kernel's futex hash table of this process.
 //!
-//! Since Linux 6.17 it has four buckets for each core, however many threads wait, and each wake-up searches a bucket.
+//! Since Linux 6.17 it has four buckets for each core, however many threads wait, and each wake-up
+//! searches a bucket.
 
 #![expect(unsafe_code, reason = "rustix lacks this `prctl`")]
 
@@ -13,21 +14,24 @@ const GET_SLOTS: c_ulong = 2;
 /// The size of the enlarged table, which must be a power of two. A bucket takes 64 bytes.
 const BUCKETS: u16 = 4096;
 
-/// Makes room for thousands of waiting threads, which takes some 30 ms. If the kernel refuses, wake-ups are only slower.
+/// Makes room for thousands of waiting threads, which takes some 30 ms. If the kernel refuses,
+/// wake-ups are only slower.
 pub fn grow_table() {
     if is_small() {
         futex_hash_prctl(SET_SLOTS, BUCKETS.into());
     }
 }
 
-/// Whether the table has fewer than `BUCKETS` buckets. Older kernels return an error, as they have one large table for all processes.
+/// Whether the table has fewer than `BUCKETS` buckets. Older kernels return an error, as they have
+/// one large table for all processes.
 fn is_small() -> bool {
     (1..BUCKETS.into()).contains(&futex_hash_prctl(GET_SLOTS, 0))
 }
 
 fn futex_hash_prctl(operation: c_ulong, buckets: c_ulong) -> c_int {
     const NONE: c_ulong = 0;
-    // SAFETY: the call takes only numbers, and the kernel moves the waiting threads to the new table.
+    // SAFETY: the call takes only numbers, and the kernel moves the waiting threads to the new
+    // table.
     unsafe { libc::prctl(PR_FUTEX_HASH, operation, buckets, NONE, NONE) }
 }
 

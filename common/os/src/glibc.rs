@@ -1,6 +1,7 @@
 //! Which glibc this machine has, for the check whether a program can run here.
 //!
-//! The version is read from the symbol versions in `libc.so.6`. A slim image lacks `ldd` and `getconf`, and a statically linked worker cannot call `gnu_get_libc_version`.
+//! The version is read from the symbol versions in `libc.so.6`. A slim image lacks `ldd` and
+//! `getconf`, and a statically linked worker cannot call `gnu_get_libc_version`.
 
 use std::path::PathBuf;
 

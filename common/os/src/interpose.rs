@@ -1,7 +1,8 @@
 //! Redirects the calls that loaded code makes to functions of the C library.
 //!
-//! An *object*, which is the executable or a shared library, calls another's function through a slot in its global offset table.
-//! The loader has put the function's address there, and [`redirect`] puts another, as memory profilers do for `malloc`.
+//! An *object*, which is the executable or a shared library, calls another's function through a
+//! slot in its global offset table. The loader has put the function's address there, and
+//! [`redirect`] puts another, as memory profilers do for `malloc`.
 
 #![expect(unsafe_code, reason = "only the loader's tables say where the slots are")]
 
@@ -62,7 +63,8 @@ struct Object<'a> {
 /// Redirects the objects that `state` does not list yet. This is cheap if there are none.
 ///
 /// # Safety
-/// Each replacement must accept the arguments of the function that it replaces, and have its effect.
+/// Each replacement must accept the arguments of the function that it replaces, and have its
+/// effect.
 pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut RedirectState) {
     for Replacement { name, original, .. } in
         replacements.iter().filter(|_| state.loader_counts.is_none())
@@ -76,7 +78,8 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
     while let Some(changes) =
         loader_counts().filter(|changes| Some(*changes) != state.loader_counts)
     {
-        // The loader lists an object before it has filled its slots. This waits for a `dlopen` on another thread.
+        // The loader lists an object before it has filled its slots. This waits for a `dlopen` on
+        // another thread.
         // SAFETY: the record is valid for writing.
         unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
         // A new object may have the address of a removed one.
@@ -108,7 +111,8 @@ fn loader_counts() -> Option<(u64, u64)> {
     changes
 }
 
-/// Calls `visit` for each loaded object, until it returns `false`. Meanwhile the loader adds and removes none.
+/// Calls `visit` for each loaded object, until it returns `false`. Meanwhile the loader adds and
+/// removes none.
 pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Visit) {
     unsafe extern "C" fn call<Visit: FnMut(&dl_phdr_info) -> bool>(
         info: *mut dl_phdr_info,
@@ -146,7 +150,8 @@ impl Object<'_> {
         entries.find_map(|[its, value]| (*its == tag).then_some(*value))
     }
 
-    /// The address in an entry of the dynamic section. glibc has added the base to it, unless the section is read-only.
+    /// The address in an entry of the dynamic section. glibc has added the base to it, unless the
+    /// section is read-only.
     fn address(&self, tag: usize) -> Option<usize> {
         let value = self.entry(tag)?;
         [value, self.base.wrapping_add(value)].into_iter().find(|address| self.contains(*address))
@@ -183,7 +188,8 @@ impl Object<'_> {
         let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
         // With lazy binding, a slot points to the object's own stub until the first call.
         let is_bound = |address| address == original || self.contains(address);
-        // In an executable that is not relocatable, the "original" may be a jump through this very slot.
+        // In an executable that is not relocatable, the "original" may be a jump through this very
+        // slot.
         if original == 0
             || self.contains(original)
             || !is_bound(value.load(Ordering::Relaxed))

@@ -1,4 +1,5 @@
-//! A lock-free queue of records that drops duplicates. Any thread or forked child may add to it, even in a signal handler.
+//! A lock-free queue of records that drops duplicates. Any thread or forked child may add to it,
+//! even in a signal handler.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::io;
@@ -7,7 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 
-/// The maximum number of records that are remembered to detect duplicates. Beyond that, a record may be queued twice.
+/// The maximum number of records that are remembered to detect duplicates. Beyond that, a record
+/// may be queued twice.
 const RECORDS_MAX: usize = 10_000;
 
 /// The capacity of the queue in bytes. Only the part that was used takes memory.
@@ -19,12 +21,14 @@ pub struct Journal {
     period: AtomicU64,
     seen_count: AtomicUsize,
     has_dropped: AtomicBool,
-    /// A hash table, which stays less than half full: the hash of each known record with its period.
+    /// A hash table, which stays less than half full: the hash of each known record with its
+    /// period.
     seen: [AtomicU64; (2 * RECORDS_MAX).next_power_of_two()],
     /// Where the next record is read, and where the next is written.
     start: AtomicUsize,
     end: AtomicUsize,
-    /// A ring buffer. Each record is a non-zero tag, which is written last, followed by zero-terminated bytes.
+    /// A ring buffer. Each record is a non-zero tag, which is written last, followed by
+    /// zero-terminated bytes.
     bytes: [AtomicU8; BYTES_MAX],
 }
 
@@ -53,7 +57,8 @@ impl Journal {
         self.period.load(Relaxed)
     }
 
-    /// Adds a record that consists of `parts`, unless it was already added in this period. No byte may be zero.
+    /// Adds a record that consists of `parts`, unless it was already added in this period. No byte
+    /// may be zero.
     pub fn add(&self, tag: u8, parts: &[&[u8]]) {
         if self.try_add(tag, parts).is_none() {
             self.has_dropped.store(true, Relaxed);
@@ -76,7 +81,8 @@ impl Journal {
         Some(())
     }
 
-    /// Returns whether the record with this hash was seen before, and remembers it if there is room.
+    /// Returns whether the record with this hash was seen before, and remembers it if there is
+    /// room.
     fn check_and_mark_seen(&self, hash: u64) -> bool {
         let (before, after) = self.seen.split_at(hash as usize % self.seen.len());
         for slot in after.iter().chain(before) {

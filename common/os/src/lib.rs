@@ -1,17 +1,27 @@
 //! The Linux facilities that allhands uses.
 //!
 //! * [`proc`] reads `/proc`. No other crate does.
-//! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its subprocesses. [`buffer`] allocates large buffers.
-//! * [`cell`] is the memory that a worker shares with one executor. [`fd_passing`] sends file descriptors between processes.
-//! * [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`own_threads`] distinguishes an executor's threads from those of its tasks, and [`blocked`] reports what a thread waits for. [`stack`] makes an executor write the stack trace of a task.
-//! * [`command_line`] and [`env_snapshot`] pass a program's arguments, variables and directory to its executors, using [`hex`]. [`abort_message`] prints a panic that aborts.
+//! * [`machine`] and [`open_files`] report this process's limits, and [`children`] its
+//!   subprocesses. [`buffer`] allocates large buffers.
+//! * [`cell`] is the memory that a worker shares with one executor. [`fd_passing`] sends file
+//!   descriptors between processes.
+//! * [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`own_threads`]
+//!   distinguishes an executor's threads from those of its tasks, and [`blocked`] reports what a
+//!   thread waits for. [`stack`] makes an executor write the stack trace of a task.
+//! * [`command_line`] and [`env_snapshot`] pass a program's arguments, variables and directory to
+//!   its executors, using [`hex`]. [`abort_message`] prints a panic that aborts.
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
 //!   and [`file_system`] tells whether other machines may use it.
-//! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this process has.
-//! * [`variables`] reports which environment variables the program has set itself. [`view`] mounts files at other paths, and [`printer`] prints the output of tasks. [`c_output`] flushes the output of C code.
-//! * [`observe`] reports which files a process accesses, using `interpose`. A [`journal`] can record them.
+//! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this
+//!   process has.
+//! * [`variables`] reports which environment variables the program has set itself. [`view`] mounts
+//!   files at other paths, and [`printer`] prints the output of tasks. [`c_output`] flushes the
+//!   output of C code.
+//! * [`observe`] reports which files a process accesses, using `interpose`. A [`journal`] can
+//!   record them.
 //!
-//! Only `abort_message`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `interpose`, `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
+//! Only `abort_message`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `interpose`,
+//! `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
 
 pub mod abort_message;
 pub mod blocked;

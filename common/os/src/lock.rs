@@ -4,8 +4,8 @@ use std::fs::{File, TryLockError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a lock may outlast its holder. A killed process keeps its files open until its memory is freed, and a child
-/// that is being started has a copy of them until `exec`.
+/// How long a lock may outlast its holder. A killed process keeps its files open until its memory
+/// is freed, and a child that is being started has a copy of them until `exec`.
 const RELEASE_WAIT: Duration = Duration::from_secs(2);
 
 /// Locks `file` until it is closed. Fails if another holder still has the lock after a short wait.

@@ -1,7 +1,7 @@
 //! The cores and memory that this process may use.
 //!
-//! Every control group that contains the process sets limits, which the kernel enforces. Slurm may only announce a
-//! job's allocation in environment variables.
+//! Every control group that contains the process sets limits, which the kernel enforces. Slurm may
+//! only announce a job's allocation in environment variables.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -81,7 +81,8 @@ impl MemoryGauge {
     }
 }
 
-/// The memory limit of the control group that has this limit `file`. `memory.high` counts too, because above it the kernel throttles all processes of the group.
+/// The memory limit of the control group that has this limit `file`. `memory.high` counts too,
+/// because above it the kernel throttles all processes of the group.
 fn limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u64> {
     let high = file.ends_with("memory.max").then(|| file.with_file_name("memory.high"));
     [file]
@@ -96,7 +97,8 @@ fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
     let number = |name| number(&file.with_file_name(name));
     let is_used_up = || match file.ends_with("memory.max") {
         true => Some(number("memory.swap.max")? <= number("memory.swap.current")?),
-        // Version 1 counts memory and swap together. Without a limit, both have the same huge number.
+        // Version 1 counts memory and swap together. Without a limit, both have the same huge
+        // number.
         false => {
             let both = number("memory.memsw.limit_in_bytes").filter(|both| *both < 1 << 62)?;
             let used = number("memory.memsw.usage_in_bytes")?
@@ -107,7 +109,8 @@ fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
     is_used_up().unwrap_or(false)
 }
 
-/// How much of its cache ZFS frees on demand, parsed from lines of `NAME TYPE VALUE`. `MemAvailable` does not include it.
+/// How much of its cache ZFS frees on demand, parsed from lines of `NAME TYPE VALUE`.
+/// `MemAvailable` does not include it.
 fn spare_zfs_bytes(statistics: &str) -> u64 {
     let value = |name| {
         let line = statistics.lines().find(|line| line.split(' ').next() == Some(name))?;
@@ -116,7 +119,8 @@ fn spare_zfs_bytes(statistics: &str) -> u64 {
     value("size").zip(value("c_min")).map_or(0, |(size, least)| size.saturating_sub(least))
 }
 
-/// How many processes the kernel has killed for lack of memory: in this process's control group, or else on the machine.
+/// How many processes the kernel has killed for lack of memory: in this process's control group, or
+/// else on the machine.
 pub fn out_of_memory_kills() -> u64 {
     static FILE: LazyLock<PathBuf> = LazyLock::new(|| {
         let names = ["memory.events", "memory.oom_control"];
@@ -172,7 +176,8 @@ fn numeric_variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok().filter(|number| *number > 0)
 }
 
-/// The memory limit files of a process's control groups and their ancestors, from its `cgroup` and `mountinfo` in `/proc`.
+/// The memory limit files of a process's control groups and their ancestors, from its `cgroup` and
+/// `mountinfo` in `/proc`.
 fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for group in groups.lines() {
@@ -277,7 +282,8 @@ mod tests {
         assert_eq!(read(&["/1/memory.limit_in_bytes"]), (2000, 409));
     }
 
-    /// The room in the group with the file `limit`, on a machine with 6,144 of 8,192 bytes free, and with swap.
+    /// The room in the group with the file `limit`, on a machine with 6,144 of 8,192 bytes free,
+    /// and with swap.
     fn room(limit: &str, files: &[(&str, &str)]) -> MemoryStatus {
         let machine = [("/proc/meminfo", "MemTotal: 8 kB\nMemAvailable: 6 kB\nSwapFree: 1 kB\n")];
         MemoryGauge { limit_files: vec![limit.into()] }.read_with(|file| {

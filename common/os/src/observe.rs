@@ -1,7 +1,8 @@
-//! Tells an observer which files, commands and variables this process asks the C library for, on any thread and in any library.
+//! Tells an observer which files, commands and variables this process asks the C library for, on
+//! any thread and in any library.
 //!
-//! The observer sees a call before it is made, and changes nothing about it. It does not see what other programs do, nor system
-//! calls that bypass the C library.
+//! The observer sees a call before it is made, and changes nothing about it. It does not see what
+//! other programs do, nor system calls that bypass the C library.
 
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]
 
@@ -40,7 +41,8 @@ pub enum Call<'a> {
     ReadsUnsetVariable(&'a [u8]),
 }
 
-/// A callback for observed calls. It may run in a signal handler, in an allocator or after `vfork`, so it must not allocate, lock or panic.
+/// A callback for observed calls. It may run in a signal handler, in an allocator or after `vfork`,
+/// so it must not allocate, lock or panic.
 pub type Observer = fn(Call<'_>);
 
 /// The kind of a C function, and the positions of its arguments, counted from 0.
@@ -73,14 +75,16 @@ enum Shape {
     Variable,
 }
 
-/// The arguments of an observed function. None has more than six, and all are integers or pointers, as is the result. All are passed in registers, even those of the variadic `open`.
+/// The arguments of an observed function. None has more than six, and all are integers or pointers,
+/// as is the result. All are passed in registers, even those of the variadic `open`.
 type Arguments = [usize; 6];
 type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
 
 /// The maximum number of a command's arguments that are reported.
 const ARGUMENTS_MAX: usize = 100;
 
-/// Longest path that is observed. Its buffer is on the caller's stack, and in hexadecimal it must fit into a log line.
+/// Longest path that is observed. Its buffer is on the caller's stack, and in hexadecimal it must
+/// fit into a log line.
 pub const PATH_BYTES_MAX: usize = 1536;
 
 static OBSERVATION: OnceLock<Observation> = OnceLock::new();
@@ -107,14 +111,16 @@ macro_rules! replacements {
                 name: $name,
                 address: replacement as Function as usize,
                 original: &ORIGINAL,
-                // `dlopen` searches the directories of the object that calls it, and libraries read variables of their own.
+                // `dlopen` searches the directories of the object that calls it, and libraries read
+                // variables of their own.
                 is_for_own_object: matches!($shape, Shape::Load | Shape::Variable),
             }
         }),+),+]
     };
 }
 
-/// Calls `observer` from now on. Without `with_files`, it sees only libraries and variables. Returns `false` if observing is impossible, as in a static executable.
+/// Calls `observer` from now on. Without `with_files`, it sees only libraries and variables.
+/// Returns `false` if observing is impossible, as in a static executable.
 pub fn start(observer: Observer, with_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
@@ -147,7 +153,8 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
     observation.redirected.lock().is_ok_and(|redirected| redirected.slots_written > 0)
 }
 
-/// Extends the observation to libraries that were loaded since the last call. This is cheap if there are none.
+/// Extends the observation to libraries that were loaded since the last call. This is cheap if
+/// there are none.
 pub fn observe_new_libraries() {
     let Some(observation) = OBSERVATION.get().filter(|_| !cfg!(target_feature = "crt-static"))
     else {
@@ -208,7 +215,8 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         if flags & O_EXCL != 0 {
             observer(Call::Checks(path));
         } else if flags & O_TRUNC == 0 {
-            // Appending counts as reading too, since the result depends on the file's earlier contents.
+            // Appending counts as reading too, since the result depends on the file's earlier
+            // contents.
             observer(Call::Reads(path));
         }
         // With `O_TMPFILE` the path is a directory, and no named file is written.
@@ -271,7 +279,8 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
     Some(())
 }
 
-/// Resolves `path` against the open `directory`, and calls `note` with a path that is absolute, or relative to the working directory.
+/// Resolves `path` against the open `directory`, and calls `note` with a path that is absolute, or
+/// relative to the working directory.
 #[inline(never)]
 fn resolve(directory: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
     if directory == AT_FDCWD || path.starts_with(b"/") {
@@ -299,8 +308,8 @@ unsafe fn c_string<'a>(address: usize) -> Option<&'a [u8]> {
     Some(unsafe { CStr::from_ptr(start) }.to_bytes()).filter(|text| !text.is_empty())
 }
 
-/// Makes `path` absolute, and resolves `.` and `..` by their names. `None` if it does not fit into `buffer`. An observer may call
-/// it.
+/// Makes `path` absolute, and resolves `.` and `..` by their names. `None` if it does not fit into
+/// `buffer`. An observer may call it.
 pub fn absolute<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
     let mut end = 0;
     if !path.starts_with(b"/") {

@@ -1,8 +1,8 @@
 //! The limit on this process's open files.
 //!
-//! A worker has six files per executor, and the limit is usually 1,024, because `select()` cannot take more. A process
-//! may raise it, and its children inherit that. An executor may run any code, so it restores the limit that its worker
-//! was started with.
+//! A worker has six files per executor, and the limit is usually 1,024, because `select()` cannot
+//! take more. A process may raise it, and its children inherit that. An executor may run any code,
+//! so it restores the limit that its worker was started with.
 
 use std::error::Error;
 use std::io;
@@ -16,8 +16,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Tells an executor the limit that its worker was started with.
 const VARIABLE: &str = "ALLHANDS_OPEN_FILES";
 
-/// The limit for a program that shares arrays, each of which is a file. A higher one would slow down code that closes
-/// every possible descriptor.
+/// The limit for a program that shares arrays, each of which is a file. A higher one would slow
+/// down code that closes every possible descriptor.
 pub const PROGRAM_LIMIT: u64 = 1 << 16;
 
 static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();

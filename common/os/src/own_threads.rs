@@ -1,4 +1,5 @@
-//! Distinguishes the threads that allhands has started in an executor from those that tasks have started.
+//! Distinguishes the threads that allhands has started in an executor from those that tasks have
+//! started.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -32,7 +33,8 @@ pub fn spawn<T: Send + 'static>(
     Ok(thread)
 }
 
-/// Counts the executor's initial thread as one of allhands. In a test, the main thread is a separate one, and is counted too.
+/// Counts the executor's initial thread as one of allhands. In a test, the main thread is a
+/// separate one, and is counted too.
 pub fn register_initial() {
     let is_main = rustix::thread::gettid() == rustix::process::getpid();
     STARTED.fetch_add(if is_main { 1 } else { 2 }, Ordering::SeqCst);
@@ -43,7 +45,8 @@ pub fn is_own() -> bool {
     IS_OWN.get()
 }
 
-/// Whether the process may have other threads. `false` is certain; `true` may be due to a thread that just starts or ends.
+/// Whether the process may have other threads. `false` is certain; `true` may be due to a thread
+/// that just starts or ends.
 pub fn may_have_others() -> bool {
     static LIST: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/task").ok());
     let started = STARTED.load(Ordering::SeqCst);

@@ -1,4 +1,5 @@
-//! Prints what executors have printed, on this process's standard output and error. Lines of different streams never mix.
+//! Prints what executors have printed, on this process's standard output and error. Lines of
+//! different streams never mix.
 //!
 //! It does not take std's lock, which a program may hold while it waits for its tasks.
 
@@ -52,7 +53,8 @@ impl Printer {
         Ok(Self(Some((queue, thread::Builder::new().name("allhands-print".into()).spawn(print)?))))
     }
 
-    /// Prints the lines that `piece` completes, and then calls `done`. The queue is unbounded, so the caller must limit the pending pieces.
+    /// Prints the lines that `piece` completes, and then calls `done`. The queue is unbounded, so
+    /// the caller must limit the pending pieces.
     pub fn print(&self, piece: Piece, done: impl FnOnce() + Send + 'static) {
         if let Some((queue, _)) = &self.0 {
             _ = queue.send((piece, Box::new(done)));

@@ -1,24 +1,30 @@
-//! Lowers the processor priority of a daemon's threads that read and write chunks, and of its executors that compute.
+//! Lowers the processor priority of a daemon's threads that read and write chunks, and of its
+//! executors that compute.
 //!
-//! They can keep hundreds of threads runnable. At an equal priority, a heartbeat of a worker or coordinator on the same machine
-//! waits behind all of them, and a leader is replaced after 0.6 s. Both get the same priority, so neither starves the other.
-//! Executors whose tasks mostly wait delay nobody, and would only wake later.
+//! They can keep hundreds of threads runnable. At an equal priority, a heartbeat of a worker or
+//! coordinator on the same machine waits behind all of them, and a leader is replaced after 0.6 s.
+//! Both get the same priority, so neither starves the other. Executors whose tasks mostly wait
+//! delay nobody, and would only wake later.
 
 use rustix::process::{Pid, getpid, getpriority_process, setpriority_pgrp, setpriority_process};
 use rustix::thread::{CapabilitySet, capabilities, gettid};
 
-/// The default increment of `nice`, which gives a ninth of the scheduling weight. With 5, the leader loses its election when 128 workers on the coordinators' machine fetch a program.
+/// The default increment of `nice`, which gives a ninth of the scheduling weight. With 5, the
+/// leader loses its election when 128 workers on the coordinators' machine fetch a program.
 const NICENESS: i32 = 10;
 
-/// Lowers the calling thread's priority below that of the main thread. Threads and processes that it starts inherit that.
+/// Lowers the calling thread's priority below that of the main thread. Threads and processes that
+/// it starts inherit that.
 pub fn lower() {
-    // On Linux, each thread has its own niceness. If a sandbox refuses these calls, the priority simply stays the same.
+    // On Linux, each thread has its own niceness. If a sandbox refuses these calls, the priority
+    // simply stays the same.
     if let Some(low) = target_niceness() {
         _ = setpriority_process(Some(gettid()), low);
     }
 }
 
-/// Lowers the priority of all threads in the process group of `leader`, unless the leader's is already that low.
+/// Lowers the priority of all threads in the process group of `leader`, unless the leader's is
+/// already that low.
 pub fn lower_group(leader: Pid) {
     if let Some(low) = target_niceness()
         && getpriority_process(Some(leader)).is_ok_and(|niceness| niceness < low)
@@ -27,7 +33,8 @@ pub fn lower_group(leader: Pid) {
     }
 }
 
-/// Whether [`lower_group`] works on processes of other users. Root in a container usually lacks that capability.
+/// Whether [`lower_group`] works on processes of other users. Root in a container usually lacks
+/// that capability.
 pub fn can_lower_other_users() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_NICE))
 }

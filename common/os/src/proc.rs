@@ -1,4 +1,5 @@
-//! Reads information about processes and the kernel from `/proc`. Functions return nothing if the process has ended, or access is denied.
+//! Reads information about processes and the kernel from `/proc`. Functions return nothing if the
+//! process has ended, or access is denied.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -42,7 +43,8 @@ pub fn first_ephemeral_port() -> Option<u16> {
     read_text("sys/net/ipv4/ip_local_port_range")?.split_whitespace().next()?.parse().ok()
 }
 
-/// The user ids and the group ids that exist in this process's user namespace. `None` if the kernel has no such namespaces.
+/// The user ids and the group ids that exist in this process's user namespace. `None` if the kernel
+/// has no such namespaces.
 pub fn mapped_ids() -> Option<[Vec<Range<u64>>; 2]> {
     let range = |line: &str| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().ok());
@@ -68,12 +70,14 @@ pub fn variables(process: i32) -> Vec<u8> {
     fs::read(format!("/proc/{process}/environ")).unwrap_or_default()
 }
 
-/// Opens `/proc/PID/status`. The open file can be read repeatedly, and never describes a later process with the same id.
+/// Opens `/proc/PID/status`. The open file can be read repeatedly, and never describes a later
+/// process with the same id.
 pub fn status(process: i32) -> Option<File> {
     File::open(format!("/proc/{process}/status")).ok()
 }
 
-/// Raises this process's `oom_score_adj`. The OOM killer then treats it as if it used `by` more thousandths of the machine's memory.
+/// Raises this process's `oom_score_adj`. The OOM killer then treats it as if it used `by` more
+/// thousandths of the machine's memory.
 pub fn raise_oom_score(by: i32) {
     let own = read_text("self/oom_score_adj").and_then(|text| text.trim().parse().ok());
     _ = fs::write("/proc/self/oom_score_adj", (own.unwrap_or(0) + by).min(1000).to_string());
@@ -138,7 +142,8 @@ pub fn private_bytes(process: i32) -> Option<u64> {
     Some(pages.next()??.saturating_sub(pages.next()??) * page_size() as u64)
 }
 
-/// Like [`private_bytes`], with pages divided among the forks that share them. The kernel walks all pages for it.
+/// Like [`private_bytes`], with pages divided among the forks that share them. The kernel walks all
+/// pages for it.
 pub fn proportional_bytes(process: i32) -> Option<u64> {
     let text = read_text(&format!("{process}/smaps_rollup"))?;
     Some(crate::machine::field(&text, "Pss_Anon:")? << 10)

@@ -1,6 +1,9 @@
-//! The signals with which a worker makes an executor's thread write its stack trace into a file, without ptrace.
+//! The signals with which a worker makes an executor's thread write its stack trace into a file,
+//! without ptrace.
 //!
-//! A signal may interrupt anything, including the allocator. So the handler only forks, and the child writes the trace. If the child hangs, the task is unaffected. An interpreter has its own handler, which writes the stack and then calls this one.
+//! A signal may interrupt anything, including the allocator. So the handler only forks, and the
+//! child writes the trace. If the child hangs, the task is unaffected. An interpreter has its own
+//! handler, which writes the stack and then calls this one.
 //!
 //! The file gets [`BEGIN_MARK`] once the stack has been captured, then the text, then [`END_MARK`].
 
@@ -21,7 +24,8 @@ use rustix::process::Pid;
 /// Requests a stack trace. A process without a handler ignores this signal.
 pub const DUMP_SIGNAL: c_int = libc::SIGWINCH;
 
-/// Requests a stack trace, and stops the thread for good, as its process is about to be killed. This is a real-time signal that libraries do not use.
+/// Requests a stack trace, and stops the thread for good, as its process is about to be killed.
+/// This is a real-time signal that libraries do not use.
 pub const FINAL_DUMP_SIGNAL: c_int = 59;
 
 pub const BEGIN_MARK: u8 = 1;
@@ -43,12 +47,13 @@ pub fn path(socket: &Path) -> PathBuf {
     socket.with_file_name("stack")
 }
 
-/// Installs the signal handlers, which write into `file`. Only the first call counts. Returns the descriptor that is written to.
+/// Installs the signal handlers, which write into `file`. Only the first call counts. Returns the
+/// descriptor that is written to.
 pub fn install_handlers(file: File, describe: Option<FormatStack>) -> RawFd {
     let (file, _) = OUTPUT.get_or_init(|| {
         for signal in [DUMP_SIGNAL, FINAL_DUMP_SIGNAL] {
-            // SAFETY: the handler has the right signature, and in this process makes only system calls. `signal` restarts the
-            // calls that it interrupts.
+            // SAFETY: the handler has the right signature, and in this process makes only system
+            // calls. `signal` restarts the calls that it interrupts.
             unsafe { libc::signal(signal, handle as extern "C" fn(c_int) as libc::sighandler_t) };
         }
         (file, describe)
@@ -97,8 +102,9 @@ fn dump_in_fork(mut file: &File, describe: FormatStack) {
         unsafe { libc::waitpid(earlier, null_mut(), libc::__WALL) };
     }
     const NONE: c_long = 0;
-    // SAFETY: without flags this is a fork that takes none of libc's locks, and that neither `SIGCHLD` nor `wait` shows to the
-    // task. The copy shares no private memory, and never returns from here.
+    // SAFETY: without flags this is a fork that takes none of libc's locks, and that neither
+    // `SIGCHLD` nor `wait` shows to the task. The copy shares no private memory, and never returns
+    // from here.
     let copy = unsafe { libc::syscall(libc::SYS_clone, NONE, NONE, NONE, NONE, NONE) };
     if copy != 0 {
         return LAST_FORK.store(copy as i32, Ordering::Relaxed);
@@ -107,7 +113,8 @@ fn dump_in_fork(mut file: &File, describe: FormatStack) {
     unsafe { libc::signal(libc::SIGALRM, libc::SIG_DFL) };
     // SAFETY: it has no preconditions.
     unsafe { libc::alarm(FORK_TIMEOUT_SECONDS) };
-    // If the allocator is locked, this hangs before `BEGIN_MARK` is written, and the worker sends the signal again.
+    // If the allocator is locked, this hangs before `BEGIN_MARK` is written, and the worker sends
+    // the signal again.
     drop(black_box(Vec::<u8>::with_capacity(64 << 10)));
     _ = file.write_all(&[BEGIN_MARK]);
     _ = file.write_all(&[describe().as_bytes(), &[END_MARK]].concat());

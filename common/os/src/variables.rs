@@ -1,4 +1,5 @@
-//! Distinguishes the environment variables that a program has set itself from those that it has inherited. Only the former go to other machines, since the others may be secrets.
+//! Distinguishes the environment variables that a program has set itself from those that it has
+//! inherited. Only the former go to other machines, since the others may be secrets.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, OsStr, OsString};
@@ -36,7 +37,8 @@ fn strings() -> Option<impl Iterator<Item = *const libc::c_char>> {
     unsafe extern "C" {
         static mut environ: *const *const libc::c_char;
     }
-    // SAFETY: a program that changes its variables must ensure that no other thread reads them, as `set_var` demands.
+    // SAFETY: a program that changes its variables must ensure that no other thread reads them, as
+    // `set_var` demands.
     let mut next = unsafe { environ };
     let read = move || {
         // SAFETY: as above. The list ends with a null pointer, and `next` does not move past that.
@@ -49,14 +51,17 @@ fn strings() -> Option<impl Iterator<Item = *const libc::c_char>> {
     (!next.is_null()).then(|| std::iter::from_fn(read))
 }
 
-/// The addresses of the variables' strings. Copying the strings would take several times as long as the rest of a `submit`.
+/// The addresses of the variables' strings. Copying the strings would take several times as long as
+/// the rest of a `submit`.
 ///
-/// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal variables.
+/// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal
+/// variables.
 pub(crate) fn addresses() -> Option<impl Iterator<Item = usize>> {
     Some(strings().filter(|_| cfg!(target_env = "gnu"))?.map(<*const libc::c_char>::addr))
 }
 
-/// How many variables were assigned since the process started. This is cheap, and the count changes when an inherited variable is overwritten.
+/// How many variables were assigned since the process started. This is cheap, and the count changes
+/// when an inherited variable is overwritten.
 pub fn assigned_count() -> usize {
     strings()
         .into_iter()
@@ -65,17 +70,20 @@ pub fn assigned_count() -> usize {
         .count()
 }
 
-/// The variables that this process has set, even to the value that they had. [Machine-specific](is_machine_specific) ones are left out.
+/// The variables that this process has set, even to the value that they had.
+/// [Machine-specific](is_machine_specific) ones are left out.
 #[expect(unsafe_code, reason = "std does not tell where a variable is")]
 pub fn assigned() -> Vec<(OsString, OsString)> {
     let all: Vec<_> = strings().into_iter().flatten().collect();
     let mut new: Vec<_> =
         all.iter().filter(|one| !INHERITED_ADDRESSES.contains(&one.addr())).collect();
-    // Setting the process title moves all variables, and so does restoring a saved environment. In that case only changed values count.
+    // Setting the process title moves all variables, and so does restoring a saved environment. In
+    // that case only changed values count.
     let first = (new.len() == all.len()).then(inherited);
     let first: Option<BTreeSet<&[u8]>> =
         first.as_ref().map(|bytes| bytes.split(|byte| *byte == 0).collect());
-    // If a process title has overwritten the initial values, no variable is known to be the program's own.
+    // If a process title has overwritten the initial values, no variable is known to be the
+    // program's own.
     if first.iter().flatten().any(|one| !one.is_empty() && !one.contains(&b'=')) {
         new.clear();
     }
@@ -90,7 +98,8 @@ pub fn assigned() -> Vec<(OsString, OsString)> {
     new.into_iter().filter_map(split).collect()
 }
 
-/// The variables with which this process was started, each ended by a zero byte. If they are unknown or were erased, this returns a string without `=`.
+/// The variables with which this process was started, each ended by a zero byte. If they are
+/// unknown or were erased, this returns a string without `=`.
 fn inherited() -> Vec<u8> {
     match std::fs::read("/proc/self/environ") {
         Ok(bytes) if bytes.is_empty() || bytes.contains(&b'=') => bytes,
@@ -110,8 +119,8 @@ pub fn at_start(name: &str) -> Option<OsString> {
 #[expect(unsafe_code, reason = "the commands of tasks inherit the variables")]
 pub fn replace(name: &str, value: &OsStr) {
     if std::env::var_os(name).is_some() {
-        // SAFETY: no task has run yet. For a variable that exists, libc only exchanges one pointer, so even a thread that a
-        // runtime has started before reads either value.
+        // SAFETY: no task has run yet. For a variable that exists, libc only exchanges one pointer,
+        // so even a thread that a runtime has started before reads either value.
         unsafe { std::env::set_var(name, value) };
     }
 }

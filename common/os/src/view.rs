@@ -1,12 +1,13 @@
-//! A *view* is a mount namespace in which files have other paths. A worker describes one in a directory, and an executor's
-//! process enters it.
+//! A *view* is a mount namespace in which files have other paths. A worker describes one in a
+//! directory, and an executor's process enters it.
 //!
 //! ```text
 //! DIR/binds     for each mount: a letter for its kind, the source and the target, each ended by a zero byte
 //! DIR/view/in   where the new root is put together
 //! ```
 //!
-//! Any user but root needs a user namespace for that. The process keeps its user and group in it, and gains no rights.
+//! Any user but root needs a user namespace for that. The process keeps its user and group in it,
+//! and gains no rights.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -23,7 +24,8 @@ use rustix::mount::{
 use rustix::process::{chroot, getegid, geteuid, pivot_root};
 use rustix::thread::{CapabilitySet, CapabilitySets, UnshareFlags, set_capabilities};
 
-/// A bind mount of `from` at `to`, where earlier mounts must have put a file or directory of the same kind. A view's first mount is its root.
+/// A bind mount of `from` at `to`, where earlier mounts must have put a file or directory of the
+/// same kind. A view's first mount is its root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind {
     pub kind: Kind,
@@ -68,7 +70,8 @@ pub fn enter(setup_dir: &Path) -> io::Result<()> {
     unshare(is_root).map_err(with_context("make a mount namespace".into()))?;
     let view = setup_dir.join("view");
     let root = view.join("in");
-    // Later mounts of the host still propagate into the view. The view is unbindable, so that binding one of its ancestors does not copy it.
+    // Later mounts of the host still propagate into the view. The view is unbindable, so that
+    // binding one of its ancestors does not copy it.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .and_then(|()| mount_bind(&view, &view))
         .and_then(|()| mount_change(&view, MountPropagationFlags::UNBINDABLE))

@@ -1,7 +1,8 @@
 //! Access control: the table of roles, link purposes and frame kinds.
 //!
-//! It is consulted once per link, when the accepting side has read the [`Hello`](super::handshake::Hello).
-//! A link carries only the two kinds of its purpose, so no message needs to be checked for its kind.
+//! It is consulted once per link, when the accepting side has read the
+//! [`Hello`](super::handshake::Hello). A link carries only the two kinds of its purpose, so no
+//! message needs to be checked for its kind.
 
 use core::fmt;
 
@@ -56,8 +57,8 @@ impl Purpose {
 
     /// Whether `opener` may open a link of this purpose to `acceptor`.
     ///
-    /// Chunks flow both ways on any connection (a client serves on the connections that it opened), so
-    /// that purpose is refused only between two clients, who never meet.
+    /// Chunks flow both ways on any connection (a client serves on the connections that it opened),
+    /// so that purpose is refused only between two clients, who never meet.
     pub const fn allows(self, opener: Role, acceptor: Role) -> bool {
         use Role::{Admin, Client, Coordinator, Worker};
         match (self, acceptor) {

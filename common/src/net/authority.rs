@@ -1,4 +1,5 @@
-//! The cluster's certificate authority. `allhands init DIR` creates it, and later uses it to add identities.
+//! The cluster's certificate authority. `allhands init DIR` creates it, and later uses it to add
+//! identities.
 //!
 //! ```text
 //! DIR/ca.pem        the authority's certificate, 10 years
@@ -97,7 +98,8 @@ impl Authority {
             &format!("allhands {cluster}"),
             Validity::days(SystemTime::now(), AUTHORITY_DAYS),
         );
-        // Allows one intermediate authority. The first release wrote 0, which works too: a root's limit is not checked.
+        // Allows one intermediate authority. The first release wrote 0, which works too: a root's
+        // limit is not checked.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().map_err(AuthorityError::generation_failed)?;
@@ -148,9 +150,11 @@ impl Authority {
         self.cluster
     }
 
-    /// Issues an identity. It can be used directly, or written to `directory` with [`IdentityFiles::save`].
+    /// Issues an identity. It can be used directly, or written to `directory` with
+    /// [`IdentityFiles::save`].
     ///
-    /// The certificate is valid for both TLS client and server. It has the role's host name, and carries role and name as a URI. The key and `reset.key` are newly generated.
+    /// The certificate is valid for both TLS client and server. It has the role's host name, and
+    /// carries role and name as a URI. The key and `reset.key` are newly generated.
     pub fn issue(
         &self,
         role: Role,

@@ -1,8 +1,9 @@
 //! Why a connection failed or ended, with one plain message for each case.
 //!
-//! QUIC reports a wrong certificate as alert 48 inside a transport error inside a connection error, on both sides. It
-//! matters which side noticed: if *we* refuse, the peer's certificate is wrong, and if the *peer* refuses, ours is. A
-//! dialler may learn of the latter only after its own handshake has succeeded, when it opens the first link.
+//! QUIC reports a wrong certificate as alert 48 inside a transport error inside a connection error,
+//! on both sides. It matters which side noticed: if *we* refuse, the peer's certificate is wrong,
+//! and if the *peer* refuses, ours is. A dialler may learn of the latter only after its own
+//! handshake has succeeded, when it opens the first link.
 
 use core::fmt;
 
@@ -144,7 +145,8 @@ const CERTIFICATE_EXPIRED: u64 = 0x100 + 45;
 const UNKNOWN_CA: u64 = 0x100 + 48;
 const CERTIFICATE_REQUIRED: u64 = 0x100 + 116;
 const NO_APPLICATION_PROTOCOL: u64 = 0x100 + 120;
-/// QUIC sends this instead of the application's close code during the handshake, so that the code does not leak.
+/// QUIC sends this instead of the application's close code during the handshake, so that the code
+/// does not leak.
 const APPLICATION_ERROR: u64 = 0x0c;
 const ALERTS: core::ops::RangeInclusive<u64> = 0x100..=0x1ff;
 
@@ -232,7 +234,8 @@ impl Cause {
         }
     }
 
-    /// Whether the connection was closed deliberately: by this process, or by the peer without an error.
+    /// Whether the connection was closed deliberately: by this process, or by the peer without an
+    /// error.
     pub const fn is_graceful(&self) -> bool {
         matches!(
             self,

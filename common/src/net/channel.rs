@@ -1,4 +1,5 @@
-//! What the embedded cluster has in place of a link: messages are moved to the peer's queue, and never encoded.
+//! What the embedded cluster has in place of a link: messages are moved to the peer's queue, and
+//! never encoded.
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -7,7 +8,9 @@ use crate::frame::PROTOCOL_VERSION;
 
 /// One end of a channel between two loops of a process.
 ///
-/// The channel is unbounded, like a link's send queue, because two loops that both wait for room would deadlock. The protocol limits what is queued, by the credits for arguments and outcomes and by the ranges that a worker may hold.
+/// The channel is unbounded, like a link's send queue, because two loops that both wait for room
+/// would deadlock. The protocol limits what is queued, by the credits for arguments and outcomes
+/// and by the ranges that a worker may hold.
 #[derive(Debug)]
 pub struct Channel<Out, In> {
     /// The peer sees the end once this sender and its clones are dropped.
@@ -23,7 +26,8 @@ impl<Out, In> Channel<Out, In> {
         (Self { out, incoming }, Channel { out: back, incoming: theirs })
     }
 
-    /// Reports the channel as a link that is up, and then each message. Returns [`LinkDown::Ended`] when the peer closes it, or `None` once `on_event` returns false.
+    /// Reports the channel as a link that is up, and then each message. Returns [`LinkDown::Ended`]
+    /// when the peer closes it, or `None` once `on_event` returns false.
     pub async fn serve<Fut>(self, on_event: impl Fn(Event<Out, In>) -> Fut) -> Option<LinkDown>
     where
         Fut: Future<Output = bool>,

@@ -1,6 +1,10 @@
 //! Congestion control: quinn's Cubic, which is told only of the losses that mean congestion.
 //!
-//! Cubic treats every lost packet as a sign of a full queue, and so uses a tenth of a link that loses one in 200, as Wi-Fi does. A full queue also delays packets. So, as in TCP Veno, rare losses without that delay are ignored. Inside a cluster, any load multiplies the round trip time, so this behaves as plain Cubic there. Decision 32 has the measurements, also of quinn's BBR.
+//! Cubic treats every lost packet as a sign of a full queue, and so uses a tenth of a link that
+//! loses one in 200, as Wi-Fi does. A full queue also delays packets. So, as in TCP Veno, rare
+//! losses without that delay are ignored. Inside a cluster, any load multiplies the round trip
+//! time, so this behaves as plain Cubic there. Decision 32 has the measurements, also of quinn's
+//! BBR.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -9,16 +13,19 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// The initial congestion window. It holds a few thousand small tasks, and is no more than a switch port can buffer.
+/// The initial congestion window. It holds a few thousand small tasks, and is no more than a switch
+/// port can buffer.
 const WINDOW_START_BYTES: u64 = 256 << 10;
 
-/// Losses count as random while at most one byte in this many is lost. Higher rates mean congestion even without delay, as with a short queue or a policer.
+/// Losses count as random while at most one byte in this many is lost. Higher rates mean congestion
+/// even without delay, as with a short queue or a policer.
 const RANDOM_LOSS_ONE_IN: u64 = 32;
 
 /// The largest burst of lost bytes that still counts as random loss.
 const BURST_BYTES_MAX: u64 = 16 << 10;
 
-/// Slow start pauses while the queueing delay is above this. On a slow link it would otherwise go on until the queue overflows, and a third of a short upload would be sent twice.
+/// Slow start pauses while the queueing delay is above this. On a slow link it would otherwise go
+/// on until the queue overflows, and a third of a short upload would be sent twice.
 const SLOW_START_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Makes the controller of each connection.
@@ -39,7 +46,8 @@ impl ControllerFactory for Factory {
 /// What acknowledgements and losses have shown of the path.
 #[derive(Debug, Clone, Copy)]
 struct PathState {
-    /// Whether the round trip time exceeds 1.5 times the minimum. Cubic's reduced window then still fills the link.
+    /// Whether the round trip time exceeds 1.5 times the minimum. Cubic's reduced window then still
+    /// fills the link.
     has_queue: bool,
     /// How many more bytes may be lost before a loss counts as congestion.
     allowance_bytes: u64,

@@ -10,8 +10,8 @@ use super::identity::Identity;
 use super::peer::{PeerIdentity, PeerIdentityError};
 use crate::id::ClusterId;
 
-/// A QUIC connection whose peer has shown a certificate of this cluster. Cheap to clone; it closes when the
-/// last clone, and the last link on it, is dropped.
+/// A QUIC connection whose peer has shown a certificate of this cluster. Cheap to clone; it closes
+/// when the last clone, and the last link on it, is dropped.
 #[derive(Clone, Debug)]
 pub struct Connection(Arc<ConnectionInner>);
 
@@ -40,7 +40,8 @@ impl ConnectionInner {
 }
 
 impl Connection {
-    /// Reads the peer's identity. Closes the connection if that is invalid, of another cluster, or revoked.
+    /// Reads the peer's identity. Closes the connection if that is invalid, of another cluster, or
+    /// revoked.
     pub(super) fn identify(
         quinn: quinn::Connection,
         own: &Identity,

@@ -1,7 +1,8 @@
 //! Dials coordinators and redials them, and drives any link with a reader and a writer.
 //!
-//! The user of a link receives [`Event`]s and sends messages through a channel, so its loop never waits for a peer. Two
-//! ends that both wait to be read would deadlock. The channel is unbounded: the user must limit what it queues.
+//! The user of a link receives [`Event`]s and sends messages through a channel, so its loop never
+//! waits for a peer. Two ends that both wait to be read would deadlock. The channel is unbounded:
+//! the user must limit what it queues.
 
 use std::future::{Future, pending};
 use std::net::SocketAddr;
@@ -27,7 +28,8 @@ use crate::id::CoordinatorId;
 /// How long one attempt to connect may take; a live coordinator takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The first and the longest pause between attempts. The first is short, for a coordinator that is just starting.
+/// The first and the longest pause between attempts. The first is short, for a coordinator that is
+/// just starting.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// How long a closing link may take to send its remaining messages.
@@ -111,7 +113,8 @@ impl Dialler {
         Ok((link, connection))
     }
 
-    /// Keeps a link up until `on_event` returns false. Logs outages, rate-limited by [`LogThrottle`], and recoveries.
+    /// Keeps a link up until `on_event` returns false. Logs outages, rate-limited by
+    /// [`LogThrottle`], and recoveries.
     pub async fn maintain<Out, In, Fut>(&self, on_event: impl Fn(Event<Out, In>) -> Fut)
     where
         Out: Message + HasBulk,
@@ -154,7 +157,8 @@ impl Dialler {
     }
 }
 
-/// Between half and one and a half times `pause`, so that peers which lost their links together do not dial together.
+/// Between half and one and a half times `pause`, so that peers which lost their links together do
+/// not dial together.
 fn with_jitter(pause: Duration) -> Duration {
     random::bytes().map_or(pause, |[byte]| pause / 2 + pause * u32::from(byte) / 256)
 }
@@ -162,7 +166,8 @@ fn with_jitter(pause: Duration) -> Duration {
 /// Dials all `addresses` at once, and returns the first connection to the expected peer.
 ///
 /// # Errors
-/// All attempts time out, or reach the wrong peer. A wrong peer is reported in preference to a timeout.
+/// All attempts time out, or reach the wrong peer. A wrong peer is reported in preference to a
+/// timeout.
 pub async fn connect(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
@@ -205,7 +210,8 @@ pub async fn connect(
     Err(failed.unwrap_or(ConnectError::NoAddress))
 }
 
-/// Reads and writes until the link ends, and returns why. Returns `None` once the user has dropped the sender of [`Event::Up`]. A user whose `on_event` returns false must drop that sender too.
+/// Reads and writes until the link ends, and returns why. Returns `None` once the user has dropped
+/// the sender of [`Event::Up`]. A user whose `on_event` returns false must drop that sender too.
 pub async fn serve<Out, In, Fut>(
     link: Link<Out, In>,
     coordinator: Option<CoordinatorId>,

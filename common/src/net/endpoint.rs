@@ -1,6 +1,8 @@
 //! The UDP port of a process: it accepts and it dials.
 //!
-//! quinn's driver task runs on the tokio runtime in which the endpoint was bound. Only the identity's `reset.key` survives a crash. With it, a restarted process tells its peers at once that their connections are gone.
+//! quinn's driver task runs on the tokio runtime in which the endpoint was bound. Only the
+//! identity's `reset.key` survives a crash. With it, a restarted process tells its peers at once
+//! that their connections are gone.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -38,26 +40,31 @@ pub(super) use sockets::udp_socket;
 /// The maximum number of sockets that accept chunks. Each carries some 4 Gbit/s.
 pub const BULK_SOCKETS_MAX: usize = 8;
 
-/// The maximum number of handshakes in progress. Further connections are refused at once, which costs one packet.
+/// The maximum number of handshakes in progress. Further connections are refused at once, which
+/// costs one packet.
 pub const HANDSHAKES_MAX: usize = 256;
 
 /// From this many handshakes in progress on, a newcomer must first prove that it owns its address.
 const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 
-/// The limits on connection attempts that wait for [`Endpoint::accept`]: their number, and their total bytes.
+/// The limits on connection attempts that wait for [`Endpoint::accept`]: their number, and their
+/// total bytes.
 const INCOMING_MAX: usize = 256;
 const INCOMING_BYTES_MAX: u64 = 1 << 20;
 
 /// A handshake that takes longer is given up.
 pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands of peers to tell.
+/// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands
+/// of peers to tell.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long a dial waits for a response over UDP before it also opens a tunnel. This allows a round trip to another continent.
+/// How long a dial waits for a response over UDP before it also opens a tunnel. This allows a round
+/// trip to another continent.
 const UDP_HEAD_START: Duration = Duration::from_millis(300);
 
-/// The time allowed for a handshake in addition to its round trips, when redialling a peer that has just responded.
+/// The time allowed for a handshake in addition to its round trips, when redialling a peer that has
+/// just responded.
 const REDIAL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Accepts and dials connections. Cheap to clone.
@@ -85,15 +92,17 @@ pub struct ExpectedPeer<'a> {
 }
 
 impl Endpoint {
-    /// Binds `address` (port 0: any) as the holder of `identity`. Must be called inside a tokio runtime.
+    /// Binds `address` (port 0: any) as the holder of `identity`. Must be called inside a tokio
+    /// runtime.
     ///
     /// There is no way to bind without an identity: see [`net`](super).
     pub fn bind(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(Traffic::Control, identity, address)
     }
 
-    /// As [`Self::bind`], for chunks. It has larger windows and its own socket, so that bulk never delays control traffic.
-    /// In a runtime of several threads it has a socket for each, all on that one port.
+    /// As [`Self::bind`], for chunks. It has larger windows and its own socket, so that bulk never
+    /// delays control traffic. In a runtime of several threads it has a socket for each, all on
+    /// that one port.
     pub fn bind_bulk(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(Traffic::Bulk, identity, address)
     }
@@ -120,7 +129,8 @@ impl Endpoint {
         };
         let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
         let fresh_ports = Arc::new(FreshPorts::new(config.clone(), address));
-        // Warnings are dropped here, because the code that loaded the identity has already shown them.
+        // Warnings are dropped here, because the code that loaded the identity has already shown
+        // them.
         let gateways = Gateway::load_all(&identity, drop);
         let tunnel = (!gateways.is_empty()).then(|| Tunnel::new(config, gateways).map(Arc::new));
         let tunnel = tunnel.transpose().map_err(failed)?;
@@ -143,8 +153,9 @@ impl Endpoint {
         .apply_config()
     }
 
-    /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many tests. The peer's
-    /// timeout applies if it is shorter. Call it before the endpoint is used or cloned.
+    /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many
+    /// tests. The peer's timeout applies if it is shorter. Call it before the endpoint is used or
+    /// cloned.
     ///
     /// # Errors
     /// TLS cannot use the identity.
@@ -153,7 +164,9 @@ impl Endpoint {
         self.apply_config()
     }
 
-    /// Also accepts machines without a certificate that want to [join](super::join). [`PendingConnection::handshake`] distinguishes them from peers. Call it before the endpoint is used or cloned, and not on an endpoint for chunks.
+    /// Also accepts machines without a certificate that want to [join](super::join).
+    /// [`PendingConnection::handshake`] distinguishes them from peers. Call it before the endpoint
+    /// is used or cloned, and not on an endpoint for chunks.
     ///
     /// # Errors
     /// TLS cannot use the identity.
@@ -185,8 +198,8 @@ impl Endpoint {
         Ok(self)
     }
 
-    /// Binds any port, for dialling `places`. The socket is dual-stack if one of them may be an IPv6 address and this
-    /// machine supports IPv6. Must be called inside a tokio runtime.
+    /// Binds any port, for dialling `places`. The socket is dual-stack if one of them may be an
+    /// IPv6 address and this machine supports IPv6. Must be called inside a tokio runtime.
     pub fn bind_to_dial(identity: Identity, places: &[HostPort]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(Traffic::Control, identity, places)
     }
@@ -221,12 +234,14 @@ impl Endpoint {
         self.sockets.accepting[0].local_addr().map_err(|source| BindError::Address { source })
     }
 
-    /// Waits for any SSH login in progress. If a tunnel is open, returns when it was opened, and its gateway.
+    /// Waits for any SSH login in progress. If a tunnel is open, returns when it was opened, and
+    /// its gateway.
     pub async fn tunnel(&self) -> Option<(Instant, Gateway)> {
         self.tunnel.as_ref()?.wait_for_login().await
     }
 
-    /// The gateway, if the latest successful dial went through the tunnel. Dialling a dead peer opens the tunnel too, so an open tunnel does not mean that UDP is blocked.
+    /// The gateway, if the latest successful dial went through the tunnel. Dialling a dead peer
+    /// opens the tunnel too, so an open tunnel does not mean that UDP is blocked.
     pub async fn gateway(&self) -> Option<Gateway> {
         self.tunnel.as_ref().filter(|tunnel| tunnel.is_needed.load(Ordering::Relaxed))?;
         self.tunnel().await.map(|(_, gateway)| gateway)
@@ -256,10 +271,12 @@ impl Endpoint {
         }
     }
 
-    /// Dials `address`, and checks that the peer belongs to our cluster and has the expected role. If there are gateways and UDP gets no response, it dials through a [tunnel](super::tunnel) too. The SSH login does not count against `deadline`.
+    /// Dials `address`, and checks that the peer belongs to our cluster and has the expected role.
+    /// If there are gateways and UDP gets no response, it dials through a [tunnel](super::tunnel)
+    /// too. The SSH login does not count against `deadline`.
     ///
-    /// The peer checks *our* certificate after this has returned; its refusal is the error of the first
-    /// [`open_link`](super::handshake::open_link).
+    /// The peer checks *our* certificate after this has returned; its refusal is the error of the
+    /// first [`open_link`](super::handshake::open_link).
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -311,7 +328,8 @@ impl Endpoint {
             Err(ConnectError::Failed { source: Cause::NoResponse, .. }) => {
                 self.fresh_ports.set_due(address, fresh.is_none());
             }
-            // The usual port may have failed only because the peer was down, so try it again. Coordinators give priority to each other, and recognise each other by that port.
+            // The usual port may have failed only because the peer was down, so try it again.
+            // Coordinators give priority to each other, and recognise each other by that port.
             Ok(connection) if fresh.is_some() && self.identity.own().role == Role::Coordinator => {
                 let deadline = deadline.min(REDIAL_MARGIN + 2 * connection.round_trip());
                 if let Ok(better) = self.connect_from(usual, address, expected, deadline).await {
@@ -362,7 +380,8 @@ impl Endpoint {
 
     /// The next incoming connection; `None` once the endpoint is closed.
     ///
-    /// Run [`PendingConnection::establish`] in a task of its own, so that a slow handshake delays nobody.
+    /// Run [`PendingConnection::establish`] in a task of its own, so that a slow handshake delays
+    /// nobody.
     pub async fn accept(&self) -> Option<PendingConnection> {
         loop {
             let incoming = self.sockets.accept().await?;

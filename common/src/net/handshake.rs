@@ -1,9 +1,10 @@
 //! How a fresh stream becomes a link.
 //!
-//! The opener sends [`Hello`] with the cluster and the link's purpose. The acceptor checks version, cluster and the
-//! [`access`](super::access) table, and answers [`Welcome`] or [`Refused`]. From then on the stream carries the
-//! purpose's two frame kinds. The protocol version is in each frame's header, whose layout never changes, and each side
-//! checks it first. These messages never change either, see [`frame`](crate::frame).
+//! The opener sends [`Hello`] with the cluster and the link's purpose. The acceptor checks version,
+//! cluster and the [`access`](super::access) table, and answers [`Welcome`] or [`Refused`]. From
+//! then on the stream carries the purpose's two frame kinds. The protocol version is in each
+//! frame's header, whose layout never changes, and each side checks it first. These messages never
+//! change either, see [`frame`](crate::frame).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -123,10 +124,11 @@ pub async fn open_link<Out: Message, In: Message>(
         .map_err(|_| OpenError::NoResponse { peer: peer.clone() })?
 }
 
-/// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not allowed. Returns `None` once the connection has been closed gracefully.
+/// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not
+/// allowed. Returns `None` once the connection has been closed gracefully.
 ///
-/// Not cancel-safe: run it in a loop of its own, one per connection. An error concerns that stream alone
-/// unless [`AdmitError::connection_is_gone`].
+/// Not cancel-safe: run it in a loop of its own, one per connection. An error concerns that stream
+/// alone unless [`AdmitError::connection_is_gone`].
 pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>, AdmitError> {
     let peer = connection.label();
     let (send, receive) = match connection.quinn().accept_bi().await {
@@ -205,7 +207,8 @@ impl IncomingLink {
     }
 }
 
-/// Sends the refusal, waits for its acknowledgement or the deadline, and returns the error for the log.
+/// Sends the refusal, waits for its acknowledgement or the deadline, and returns the error for the
+/// log.
 async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusal) -> AdmitError {
     let peer = connection.label().clone();
     let send_refusal = async {

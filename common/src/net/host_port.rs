@@ -1,4 +1,5 @@
-//! The location of a cluster: address lists as users write them, and the related environment variables and file names.
+//! The location of a cluster: address lists as users write them, and the related environment
+//! variables and file names.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, ToSocketAddrs as _};
@@ -14,7 +15,8 @@ mod listing;
 use listing::Listing;
 pub use listing::command_of;
 
-/// Names the coordinators: `HOST:PORT,HOST:PORT,…`, `exec:COMMAND` that prints that, or a cluster's directory.
+/// Names the coordinators: `HOST:PORT,HOST:PORT,…`, `exec:COMMAND` that prints that, or a cluster's
+/// directory.
 pub const CLUSTER_VARIABLE: &str = "ALLHANDS_CLUSTER";
 /// Names the directory of an identity.
 pub const IDENTITY_VARIABLE: &str = "ALLHANDS_IDENTITY";
@@ -30,8 +32,8 @@ pub const ADMIN_IDENTITY: &str = "admin";
 /// The timeout of a name lookup.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
 
-/// An address to dial, `HOST:PORT`, as written. It is resolved at each dial, because a machine may come back at another
-/// address.
+/// An address to dial, `HOST:PORT`, as written. It is resolved at each dial, because a machine may
+/// come back at another address.
 #[derive(Clone, Debug)]
 pub struct HostPort {
     name: String,
@@ -57,8 +59,8 @@ pub enum HostPortError {
     Command { command: String, cause: String },
 }
 
-/// The default directory for cached results of programs without a cluster: [`CACHE_VARIABLE`] if set, else `allhands`
-/// in the user's cache directory.
+/// The default directory for cached results of programs without a cluster: [`CACHE_VARIABLE`] if
+/// set, else `allhands` in the user's cache directory.
 pub fn cache_directory() -> PathBuf {
     let named = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let of_user = || {
@@ -69,7 +71,9 @@ pub fn cache_directory() -> PathBuf {
     named(CACHE_VARIABLE).unwrap_or_else(directory)
 }
 
-/// The path of the programs' identity in a cluster's directory. That is the subdirectory [`CLIENT_IDENTITY`], or else the directory itself if it has a certificate, since a Kubernetes Secret has no subdirectories.
+/// The path of the programs' identity in a cluster's directory. That is the subdirectory
+/// [`CLIENT_IDENTITY`], or else the directory itself if it has a certificate, since a Kubernetes
+/// Secret has no subdirectories.
 pub fn client_identity_path(directory: &Path) -> PathBuf {
     let subdirectory = directory.join(CLIENT_IDENTITY);
     if !subdirectory.exists() && directory.join("cert.pem").exists() {
@@ -92,7 +96,8 @@ pub fn builds_directory() -> PathBuf {
     cache_directory().join("builds")
 }
 
-/// Parses a list, `HOST:PORT,HOST:PORT,…`, without resolving names. `exec:COMMAND` is run, and may block.
+/// Parses a list, `HOST:PORT,HOST:PORT,…`, without resolving names. `exec:COMMAND` is run, and may
+/// block.
 ///
 /// # Errors
 /// The list is empty, an entry is not an address, or the command fails.
@@ -189,8 +194,8 @@ impl HostPort {
         &self.name
     }
 
-    /// Resolves the name. There may be several addresses: `localhost` often has two, and a process may listen on
-    /// either. If the lookup fails, returns the last known addresses.
+    /// Resolves the name. There may be several addresses: `localhost` often has two, and a process
+    /// may listen on either. If the lookup fails, returns the last known addresses.
     ///
     /// # Errors
     /// The name has never resolved.
@@ -225,7 +230,8 @@ impl HostPort {
     }
 }
 
-/// Filters `addresses` to those that a socket bound to `own` can reach. An IPv6 socket reaches both families.
+/// Filters `addresses` to those that a socket bound to `own` can reach. An IPv6 socket reaches both
+/// families.
 pub fn reachable_from(own: IpAddr, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses.retain(|address| own.is_ipv6() || address.is_ipv4());
     addresses

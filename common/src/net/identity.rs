@@ -9,9 +9,9 @@
 //!
 //! A coordinator has two more, see [`issuing`](super::issuing).
 //!
-//! [`Identity::load`] checks everything that can be checked without a peer, so that a wrong, expired or mixed-up directory
-//! fails at start and not at the first connection. The process rereads the certificate each time it presents it, so a
-//! new one takes effect without a restart.
+//! [`Identity::load`] checks everything that can be checked without a peer, so that a wrong,
+//! expired or mixed-up directory fails at start and not at the first connection. The process
+//! rereads the certificate each time it presents it, so a new one takes effect without a restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,7 +39,8 @@ pub use error::IdentityError;
 pub use files::IdentityFiles;
 pub(super) use files::write_new;
 
-/// A verified certificate with its key, the trusted authority, and the revoked names. Cheap to clone.
+/// A verified certificate with its key, the trusted authority, and the revoked names. Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct Identity(Arc<IdentityInner>);
 
@@ -105,7 +106,8 @@ impl Identity {
         &self.0.own
     }
 
-    /// Closes connections to revoked peers and refuses new ones, on all endpoints of this identity, until the process ends.
+    /// Closes connections to revoked peers and refuses new ones, on all endpoints of this identity,
+    /// until the process ends.
     pub fn add_revocations(&self, revoked: impl IntoIterator<Item = RevokedName>) {
         self.0.revocations.add(revoked);
     }

@@ -1,5 +1,6 @@
-//! The intermediate authority that certifies machines that join with a token. The root's key stays off the network.
-//! This key is stored with each coordinator's identity, and is trusted only for workers and clients.
+//! The intermediate authority that certifies machines that join with a token. The root's key stays
+//! off the network. This key is stored with each coordinator's identity, and is trusted only for
+//! workers and clients.
 //!
 //! ```text
 //! issuer.pem    its certificate, by the root: limited to the host names of these roles
@@ -87,7 +88,8 @@ impl IntermediateAuthority {
         })
     }
 
-    /// Writes the certificate and key into the directory of a coordinator's identity, or of the root authority.
+    /// Writes the certificate and key into the directory of a coordinator's identity, or of the
+    /// root authority.
     pub fn save(&self, directory: &Path) -> Result<(), AuthorityError> {
         for (name, content, mode) in [
             (KEY, self.issuer.key().serialize_pem(), 0o600),
@@ -100,7 +102,8 @@ impl IntermediateAuthority {
         Ok(())
     }
 
-    /// Loads the issuer from a coordinator's identity directory, if present. Checks that the cluster trusts what it issues.
+    /// Loads the issuer from a coordinator's identity directory, if present. Checks that the
+    /// cluster trusts what it issues.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     pub fn load(directory: &Path, identity: &Identity) -> Result<Option<Self>, AuthorityError> {
         let read = |name: &str| {

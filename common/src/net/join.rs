@@ -7,8 +7,9 @@
 //!        ── secret, name, a request for its new key ──►
 //!        ◄── a certificate, or why not ──
 //! ```
-//! The key never leaves the machine, and the joiner sends nothing to a peer that is not a coordinator of that cluster.
-//! A coordinator accepts only this one message from a peer without a certificate.
+//! The key never leaves the machine, and the joiner sends nothing to a peer that is not a
+//! coordinator of that cluster. A coordinator accepts only this one message from a peer without a
+//! certificate.
 
 use core::fmt;
 use core::str::FromStr;
@@ -201,7 +202,8 @@ const fn bytes_max(kind: Kind) -> usize {
     HEADER_BYTES + kind.head_bytes_max() as usize
 }
 
-/// The connection of a machine without a certificate. It can request one certificate and do nothing else.
+/// The connection of a machine without a certificate. It can request one certificate and do nothing
+/// else.
 #[derive(Debug)]
 pub struct Joiner {
     connection: quinn::Connection,
@@ -265,7 +267,8 @@ pub struct JoinClient {
 }
 
 impl JoinClient {
-    /// Tries the `coordinators` until the leader responds. Returns an identity for `directory`, without writing it. Must be called inside a tokio runtime.
+    /// Tries the `coordinators` until the leader responds. Returns an identity for `directory`,
+    /// without writing it. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// The leader refuses, or no leader responds within `timeout`.
@@ -360,7 +363,8 @@ impl JoinClient {
         decode(&receive.read_to_end(bytes_max(Kind::JoinReply)).await?)
     }
 
-    /// Checks that this is the authority named by the token, since this machine trusts it from now on.
+    /// Checks that this is the authority named by the token, since this machine trusts it from now
+    /// on.
     fn check_authority(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
         let authority = CertificateDer::from_pem_slice(authority_pem);
         let is_expected = authority.is_ok_and(|one| tls::hash(&one) == self.token.authority);

@@ -1,10 +1,11 @@
 //! A link: frames of one message type in each direction, in order, over a QUIC stream.
 //!
-//! Every method is cancel-safe, so both halves can be used in a `select!`. After a dropped `recv` or `flush`, the next
-//! call continues where it stopped. A dropped `feed` has queued its whole frame or nothing. A message is never torn.
+//! Every method is cancel-safe, so both halves can be used in a `select!`. After a dropped `recv`
+//! or `flush`, the next call continues where it stopped. A dropped `feed` has queued its whole
+//! frame or nothing. A message is never torn.
 //!
-//! A sender that is dropped without [`LinkSender::finish`] is *abandoned*: its peer gets an error, not the
-//! orderly end, because frames may be missing.
+//! A sender that is dropped without [`LinkSender::finish`] is *abandoned*: its peer gets an error,
+//! not the orderly end, because frames may be missing.
 
 use std::marker::PhantomData;
 
@@ -78,8 +79,8 @@ impl<Out: Message, In: Message> Link<Out, In> {
 }
 
 impl<Out: Message> LinkSender<Out> {
-    /// Queues one frame. Several small frames fed in a row leave in one packet with the next [`Self::flush`];
-    /// this waits only when more than 1 MiB is queued already.
+    /// Queues one frame. Several small frames fed in a row leave in one packet with the next
+    /// [`Self::flush`]; this waits only when more than 1 MiB is queued already.
     pub async fn feed(&mut self, message: Out, bulk: Bytes) -> Result<(), LinkError> {
         self.writer.flush_if_full().await?;
         self.writer.queue(&message, bulk)
@@ -96,14 +97,16 @@ impl<Out: Message> LinkSender<Out> {
         self.flush().await
     }
 
-    /// Closes this direction gracefully, and waits until the peer has received everything. If the peer reads nothing, this waits until the connection ends, so use a timeout.
+    /// Closes this direction gracefully, and waits until the peer has received everything. If the
+    /// peer reads nothing, this waits until the connection ends, so use a timeout.
     pub async fn finish(self) -> Result<(), LinkError> {
         self.writer.finish().await
     }
 }
 
 impl<In: Message> LinkReceiver<In> {
-    /// The next frame, or `None` once the peer has closed the link gracefully. After an error there is nothing more to receive: drop the link.
+    /// The next frame, or `None` once the peer has closed the link gracefully. After an error there
+    /// is nothing more to receive: drop the link.
     pub async fn recv(&mut self) -> Result<Option<(In, Bytes)>, LinkError> {
         self.reader.message().await
     }

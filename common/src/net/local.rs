@@ -6,11 +6,12 @@ use std::panic::resume_unwind;
 
 use tokio::runtime::{Builder, LocalOptions};
 
-/// Runs `future` to its end on this thread, as one task among those that it spawns with `spawn_local`.
+/// Runs `future` to its end on this thread, as one task among those that it spawns with
+/// `spawn_local`.
 ///
-/// The future is neither passed to `block_on` nor run in a `LocalSet`. There, each wake by a task or socket of the same
-/// thread goes through the runtime's event descriptor, which costs a write and another turn of the loop. A call on an
-/// embedded cluster has a handful of such wakes.
+/// The future is neither passed to `block_on` nor run in a `LocalSet`. There, each wake by a task
+/// or socket of the same thread goes through the runtime's event descriptor, which costs a write
+/// and another turn of the loop. A call on an embedded cluster has a handful of such wakes.
 ///
 /// # Errors
 /// The runtime cannot be created, most likely for lack of descriptors.

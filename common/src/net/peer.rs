@@ -1,8 +1,9 @@
 //! The identity in a peer's certificate.
 //!
-//! TLS has checked the signature, the dates and (when dialling) the host name, but knows nothing of roles. The role is
-//! in a URI of the certificate, `allhands://<cluster>/role/<role>/<name>`. The host name contains the role as well,
-//! because an authority's name constraints apply to host names.
+//! TLS has checked the signature, the dates and (when dialling) the host name, but knows nothing of
+//! roles. The role is in a URI of the certificate, `allhands://<cluster>/role/<role>/<name>`. The
+//! host name contains the role as well, because an authority's name constraints apply to host
+//! names.
 
 use core::fmt;
 use std::time::{Duration, UNIX_EPOCH};
@@ -78,7 +79,8 @@ impl PeerIdentity {
         Self::from_certificate(chain.first().ok_or(PeerIdentityError::NoCertificate)?)
     }
 
-    /// Checks the cluster id. This keeps two clusters apart even if they should share an authority's key.
+    /// Checks the cluster id. This keeps two clusters apart even if they should share an
+    /// authority's key.
     pub(super) fn check_cluster(self, ours: ClusterId) -> Result<Self, PeerIdentityError> {
         if self.cluster == ours {
             Ok(self)
@@ -93,8 +95,8 @@ pub(super) fn role_uri(cluster: ClusterId, role: Role, name: &str) -> String {
     format!("{SCHEME}{cluster}/role/{role}/{name}")
 }
 
-/// The DNS name in a certificate, which a dialler asks for. It names role and cluster but not the machine, so addresses
-/// may change. To check the machine, compare [`PeerIdentity::name`].
+/// The DNS name in a certificate, which a dialler asks for. It names role and cluster but not the
+/// machine, so addresses may change. To check the machine, compare [`PeerIdentity::name`].
 pub(super) fn host_name(cluster: ClusterId, role: Role) -> String {
     format!("{role}.{cluster}.allhands")
 }

@@ -1,7 +1,8 @@
-//! Renewal of a worker's certificate before it expires. Any coordinator that has the issuer can do it.
+//! Renewal of a worker's certificate before it expires. Any coordinator that has the issuer can do
+//! it.
 //!
-//! The key stays the same, and so does the serial number, which is a hash of the key. So the cluster need not record
-//! the renewal, and revoking the old certificate revokes the new one too.
+//! The key stays the same, and so does the serial number, which is a hash of the key. So the
+//! cluster need not record the renewal, and revoking the old certificate revokes the new one too.
 
 use std::io;
 use std::path::PathBuf;
@@ -59,7 +60,8 @@ impl HasBulk for RenewalReply {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
-/// Serves the renewal requests of `peer` until its link ends. `coordinator` is this coordinator's name.
+/// Serves the renewal requests of `peer` until its link ends. `coordinator` is this coordinator's
+/// name.
 pub async fn serve(
     link: Link<RenewalReply, RenewalRequest>,
     peer: &PeerIdentity,
@@ -114,7 +116,8 @@ enum RenewalRequestError {
     Refused(#[from] JoinRefusal),
 }
 
-/// Renews this process's certificate whenever it is due, and never returns. Warns if it must be renewed by hand.
+/// Renews this process's certificate whenever it is due, and never returns. Warns if it must be
+/// renewed by hand.
 pub async fn keep_renewed(identity: Identity, coordinators: Vec<HostPort>) {
     loop {
         let now = now();

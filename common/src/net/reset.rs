@@ -1,10 +1,11 @@
 //! How a restarted process tells its peers that their connections are gone.
 //!
-//! A peer keeps sending to a process that was killed and came back on the same port. QUIC answers such packets with a
-//! *stateless reset*. For that, the new process must accept the old connection id and sign with the old key. By default
-//! quinn draws a random key per endpoint for both, so the dead connection lingers until the idle timeout. Here the
-//! signing key is derived from the identity's `reset.key` on disk, and connection ids are purely random, so any id is
-//! accepted as an old one.
+//! A peer keeps sending to a process that was killed and came back on the same port. QUIC answers
+//! such packets with a *stateless reset*. For that, the new process must accept the old connection
+//! id and sign with the old key. By default quinn draws a random key per endpoint for both, so the
+//! dead connection lingers until the idle timeout. Here the signing key is derived from the
+//! identity's `reset.key` on disk, and connection ids are purely random, so any id is accepted as
+//! an old one.
 
 use core::time::Duration;
 use std::sync::Arc;
@@ -45,7 +46,8 @@ pub(super) struct RandomIds(pub(super) &'static dyn SecureRandom);
 impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut bytes = [0; ID_BYTES];
-        // Without entropy the handshake fails before any id matters: TLS draws from the same source.
+        // Without entropy the handshake fails before any id matters: TLS draws from the same
+        // source.
         let filled = self.0.fill(&mut bytes);
         debug_assert!(filled.is_ok(), "the system has no entropy");
         ConnectionId::new(&bytes)

@@ -13,7 +13,8 @@ pub(super) struct Revocations(Mutex<RevocationState>);
 
 #[derive(Debug, Default)]
 struct RevocationState {
-    /// The revoked names, each with the serial of the one valid certificate that was issued since, if any.
+    /// The revoked names, each with the serial of the one valid certificate that was issued since,
+    /// if any.
     names: BTreeMap<String, Option<Serial>>,
     /// All open connections, and some closed ones that were not yet pruned.
     connections: Vec<Weak<ConnectionInner>>,
@@ -32,7 +33,8 @@ impl RevocationState {
 }
 
 impl Revocations {
-    /// Tracks a connection, to close it when its peer is revoked. Closes it at once if the peer already is.
+    /// Tracks a connection, to close it when its peer is revoked. Closes it at once if the peer
+    /// already is.
     pub(super) fn admit(&self, connection: &Arc<ConnectionInner>) -> Result<(), PeerIdentityError> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;

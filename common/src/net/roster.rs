@@ -1,7 +1,8 @@
-//! The coordinators that a worker or program keeps links to: those that it was started with, and those added later.
+//! The coordinators that a worker or program keeps links to: those that it was started with, and
+//! those added later.
 //!
-//! It is not known in advance which coordinator answers at which address. So a link to an address from the membership
-//! list may turn out to duplicate another link, and is then ended.
+//! It is not known in advance which coordinator answers at which address. So a link to an address
+//! from the membership list may turn out to duplicate another link, and is then ended.
 
 use super::host_port::HostPort;
 use crate::id::{CoordinatorId, LogIndex, Term};
@@ -55,7 +56,8 @@ impl Roster {
         self.links.get(link).is_some_and(|entry| !entry.has_ended)
     }
 
-    /// Records which coordinator answered on `link`. Returns a link to end, if two now lead to that coordinator.
+    /// Records which coordinator answered on `link`. Returns a link to end, if two now lead to that
+    /// coordinator.
     pub fn record_coordinator(&mut self, link: usize, coordinator: CoordinatorId) -> Option<usize> {
         self.links.get_mut(link)?.coordinator = Some(coordinator);
         let same = |(_, entry): &(usize, &RosterLink)| entry.coordinator == Some(coordinator);

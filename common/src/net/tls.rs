@@ -1,13 +1,16 @@
 //! TLS: version 1.3 only, both sides show a certificate of the cluster's CA, nothing is resumed.
 //!
-//! No session tickets, no resumption, no 0-RTT: a resumed session skips the certificate checks, so that an
-//! expired or revoked certificate would live on, and 0-RTT data can be replayed. quinn's
-//! `ServerConfig::with_single_cert` is never used: it asks no client for a certificate and turns 0-RTT on.
+//! No session tickets, no resumption, no 0-RTT: a resumed session skips the certificate checks, so
+//! that an expired or revoked certificate would live on, and 0-RTT data can be replayed. quinn's
+//! `ServerConfig::with_single_cert` is never used: it asks no client for a certificate and turns
+//! 0-RTT on.
 //!
-//! Each handshake asks the identity for its certificate, since that may be renewed while the process runs.
+//! Each handshake asks the identity for its certificate, since that may be renewed while the
+//! process runs.
 //!
-//! A server may also accept machines that [join](crate::net::join). They use another application protocol and present
-//! no certificate. The server sends them the authority's certificate, because they know only its hash.
+//! A server may also accept machines that [join](crate::net::join). They use another application
+//! protocol and present no certificate. The server sends them the authority's certificate, because
+//! they know only its hash.
 
 use std::sync::Arc;
 
@@ -29,8 +32,8 @@ use super::identity::Identity;
 use super::peer::{PeerIdentity, host_name};
 use crate::id::AuthorityHash;
 
-/// Application protocol. It names the family of protocols; the version is in each frame's header, so that
-/// a refusal can name both versions.
+/// Application protocol. It names the family of protocols; the version is in each frame's header,
+/// so that a refusal can name both versions.
 pub(super) const ALPN: &[u8] = b"allhands/1";
 
 /// The application protocol for joining.
@@ -81,14 +84,14 @@ pub(super) fn server(identity: &Identity) -> Result<QuicServerConfig, TlsError> 
     quic_server(verifier(identity.authority())?, identity, &[ALPN])
 }
 
-/// A server that also accepts joiners. TLS then requires no client certificate, but a peer that speaks [`ALPN`] without
-/// one gets no [`Connection`](super::connection::Connection).
+/// A server that also accepts joiners. TLS then requires no client certificate, but a peer that
+/// speaks [`ALPN`] without one gets no [`Connection`](super::connection::Connection).
 pub(super) fn server_with_joiners(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
     quic_server(optional_cert_verifier(identity)?, identity, &[ALPN, JOIN_ALPN])
 }
 
-/// A server for browsers, over TCP. A client certificate is optional. The server presents `own`, or else the identity's
-/// certificate.
+/// A server for browsers, over TCP. A client certificate is optional. The server presents `own`, or
+/// else the identity's certificate.
 ///
 /// # Errors
 /// The key is not that of the certificate.
@@ -190,8 +193,8 @@ pub(super) fn joiner_client(authority: AuthorityHash) -> Result<QuicClientConfig
     QuicClientConfig::try_from(config).map_err(|source| TlsError::Suite { source })
 }
 
-/// Accepts only a coordinator whose chain ends at the authority with this hash. With any other peer, the handshake
-/// fails before data is sent.
+/// Accepts only a coordinator whose chain ends at the authority with this hash. With any other
+/// peer, the handshake fails before data is sent.
 #[derive(Debug)]
 struct PinnedAuthorityVerifier {
     authority: AuthorityHash,

@@ -1,7 +1,10 @@
-//! A way to a cluster that UDP does not reach: QUIC's datagrams travel through the standard streams of `allhands tunnel`, which
-//! `ssh` or another command runs at a [`Gateway`].
+//! A way to a cluster that UDP does not reach: QUIC's datagrams travel through the standard streams
+//! of `allhands tunnel`, which `ssh` or another command runs at a [`Gateway`].
 //!
-//! The [`exit`] there forwards them, and returns the responses. It sees only encrypted packets, so certificates and messages are the same as without it. Each endpoint has its own process, so that bulk never delays control traffic. That process is started by the first dial that needs it, and again by the next dial after it has ended.
+//! The [`exit`] there forwards them, and returns the responses. It sees only encrypted packets, so
+//! certificates and messages are the same as without it. Each endpoint has its own process, so that
+//! bulk never delays control traffic. That process is started by the first dial that needs it, and
+//! again by the next dial after it has ended.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,16 +28,19 @@ pub use login::LOGIN_DEADLINE;
 use login::Login;
 use stream::{Datagrams, Frame, FrameQueue, Outbox};
 
-/// The first and the longest pause after all gateways have failed. The longest is well within a session's lease.
+/// The first and the longest pause after all gateways have failed. The longest is well within a
+/// session's lease.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 
-/// The longest pause if no login has ever worked. The tunnel may be wanted only because one peer is dead, and SSH hosts ban clients that keep failing.
+/// The longest pause if no login has ever worked. The tunnel may be wanted only because one peer is
+/// dead, and SSH hosts ban clients that keep failing.
 const RETRY_UNPROVEN_MAX: Duration = Duration::from_secs(3600);
 
 /// How long the exit may take to resolve a name.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Received frames that QUIC has not taken yet, of at most 64 KiB each. Beyond it the stream is not read.
+/// Received frames that QUIC has not taken yet, of at most 64 KiB each. Beyond it the stream is not
+/// read.
 const RECEIVED_MAX: usize = 64;
 
 /// The near end of a tunnel.
@@ -62,7 +68,8 @@ enum State {
 }
 
 impl Tunnel {
-    /// Spawns the driver task, which logs in only when a dial needs the tunnel. Must be called inside a tokio runtime.
+    /// Spawns the driver task, which logs in only when a dial needs the tunnel. Must be called
+    /// inside a tokio runtime.
     pub(super) fn new(config: EndpointConfig, gateways: Vec<Gateway>) -> io::Result<Self> {
         let (outbox, queued) = stream::queue();
         let (received, inbox) = mpsc::channel(RECEIVED_MAX);
@@ -103,7 +110,8 @@ impl Tunnel {
         }
     }
 
-    /// Waits for any login in progress. If the tunnel is open, returns when it was opened, and its gateway.
+    /// Waits for any login in progress. If the tunnel is open, returns when it was opened, and its
+    /// gateway.
     pub(super) async fn wait_for_login(&self) -> Option<(Instant, Gateway)> {
         let mut state = self.state.clone();
         match &*state.wait_for(|state| !matches!(state, State::Opening)).await.ok()? {
@@ -187,7 +195,8 @@ impl Driver {
     }
 }
 
-/// Tries each gateway once. One that was tried moves to the end, so that after a break the next one comes first.
+/// Tries each gateway once. One that was tried moves to the end, so that after a break the next one
+/// comes first.
 async fn log_in(gateways: &mut [Gateway]) -> Result<(Login, Gateway), String> {
     let mut causes = Vec::new();
     for _ in 0..gateways.len() {

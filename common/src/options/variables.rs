@@ -1,7 +1,9 @@
-//! The encoding of [`BatchOptions`]: a list of names and values, which is also the environment of an executor.
+//! The encoding of [`BatchOptions`]: a list of names and values, which is also the environment of
+//! an executor.
 //!
-//! The log, snapshots and messages have had this list since the first release, and stored executables read it. A release that
-//! does not know a name stores it and passes it on, so a new option needs no new protocol.
+//! The log, snapshots and messages have had this list since the first release, and stored
+//! executables read it. A release that does not know a name stores it and passes it on, so a new
+//! option needs no new protocol.
 
 use alloc::format;
 use alloc::string::String;
@@ -29,7 +31,8 @@ const SPECULATE: &str = "ALLHANDS_SPECULATE";
 /// The maximum encoded size of one option with its name, not counting the text of a stamp.
 const OPTION_BYTES_MAX: usize = 128;
 
-/// The variable in which a worker tells an executor where a tree is. It is empty if the files are at their own paths.
+/// The variable in which a worker tells an executor where a tree is. It is empty if the files are
+/// at their own paths.
 pub fn root_variable(tree: &str) -> String {
     format!("{tree}_ROOT")
 }
@@ -75,7 +78,8 @@ impl BatchOptions {
         env.chain(stamps).chain(others).sum::<usize>() + 8
     }
 
-    /// Sets the option of this name. Returns `false` if there is no such option, or the value is invalid.
+    /// Sets the option of this name. Returns `false` if there is no such option, or the value is
+    /// invalid.
     fn set_option(&mut self, name: &str, value: &str) -> bool {
         fn set<T>(option: &mut Option<T>, value: Option<T>) -> bool {
             *option = value;

@@ -1,4 +1,5 @@
-//! Decides where a worker or a program fetches a resident value from: the first replica, then the second, and finally the leader.
+//! Decides where a worker or a program fetches a resident value from: the first replica, then the
+//! second, and finally the leader.
 //!
 //! The leader always responds, so a fetch does not depend on a working link to a replica.
 
@@ -16,7 +17,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 /// How long work waits for a new link, which may have to find its way through the relay.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a replica with outstanding requests may be silent. A dead replica is noticed sooner, because its link fails.
+/// How long a replica with outstanding requests may be silent. A dead replica is noticed sooner,
+/// because its link fails.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// How often a worker that was out of reach is dialled again. Nothing waits for that.
@@ -44,7 +46,8 @@ pub enum Reachability {
 pub struct Fetcher {
     /// Values that wait until fewer bytes are in flight.
     queued: BTreeMap<ValueId, Resident>,
-    /// The order in which to fetch the queued values. It may still list ids that have left `queued`.
+    /// The order in which to fetch the queued values. It may still list ids that have left
+    /// `queued`.
     order: VecDeque<ValueId>,
     fetches: BTreeMap<ValueId, Fetch>,
     fetching_bytes: usize,
@@ -155,7 +158,8 @@ impl Fetcher {
         }
     }
 
-    /// Returns whether a worker can take requests, and appends a dial action to `out` if one is due.
+    /// Returns whether a worker can take requests, and appends a dial action to `out` if one is
+    /// due.
     pub fn ensure_link(
         &mut self,
         now: Instant,
@@ -235,7 +239,8 @@ impl Fetcher {
         }
     }
 
-    /// Handles a response from a replica or the leader. Returns the value if its fetch is now over, because the bytes have arrived or the leader lacks them too.
+    /// Handles a response from a replica or the leader. Returns the value if its fetch is now over,
+    /// because the bytes have arrived or the leader lacks them too.
     pub fn on_response(
         &mut self,
         from: Option<WorkerId>,

@@ -1,7 +1,9 @@
-//! Stubs: segments that stand in the log for bytes that travel over a [direct link](crate::wire::direct).
+//! Stubs: segments that stand in the log for bytes that travel over a [direct
+//! link](crate::wire::direct).
 //!
-//! A stub is a segment in a codec of its own. All its tasks have the tag [`DONE`] and the same string, so coordinators
-//! store, count and slice it like any other, and each slice still says where its bytes are.
+//! A stub is a segment in a codec of its own. All its tasks have the tag [`DONE`] and the same
+//! string, so coordinators store, count and slice it like any other, and each slice still says
+//! where its bytes are.
 
 use alloc::vec::Vec;
 
@@ -20,13 +22,14 @@ const CODEC: u8 = u8::MAX;
 /// The codec byte of [`dropped`]. No executor knows it.
 pub const DROPPED_CODEC: u8 = CODEC - 1;
 
-/// Stands for arguments that the client no longer has, because their tasks have ended elsewhere. Executors fail such tasks at
-/// once.
+/// Stands for arguments that the client no longer has, because their tasks have ended elsewhere.
+/// Executors fail such tasks at once.
 pub fn dropped(tasks: u32) -> Bytes {
     SegmentBuilder::repeated(DROPPED_CODEC, DONE, &[&[]], tasks)
 }
 
-/// Says where the real segment is. Every task of a stub segment has this, encoded, as its only string.
+/// Says where the real segment is. Every task of a stub segment has this, encoded, as its only
+/// string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stub {
     pub origin: Origin,
@@ -39,7 +42,8 @@ pub struct Stub {
 /// Identifies the real segment, which the client has in either case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// Arguments. The blob reference is unused, and remains only because it is part of the released encoding.
+    /// Arguments. The blob reference is unused, and remains only because it is part of the released
+    /// encoding.
     Arguments(BlobRef),
     /// Outcomes that this attempt has delivered.
     Outcomes(AttemptId),
@@ -70,7 +74,8 @@ impl Stub {
         codec::decode(segment.value(0)?.1).ok()
     }
 
-    /// Like [`Self::from_segment`], for a segment that is not parsed yet. Also returns its number of tasks.
+    /// Like [`Self::from_segment`], for a segment that is not parsed yet. Also returns its number
+    /// of tasks.
     pub fn read(bytes: &Bytes) -> Option<(Self, u32)> {
         if bytes.get(1) != Some(&CODEC) {
             return None;

@@ -25,7 +25,8 @@ use crate::wire::usage::{RunningTasks, Usage};
 
 pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
 
-/// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
+/// An operator's request, or a user's about their own jobs. Only the leader answers, unless a
+/// variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// The status of the cluster: its coordinators, workers and task totals.
@@ -70,7 +71,8 @@ pub enum AdminRequest {
     ChangeMembers(MemberChange),
     /// Summaries of the jobs that the leader still has.
     RunningJobs,
-    /// The live state of a job that the leader still has. The leader first flushes its observations to the history.
+    /// The live state of a job that the leader still has. The leader first flushes its observations
+    /// to the history.
     LiveJob(JobId),
     /// Summaries of finished jobs.
     FinishedJobs,
@@ -101,7 +103,8 @@ pub enum AdminRequest {
     Demand(Resources),
     /// Announces the end of the cluster to pools, and to workers with an idle timeout.
     DismissWorkers,
-    /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until it is done.
+    /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until
+    /// it is done.
     Drain { worker: WorkerId, now: bool },
     /// Protocol 18's form of [`InspectRequest::workers`], which gives only their paths.
     Paths,
@@ -175,7 +178,8 @@ pub enum AdminResponse {
     Dashboard { coordinator: CoordinatorId, link: Option<String> },
     /// To [`AdminRequest::Batches`].
     Batches(Vec<BatchId>),
-    /// A response with the report of each of its summaries. This form is used only on the wire: see [`Self::attach_reports`].
+    /// A response with the report of each of its summaries. This form is used only on the wire: see
+    /// [`Self::attach_reports`].
     WithReports(SummaryResponse, Vec<Report>),
     /// To [`AdminRequest::Usage`].
     Usage(Usage),
@@ -196,7 +200,8 @@ pub struct Demand {
     pub tasks: u64,
     /// Number of workers that these tasks would fill, rounded up.
     pub workers: u64,
-    /// The resources of one waiting task that fits neither this kind of worker nor any connected worker.
+    /// The resources of one waiting task that fits neither this kind of worker nor any connected
+    /// worker.
     pub unmet: Option<Resources>,
 }
 
@@ -219,7 +224,8 @@ impl SummaryResponse {
 }
 
 impl AdminResponse {
-    /// Converts the response to its wire form. Reports travel beside their summaries, because the encoding of a summary has no field for them.
+    /// Converts the response to its wire form. Reports travel beside their summaries, because the
+    /// encoding of a summary has no field for them.
     #[must_use]
     pub fn attach_reports(self) -> Self {
         let mut response = match self {
@@ -272,7 +278,8 @@ pub struct IdentityView {
     pub name: String,
     /// Known only if it is connected or has joined with a token.
     pub role: Option<Role>,
-    /// The certificate issued for a token. The cluster does not know those that `allhands init` issues.
+    /// The certificate issued for a token. The cluster does not know those that `allhands init`
+    /// issues.
     pub issued: Option<IssuedIdentity>,
     pub is_connected: bool,
     pub is_revoked: bool,
@@ -284,7 +291,8 @@ pub struct NodeStatusView {
     pub coordinator: CoordinatorId,
     /// The leader that it hears from; its own id if it leads.
     pub leader: Option<CoordinatorId>,
-    /// Whether its log has every entry that it ever acknowledged. False while it recovers from a lost directory.
+    /// Whether its log has every entry that it ever acknowledged. False while it recovers from a
+    /// lost directory.
     pub is_log_complete: bool,
 }
 
@@ -296,11 +304,13 @@ pub const PROGRESS_SHOWN_MAX: usize = 1000;
 pub struct NotesView {
     /// The time of the request.
     pub now: Moment,
-    /// The latest lines, oldest first, each with the time at which the leader received it. Contains no progress notes.
+    /// The latest lines, oldest first, each with the time at which the leader received it. Contains
+    /// no progress notes.
     pub lines: Vec<(Moment, Note)>,
     /// Number of older lines that were dropped.
     pub dropped_lines: u64,
-    /// `(task, done, total)` of running tasks that have reported progress. At most [`PROGRESS_SHOWN_MAX`].
+    /// `(task, done, total)` of running tasks that have reported progress. At most
+    /// [`PROGRESS_SHOWN_MAX`].
     pub progress: Vec<(TaskId, u64, u64)>,
 }
 
@@ -313,7 +323,8 @@ pub struct Blobs {
     pub omitted: u64,
 }
 
-/// Most blobs in one [`AdminResponse::Blobs`]. With 8 names of 32 bytes each, they fill half a message.
+/// Most blobs in one [`AdminResponse::Blobs`]. With 8 names of 32 bytes each, they fill half a
+/// message.
 pub const BLOBS_SHOWN_MAX: usize = 1024;
 
 /// Most worker names, and most client names, in one [`BlobView`].

@@ -1,7 +1,8 @@
 //! Client ↔ coordinator.
 //!
-//! A client starts each connection with [`FromClient::Attach`]. After [`ToClient::Attached`] it resends whatever the
-//! leader lacks. A *detached* job is one that keeps running without its client.
+//! A client starts each connection with [`FromClient::Attach`]. After [`ToClient::Attached`] it
+//! resends whatever the leader lacks. A *detached* job is one that keeps running without its
+//! client.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -30,13 +31,15 @@ use crate::wire::report::Exit;
 use crate::wire::resident::{FromReader, ToReader};
 use crate::wire::tree::{FromProgram, ToProgram};
 
-/// In [`FromClient::Acknowledge`]: the client has all outcomes of the batch and its end ([`ToClient::Ended`]), so the
-/// cluster can forget the batch. Resent on the next connection if it may have been lost. An ordinary count never makes
-/// the cluster forget a batch, because it can be complete before the client knows of the end.
+/// In [`FromClient::Acknowledge`]: the client has all outcomes of the batch and its end
+/// ([`ToClient::Ended`]), so the cluster can forget the batch. Resent on the next connection if it
+/// may have been lost. An ordinary count never makes the cluster forget a batch, because it can be
+/// complete before the client knows of the end.
 pub const DONE_WITH_BATCH: u32 = u32::MAX;
 
-/// A message from a client. Messages that change the cluster are idempotent, so they can be resent to the next leader:
-/// a batch is identified by its id, an append by its first task, and a request by its number.
+/// A message from a client. Messages that change the cluster are idempotent, so they can be resent
+/// to the next leader: a batch is identified by its id, an append by its first task, and a request
+/// by its number.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromClient {
     /// Starts each connection: names the session and the outcomes that it already has.
@@ -49,8 +52,8 @@ pub enum FromClient {
     },
     /// A heartbeat. Sent every [`crate::limit::HEARTBEAT_MS`] when nothing else is.
     Heartbeat,
-    /// Offers the program to a coordinator, leader or not, so that a detached job survives a change of leader.
-    /// Answered by [`ToClient::HasProgram`].
+    /// Offers the program to a coordinator, leader or not, so that a detached job survives a change
+    /// of leader. Answered by [`ToClient::HasProgram`].
     Program(Program),
     /// Opens a job. Answered by [`ToClient::JobOpened`] or [`ToClient::Refused`].
     OpenJob {
@@ -59,17 +62,20 @@ pub enum FromClient {
         program: Program,
         /// Display name.
         name: String,
-        /// Set for a detached job: how many milliseconds its outcomes are kept once it is over and no client is attached.
+        /// Set for a detached job: how many milliseconds its outcomes are kept once it is over and
+        /// no client is attached.
         detached_retention_ms: Option<u64>,
     },
-    /// Opens a batch, which grows by `Append` until `Seal`. It can carry the first tasks and the seal, so a short call
-    /// is a single message.
+    /// Opens a batch, which grows by `Append` until `Seal`. It can carry the first tasks and the
+    /// seal, so a short call is a single message.
     OpenBatch {
         /// `BatchId::of_session` of `sequence`.
         batch: BatchId,
-        /// The batch's number in the session, from 0. Deduplicates the batch, even after it was forgotten.
+        /// The batch's number in the session, from 0. Deduplicates the batch, even after it was
+        /// forgotten.
         sequence: u32,
-        /// The `sequence` of the first batch of the same call, usually this one. `n_jobs` limits the call as a whole.
+        /// The `sequence` of the first batch of the same call, usually this one. `n_jobs` limits
+        /// the call as a whole.
         call: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
@@ -81,7 +87,8 @@ pub enum FromClient {
         segment: Bulk,
         /// Whether no more tasks follow.
         sealed: bool,
-        /// Whether outcomes stay until the batch is forgotten, even if acknowledged, because others may ask for them.
+        /// Whether outcomes stay until the batch is forgotten, even if acknowledged, because others
+        /// may ask for them.
         keeps_outcomes: bool,
         /// References from these tasks to other tasks, sorted by the referring task. At most
         /// [`crate::limit::DEPENDENCIES_MAX`].
@@ -104,8 +111,8 @@ pub enum FromClient {
         /// The final number of tasks.
         tasks: u32,
     },
-    /// For each batch, the number of outcome segments consumed, in commit order. [`DONE_WITH_BATCH`] once its end was
-    /// received as well.
+    /// For each batch, the number of outcome segments consumed, in commit order.
+    /// [`DONE_WITH_BATCH`] once its end was received as well.
     Acknowledge(Vec<(BatchId, u32)>),
     /// Cancels a batch. Its unfinished tasks end as `Cancelled`.
     Cancel {
@@ -119,13 +126,15 @@ pub enum FromClient {
     Detach,
     /// Cancels the unfinished tasks in a range. The rest of the batch continues.
     CancelTasks { batch: BatchId, range: TaskRange },
-    /// The client has complete copies of these blobs, and serves them on [`ToClient::BlobWanted`]. Resent after each
-    /// attach. At most [`crate::limit::BLOB_UPDATES_MAX`] per message and [`crate::limit::SESSION_OFFERS_MAX`] in total.
+    /// The client has complete copies of these blobs, and serves them on [`ToClient::BlobWanted`].
+    /// Resent after each attach. At most [`crate::limit::BLOB_UPDATES_MAX`] per message and
+    /// [`crate::limit::SESSION_OFFERS_MAX`] in total.
     Offer { blobs: Vec<Offer> },
     /// Undoes `Offer`.
     Withdraw { blobs: Vec<BlobId> },
-    /// Asks who holds a blob that a task has left on its worker. Answered by [`ToClient::Holders`], possibly more than
-    /// once. Resent after each attach. At most [`crate::limit::SESSION_WANTS_MAX`] at a time.
+    /// Asks who holds a blob that a task has left on its worker. Answered by [`ToClient::Holders`],
+    /// possibly more than once. Resent after each attach. At most
+    /// [`crate::limit::SESSION_WANTS_MAX`] at a time.
     WantBlob {
         blob: BlobRef,
         /// Set if the named holders are unreachable. A coordinator then relays the chunks.
@@ -133,12 +142,14 @@ pub enum FromClient {
     },
     /// Undoes `WantBlob`: the client has the blob, or no longer needs it.
     UnwantBlob { blob: BlobId },
-    /// Asks for outcomes of tasks outside the client's own batches. Each comes in a [`ToClient::AwaitedOutcomes`] once it exists.
-    /// Resent after each attach. At most [`crate::limit::AWAITED_MAX`], per message and in total.
+    /// Asks for outcomes of tasks outside the client's own batches. Each comes in a
+    /// [`ToClient::AwaitedOutcomes`] once it exists. Resent after each attach. At most
+    /// [`crate::limit::AWAITED_MAX`], per message and in total.
     Await(Vec<Awaited>),
     /// Undoes `Await`.
     Unawait(Vec<Awaited>),
-    /// A request to the result cache. Answered by [`ToClient::CacheResponse`]. Resent after each attach.
+    /// A request to the result cache. Answered by [`ToClient::CacheResponse`]. Resent after each
+    /// attach.
     QueryCache {
         /// A request number, which the response repeats.
         request: u64,
@@ -150,8 +161,9 @@ pub enum FromClient {
         request: RequestId,
         job: JobId,
     },
-    /// Subscribes to batches of an attached job, each from the given outcome segment on. The outcomes arrive like those
-    /// of the client's own batches. Resent after each attach. At most [`crate::limit::READ_BATCHES_MAX`] in total.
+    /// Subscribes to batches of an attached job, each from the given outcome segment on. The
+    /// outcomes arrive like those of the client's own batches. Resent after each attach. At most
+    /// [`crate::limit::READ_BATCHES_MAX`] in total.
     Read(Vec<(BatchId, u32)>),
     /// Asks for the progress of an attached job. Answered by [`ToClient::JobProgress`].
     PollJob(JobId),
@@ -163,54 +175,60 @@ pub enum FromClient {
     },
     /// Cancels a group's tasks in all jobs of the session, including tasks called by other tasks.
     CancelGroup { group: String },
-    /// The client has handles on these blobs, so workers must keep them. Resent after each attach. At most
-    /// [`crate::limit::BLOB_UPDATES_MAX`] per message and [`crate::limit::SESSION_PINS_MAX`] in total.
+    /// The client has handles on these blobs, so workers must keep them. Resent after each attach.
+    /// At most [`crate::limit::BLOB_UPDATES_MAX`] per message and
+    /// [`crate::limit::SESSION_PINS_MAX`] in total.
     Keep {
         blobs: Vec<KeepRequest>,
-        /// Whether the list sent since the attach is now complete. The leader then releases every blob not in it.
+        /// Whether the list sent since the attach is now complete. The leader then releases every
+        /// blob not in it.
         is_complete: bool,
     },
     /// Undoes `Keep`: the client has no handle on these blobs any more.
     Release { blobs: Vec<BlobId> },
-    /// The client has fetched, or sent `Keep` for, every blob that these tasks' outcomes refer to. Workers no longer
-    /// need to keep those blobs for the batch.
+    /// The client has fetched, or sent `Keep` for, every blob that these tasks' outcomes refer to.
+    /// Workers no longer need to keep those blobs for the batch.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
-    /// The chunks that the tasks of the next `OpenBatch` or `Append` map. Sent, and resent, right before that message.
+    /// The chunks that the tasks of the next `OpenBatch` or `Append` map. Sent, and resent, right
+    /// before that message.
     Needs {
         batch: BatchId,
         /// Index of the first of these tasks.
         first: u32,
         needs: SegmentNeeds,
     },
-    /// Calls of a detached job refer to these blobs, so workers must keep them while the job needs them. Answered by
-    /// [`ToClient::Placements`], possibly more than once. Resent after each attach until all are kept. At most
-    /// [`crate::limit::BLOB_UPDATES_MAX`] per message and [`crate::limit::JOB_BLOBS_MAX`] in total.
+    /// Calls of a detached job refer to these blobs, so workers must keep them while the job needs
+    /// them. Answered by [`ToClient::Placements`], possibly more than once. Resent after each
+    /// attach until all are kept. At most [`crate::limit::BLOB_UPDATES_MAX`] per message and
+    /// [`crate::limit::JOB_BLOBS_MAX`] in total.
     Persist { job: JobId, blobs: Vec<PersistRequest> },
-    /// How many milliseconds the session may be disconnected before its jobs are cancelled. The default is
-    /// [`CLIENT_LEASE_MS`]. Sent after each attach.
+    /// How many milliseconds the session may be disconnected before its jobs are cancelled. The
+    /// default is [`CLIENT_LEASE_MS`]. Sent after each attach.
     ///
     /// [`CLIENT_LEASE_MS`]: crate::limit::CLIENT_LEASE_MS
     Lease(u32),
-    /// Asks for any worker to open a [direct link](super::direct) to, after [`ToClient::AllowDirect`]. Answered by
-    /// [`ToClient::Dial`].
+    /// Asks for any worker to open a [direct link](super::direct) to, after
+    /// [`ToClient::AllowDirect`]. Answered by [`ToClient::Dial`].
     WantWorker,
-    /// The client cannot reach this worker, which [`ToClient::Dial`] has named. Answered by [`ToClient::DialRelay`], or not at
-    /// all.
+    /// The client cannot reach this worker, which [`ToClient::Dial`] has named. Answered by
+    /// [`ToClient::DialRelay`], or not at all.
     WantRelay { worker: String },
     /// The response to [`ToClient::WantArguments`].
     Arguments(WorkerId, Arguments),
-    /// The total number of tasks that the program has submitted or will submit; `None` while it reads calls from a source of unknown length. Resent after each attach.
+    /// The total number of tasks that the program has submitted or will submit; `None` while it
+    /// reads calls from a source of unknown length. Resent after each attach.
     ExpectedTasks(Option<u64>),
     /// How the program ends. Sent right before `Detach`, if the program knows.
     Exit(Exit),
     /// A message about a file tree, for the given worker, or for all workers if `None`.
     Tree(Option<WorkerId>, FromProgram),
-    /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any of the `earlier` builds. The
-    /// most similar one comes first.
+    /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any
+    /// of the `earlier` builds. The most similar one comes first.
     OfferCompression { program: ProgramId, earlier: Vec<ProgramId> },
     /// This and the following message are only for a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
-    /// The program has dropped its last execution handle for each of these tasks, whose values or arrays are still on workers. Resent after each attach.
+    /// The program has dropped its last execution handle for each of these tasks, whose values or
+    /// arrays are still on workers. Resent after each attach.
     Dropped { batch: BatchId, tasks: Vec<TaskRange> },
 }
 
@@ -244,8 +262,8 @@ pub enum Placement {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     pub blob: BlobRef,
-    /// Set if the blob was a file used in place that has since changed, so the client can no longer serve it. The
-    /// file's path, at most [`crate::limit::CHANGED_PATH_BYTES_MAX`] long.
+    /// Set if the blob was a file used in place that has since changed, so the client can no longer
+    /// serve it. The file's path, at most [`crate::limit::CHANGED_PATH_BYTES_MAX`] long.
     pub changed_path: Option<String>,
     /// Whether a leader has told the client to hold it ([`ToClient::Hold`]).
     pub held: bool,
@@ -259,7 +277,8 @@ pub struct KeepRequest {
     pub replicas: u8,
     /// A worker with a complete copy, as far as the session knows.
     pub known_holder: Option<WorkerId>,
-    /// Whether the session can recompute it. If so, a task that finds it lost waits for that ([`ToClient::BlobLost`]).
+    /// Whether the session can recompute it. If so, a task that finds it lost waits for that
+    /// ([`ToClient::BlobLost`]).
     pub is_recomputable: bool,
 }
 
@@ -316,7 +335,8 @@ impl HasBulk for FromClient {
 /// A message from a coordinator to a client.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToClient {
-    /// The leader has accepted the session. The client must resend everything that `batches` does not cover.
+    /// The leader has accepted the session. The client must resend everything that `batches` does
+    /// not cover.
     Attached {
         /// The leader's term.
         term: Term,
@@ -386,8 +406,8 @@ pub enum ToClient {
     },
     /// Display names of workers: all of them after each `Attached`, then those that join.
     Workers(Vec<(WorkerId, String)>),
-    /// A worker wants a blob that this client offers. The client dials the worker's bulk endpoint, and the worker
-    /// requests chunks over that connection.
+    /// A worker wants a blob that this client offers. The client dials the worker's bulk endpoint,
+    /// and the worker requests chunks over that connection.
     BlobWanted {
         blob: BlobId,
         /// The worker and its addresses.
@@ -396,18 +416,19 @@ pub enum ToClient {
     /// The response to [`FromClient::WantBlob`].
     Holders {
         blob: BlobId,
-        /// Workers with chunks of the blob, and whether each is known to have all of it. Empty if nobody has it. At
-        /// most [`crate::limit::HOLDERS_LISTED_MAX`].
+        /// Workers with chunks of the blob, and whether each is known to have all of it. Empty if
+        /// nobody has it. At most [`crate::limit::HOLDERS_LISTED_MAX`].
         holders: Vec<(Holder, bool)>,
     },
-    /// A task needs a blob that the client keeps, and no copy is left. The client recomputes it, or sends a [`KeepRequest`] without `is_recomputable`. Sent once for each try of such a task.
+    /// A task needs a blob that the client keeps, and no copy is left. The client recomputes it, or
+    /// sends a [`KeepRequest`] without `is_recomputable`. Sent once for each try of such a task.
     BlobLost {
         blob: BlobId,
     },
     /// Outcomes requested with [`FromClient::Await`].
     AwaitedOutcomes(Vec<OutcomeReply>),
-    /// The response to [`FromClient::AttachJob`]. The client may now [read](FromClient::Read) the outcomes of the job's
-    /// batches.
+    /// The response to [`FromClient::AttachJob`]. The client may now [read](FromClient::Read) the
+    /// outcomes of the job's batches.
     JobAttached {
         request: RequestId,
         job: JobId,
@@ -424,8 +445,8 @@ pub enum ToClient {
     HasProgram(ProgramId),
     /// Log lines and progress of the client's tasks. Best effort.
     Notes(Vec<Note>),
-    /// Cache hits for tasks that the client has just submitted, sent early. The same outcomes come again as `Outcomes`,
-    /// once the arguments and the outcomes are committed.
+    /// Cache hits for tasks that the client has just submitted, sent early. The same outcomes come
+    /// again as `Outcomes`, once the arguments and the outcomes are committed.
     CacheHits {
         /// A batch opened with `keeps_outcomes`.
         batch: BatchId,
@@ -440,8 +461,9 @@ pub enum ToClient {
     },
     /// The state of blobs named in [`FromClient::Persist`]. Sent when it changes.
     Placements(Vec<(BlobId, Placement)>),
-    /// Calls made by tasks need these offered blobs. The client must keep offering them until [`ToClient::Release`], even
-    /// if it has no handle on them. At most [`crate::limit::BLOB_UPDATES_MAX`].
+    /// Calls made by tasks need these offered blobs. The client must keep offering them until
+    /// [`ToClient::Release`], even if it has no handle on them. At most
+    /// [`crate::limit::BLOB_UPDATES_MAX`].
     Hold(Vec<BlobId>),
     /// Undoes `Hold`.
     Release(Vec<BlobId>),
@@ -449,7 +471,8 @@ pub enum ToClient {
     Members(Members),
     /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
     AllowDirect,
-    /// Open a direct link to this worker. `None` if the client has asked, and no worker accepts one.
+    /// Open a direct link to this worker. `None` if the client has asked, and no worker accepts
+    /// one.
     Dial(Option<Holder>),
     /// Open a direct link to `worker` through the relay. The worker was told to dial the relay too.
     DialRelay {
@@ -460,7 +483,8 @@ pub enum ToClient {
     WantArguments(WorkerId, WantArguments),
     /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
     Tree(WorkerId, ToProgram),
-    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::outputs) of that job's batches.
+    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::outputs) of that
+    /// job's batches.
     JobOutputs(Vec<String>),
     Reader(ToReader),
 }

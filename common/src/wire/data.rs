@@ -1,6 +1,8 @@
 //! The chunk protocol, between a node that lacks chunks and a node that has some.
 //!
-//! The node that opens the link sends requests, and the other responds. Two nodes that fetch from each other have two links on one connection. Requests are numbered, and responses come in any order. Chunks and the ids of a manifest travel as bulk, outside the codec.
+//! The node that opens the link sends requests, and the other responds. Two nodes that fetch from
+//! each other have two links on one connection. Requests are numbered, and responses come in any
+//! order. Chunks and the ids of a manifest travel as bulk, outside the codec.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -60,7 +62,8 @@ pub struct Holder {
 /// A request to a holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataRequest {
-    /// The first message on the link. It gives the requester's addresses, so that the holder can redirect other nodes to it.
+    /// The first message on the link. It gives the requester's addresses, so that the holder can
+    /// redirect other nodes to it.
     Hello {
         /// The addresses of the requester's bulk endpoint; empty if it cannot be dialled.
         addresses: Vec<SocketAddr>,
@@ -82,8 +85,8 @@ pub enum DataRequest {
     },
     /// Withdraws a request.
     Cancel { request: u64 },
-    /// Subscribes to [`DataResponse::Have`] for a blob: the holder's chunks, now and as more arrive, and other nodes that
-    /// want it.
+    /// Subscribes to [`DataResponse::Have`] for a blob: the holder's chunks, now and as more
+    /// arrive, and other nodes that want it.
     Follow { blob: BlobId },
     /// Undoes `Follow`.
     Unfollow { blob: BlobId },
@@ -110,7 +113,8 @@ pub enum DataResponse {
     NotHere { request: u64 },
     /// The holder may have it, but has too many requests now.
     Busy { request: u64 },
-    /// An update after [`DataRequest::Follow`]. Lists only chunks and nodes that were not sent before.
+    /// An update after [`DataRequest::Follow`]. Lists only chunks and nodes that were not sent
+    /// before.
     Have {
         blob: BlobId,
         chunks: Vec<ChunkRange>,

@@ -1,8 +1,12 @@
-//! Client ↔ worker: the *direct link*, on which large segments bypass the coordinators. The log has [stubs](crate::segment::stub) in their place. The link also carries the printed output of tasks.
+//! Client ↔ worker: the *direct link*, on which large segments bypass the coordinators. The log has
+//! [stubs](crate::segment::stub) in their place. The link also carries the printed output of tasks.
 //!
-//! The client dials, because it accepts no connections. It responds to each request once, and a worker may have any number of requests in flight. If the client cannot reach the worker, the leader's relay forwards the link.
+//! The client dials, because it accepts no connections. It responds to each request once, and a
+//! worker may have any number of requests in flight. If the client cannot reach the worker, the
+//! leader's relay forwards the link.
 //!
-//! The link also carries requests for [resident values](super::resident). For those, a worker dials another as a client would.
+//! The link also carries requests for [resident values](super::resident). For those, a worker dials
+//! another as a client would.
 
 use alloc::string::String;
 
@@ -13,7 +17,8 @@ use crate::id::{AttemptId, BatchId, JobId};
 use crate::range::TaskRange;
 use crate::wire::resident::{FromReplica, ToReplica};
 
-/// The first protocol version that allows stubs in the log. A stored log may have an older version until its leader raises it.
+/// The first protocol version that allows stubs in the log. A stored log may have an older version
+/// until its leader raises it.
 pub const DIRECT_VERSION: u16 = 17;
 
 /// Asks for the arguments of tasks that have one stub.
@@ -37,7 +42,8 @@ pub struct Arguments {
 pub struct PrintedOutput {
     /// A random id of the output stream.
     pub stream: u64,
-    /// The piece's sequence number in its stream. A piece is resent if its link closes before it is acknowledged.
+    /// The piece's sequence number in its stream. A piece is resent if its link closes before it is
+    /// acknowledged.
     pub number: u64,
     pub is_stderr: bool,
     /// Whether an unfinished line is to be printed too, because no task is left to finish it.
@@ -50,8 +56,8 @@ pub struct PrintedOutput {
 pub enum WorkerToClient {
     /// Answered by [`ClientToWorker::Arguments`].
     WantArguments(WantArguments),
-    /// The values of these tasks. They count only once the leader has committed their stub. Answered by
-    /// [`ClientToWorker::Received`].
+    /// The values of these tasks. They count only once the leader has committed their stub.
+    /// Answered by [`ClientToWorker::Received`].
     Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
     /// Answered by [`ClientToWorker::Printed`].
     Printed(PrintedOutput),
@@ -70,14 +76,16 @@ pub enum ClientToWorker {
     RelayedFrom {
         owner: String,
     },
-    /// First on the link, or after `RelayedFrom`: names the client's job. The worker uses the link only if the client's certificate is that of the job's owner.
+    /// First on the link, or after `RelayedFrom`: names the client's job. The worker uses the link
+    /// only if the client's certificate is that of the job's owner.
     Job(JobId),
     Arguments(Arguments),
     Received {
         attempt: AttemptId,
         /// The first task of the outcomes.
         first: u32,
-        /// Whether the client keeps the outcomes until their stub arrives. If not, they go through the log.
+        /// Whether the client keeps the outcomes until their stub arrives. If not, they go through
+        /// the log.
         is_kept: bool,
     },
     /// Acknowledges that the client has printed the latest piece of this stream.

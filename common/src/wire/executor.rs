@@ -1,20 +1,25 @@
 //! Worker ↔ executor, over a Unix socket of one machine.
 //!
-//! The executor connects and sends [`FromExecutor::Hello`]. The worker answers [`ToExecutor::Welcome`] and passes the
-//! cell's descriptor with it. The worker has started the executor, so it recognises it by its process id.
+//! The executor connects and sends [`FromExecutor::Hello`]. The worker answers
+//! [`ToExecutor::Welcome`] and passes the cell's descriptor with it. The worker has started the
+//! executor, so it recognises it by its process id.
 //!
-//! A *load* is a range of tasks for one executor. The data shared by a batch's tasks is sent once, before its first
-//! load. Outcomes come back many to a frame. The cell tracks which task runs and which are retracted, so there is no
-//! message per task.
+//! A *load* is a range of tasks for one executor. The data shared by a batch's tasks is sent once,
+//! before its first load. Outcomes come back many to a frame. The cell tracks which task runs and
+//! which are retracted, so there is no message per task.
 //!
-//! The executor maps blobs and files itself. The welcome also passes the *blob socket*, a message-oriented socket on which any of the executor's threads can request descriptors to map, or hand over large results. Each request is one [`BlobRequest`], sent with a socket on which the [`Reply`] and its descriptor come back. Both are encoded by the codec.
+//! The executor maps blobs and files itself. The welcome also passes the *blob socket*, a
+//! message-oriented socket on which any of the executor's threads can request descriptors to map,
+//! or hand over large results. Each request is one [`BlobRequest`], sent with a socket on which the
+//! [`Reply`] and its descriptor come back. Both are encoded by the codec.
 //!
 //! ```text
 //! frame     head bytes u32 | bulk bytes u32 | head | bulk
 //! ```
-//! Integers are little-endian. The head is one encoded message, and the bulk holds its [`Bulk`] fields. Each side names
-//! its version in its first message. The lower version is used, and a side that does not support it refuses. So a
-//! program keeps working when its worker is upgraded. For what may change, see [`frame`](crate::frame).
+//! Integers are little-endian. The head is one encoded message, and the bulk holds its [`Bulk`]
+//! fields. Each side names its version in its first message. The lower version is used, and a side
+//! that does not support it refuses. So a program keeps working when its worker is upgraded. For
+//! what may change, see [`frame`](crate::frame).
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -35,7 +40,8 @@ use crate::policy::{BatchSpec, Function};
 use crate::range::TaskRange;
 use crate::wire::note::TaskMessage;
 
-/// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
+/// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of
+/// sysexits.h.
 pub const EXIT_CANNOT_RUN: i32 = 78;
 
 /// Exit code of an executor that could not reach its worker, or hit a protocol error.
@@ -47,15 +53,16 @@ pub const VERSION: u16 = 13;
 /// The oldest supported version of a worker: that of the last release.
 pub const OLDEST_WORKER_VERSION: u16 = 13;
 
-/// The oldest supported version of an executor. Detached jobs store their executables, so this does not follow the releases.
+/// The oldest supported version of an executor. Detached jobs store their executables, so this does
+/// not follow the releases.
 pub const OLDEST_VERSION: u16 = 10;
 
-/// The environment variable that tells an executor where its worker is: `PID:PATH`, the worker's process id and socket.
-/// It applies only to a process whose parent has that id.
+/// The environment variable that tells an executor where its worker is: `PID:PATH`, the worker's
+/// process id and socket. It applies only to a process whose parent has that id.
 pub const SOCKET_VARIABLE: &str = "ALLHANDS_EXECUTOR";
 
-/// The environment variable that names the directory of the worker's store. A worker that sets it accepts a read-only file
-/// from there in a [`BlobRequest::Deposit`].
+/// The environment variable that names the directory of the worker's store. A worker that sets it
+/// accepts a read-only file from there in a [`BlobRequest::Deposit`].
 pub const STORE_VARIABLE: &str = "ALLHANDS_EXECUTOR_STORE";
 
 /// Length of a frame's header.
@@ -64,14 +71,15 @@ pub const HEADER_BYTES: usize = 8;
 /// Longest head: the function table and environment of a batch.
 pub const HEAD_BYTES_MAX: usize = 4 << 20;
 
-/// Longest bulk: a load's argument segments, or the outcomes of one flush. Memory is allocated as the bytes arrive, so
-/// a false header costs nothing.
+/// Longest bulk: a load's argument segments, or the outcomes of one flush. Memory is allocated as
+/// the bytes arrive, so a false header costs nothing.
 pub const BULK_BYTES_MAX: usize = 1 << 30;
 
 /// A message from a worker to an executor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToExecutor {
-    /// The first message. The descriptors of the cell and of the blob socket are passed with it, in this order.
+    /// The first message. The descriptors of the cell and of the blob socket are passed with it, in
+    /// this order.
     Welcome {
         /// [`VERSION`] of the worker.
         version: u16,
@@ -124,7 +132,8 @@ pub struct BatchData {
     pub idempotent: bool,
     /// The context of `map_with`; empty when there is none.
     pub context: Bulk,
-    /// Whether other tasks may depend on these. If so, an outcome without a value includes the text of its call.
+    /// Whether other tasks may depend on these. If so, an outcome without a value includes the text
+    /// of its call.
     pub keeps_outcomes: bool,
     /// Extra environment variables of its executors. Calls made by its tasks inherit them.
     pub env: Vec<(String, String)>,
@@ -145,7 +154,8 @@ pub struct Load {
     pub segments: Vec<Bulk>,
     /// Whether the executor writes each task's start time into the cell.
     pub timed: bool,
-    /// Whether each task after the first takes the previous task's value. If one has no value, the rest are not started.
+    /// Whether each task after the first takes the previous task's value. If one has no value, the
+    /// rest are not started.
     pub chained: bool,
     /// The outcomes that the tasks take as arguments.
     pub input_outcomes: Vec<OutcomeReply>,
@@ -167,11 +177,13 @@ pub enum FromExecutor {
     },
     /// Tasks have ended.
     Outcomes(Vec<Outcomes>),
-    /// A task waits for the outcomes of other tasks. All earlier outcomes of its load have been sent. The load's
-    /// unstarted tasks will not start here, so the load is over except for this task.
+    /// A task waits for the outcomes of other tasks. All earlier outcomes of its load have been
+    /// sent. The load's unstarted tasks will not start here, so the load is over except for this
+    /// task.
     Blocked {
         task: StartedTaskRef,
-        /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Further ones go in a `Watch`.
+        /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Further ones go in a
+        /// `Watch`.
         on: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
@@ -198,20 +210,25 @@ pub enum FromExecutor {
     },
     /// Log lines and progress of tasks. Those of a task that has ended meanwhile are dropped.
     Notes(Vec<(StartedTaskRef, TaskMessage)>),
-    /// Subscribes a task to outcomes without blocking it, until the task ends. Each comes in a [`ToExecutor::AwaitedOutcome`]
-    /// once it exists.
+    /// Subscribes a task to outcomes without blocking it, until the task ends. Each comes in a
+    /// [`ToExecutor::AwaitedOutcome`] once it exists.
     Watch {
         task: StartedTaskRef,
         /// At most [`crate::limit::WATCHED_MAX`].
         awaited: Vec<Awaited>,
     },
-    /// From now on the executor reads its socket while tasks run, so they can be notified of cancellation.
+    /// From now on the executor reads its socket while tasks run, so they can be notified of
+    /// cancellation.
     Listening,
-    /// A task polls for an outcome without blocking. Answered by [`ToExecutor::AwaitedOutcome`] or [`ToExecutor::NotReady`], if at all.
+    /// A task polls for an outcome without blocking. Answered by [`ToExecutor::AwaitedOutcome`] or
+    /// [`ToExecutor::NotReady`], if at all.
     Poll { awaited: Awaited },
-    /// A task of a [recorded](BatchData::recorded) batch starts. `text` is its function and arguments.
+    /// A task of a [recorded](BatchData::recorded) batch starts. `text` is its function and
+    /// arguments.
     TaskStarted { task: StartedTaskRef, text: String },
-    /// Reserves this executor for a task that is about to block and may have threads of its own: no other task should start here until it ends. `is_needed` is set if such threads have made calls.
+    /// Reserves this executor for a task that is about to block and may have threads of its own: no
+    /// other task should start here until it ends. `is_needed` is set if such threads have made
+    /// calls.
     Reserve { task: StartedTaskRef, is_needed: bool },
 }
 
@@ -232,8 +249,8 @@ pub struct SubmittedBatch {
     pub segment: Bulk,
     /// References from its tasks to other tasks.
     pub dependencies: Vec<Dependency>,
-    /// The arrays that its arguments and context have handles on, each once. Files used in place appear under their
-    /// [names](FileRef::pseudo_blob).
+    /// The arrays that its arguments and context have handles on, each once. Files used in place
+    /// appear under their [names](FileRef::pseudo_blob).
     pub arrays: Vec<BlobRef>,
 }
 
@@ -263,8 +280,8 @@ pub struct OutcomePart {
 /// Longest message on the blob socket.
 pub const BLOB_REQUEST_BYTES_MAX: usize = 8 << 10;
 
-/// The only unsolicited message of a worker on the blob socket: its store needs the space of the blobs that the
-/// executor keeps mapped for later tasks.
+/// The only unsolicited message of a worker on the blob socket: its store needs the space of the
+/// blobs that the executor keeps mapped for later tasks.
 pub const RELEASE_MAPPED_BLOBS: &[u8] = b"crowded";
 
 /// Most arrays that the tasks of one executor may write at a time ([`BlobRequest::Stream`]).
@@ -275,33 +292,36 @@ pub const WRITERS_MAX: usize = 16;
 pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow { content: Content, start: u64, end: u64 },
-    /// Hands over an array or a large result in a sealed memory file, or in a file of the [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
+    /// Hands over an array or a large result in a sealed memory file, or in a file of the
+    /// [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
     Deposit {
         /// The task that returned it.
         task: StartedTaskRef,
         bytes: u64,
     },
-    /// Streams an array of unknown length through a pipe, whose descriptor follows that of the reply socket. For the
-    /// framing, see `allhands_store::pieces`.
+    /// Streams an array of unknown length through a pipe, whose descriptor follows that of the
+    /// reply socket. For the framing, see `allhands_store::pieces`.
     Stream {
         /// The task that writes it.
         task: StartedTaskRef,
     },
-    /// Like [`BlobRequest::Deposit`], for a large result. Unlike an array, a result has no handle by which others could request it.
+    /// Like [`BlobRequest::Deposit`], for a large result. Unlike an array, a result has no handle
+    /// by which others could request it.
     Result { task: StartedTaskRef, bytes: u64 },
 }
 
 /// The response to a [`BlobRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Comes with a descriptor from which bytes `start..end` of the content may be mapped. They include the requested
-    /// bytes.
+    /// Comes with a descriptor from which bytes `start..end` of the content may be mapped. They
+    /// include the requested bytes.
     Lent {
         start: u64,
         end: u64,
         /// The position of byte `start` in the descriptor's file.
         offset: u64,
-        /// Set if the descriptor is a file used in place. The executor checks it for changes before and after each use.
+        /// Set if the descriptor is a file used in place. The executor checks it for changes before
+        /// and after each use.
         in_place: Option<FileRef>,
     },
     /// The result is stored.
@@ -398,7 +418,8 @@ pub fn read_header(header: [u8; HEADER_BYTES]) -> Result<(usize, usize), FrameEr
     Ok((head, bulk))
 }
 
-/// Appends the header and head of `message`'s frame to `head`, and its bulk pieces, in wire order, to `bulk`.
+/// Appends the header and head of `message`'s frame to `head`, and its bulk pieces, in wire order,
+/// to `bulk`.
 ///
 /// # Errors
 /// When the message cannot be encoded.

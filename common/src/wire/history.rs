@@ -1,7 +1,8 @@
 //! A job's history, and the leader's live additions while the job runs.
 //!
-//! A [`Summary`] is computed from the log, so it is exact and equal on all coordinators. [`Details`] are a leader's
-//! observations. They are bounded, and the latest ones are lost if the leader dies.
+//! A [`Summary`] is computed from the log, so it is exact and equal on all coordinators.
+//! [`Details`] are a leader's observations. They are bounded, and the latest ones are lost if the
+//! leader dies.
 //!
 //! Both are stored as they are encoded, so these types are a format on disk too.
 
@@ -50,7 +51,8 @@ pub struct Summary {
     /// Counts per function. If there are many functions, the last entry sums up the rest.
     pub functions: Vec<(String, Counts)>,
     pub first_error: Option<Error>,
-    /// Filled in by the code that shows the job. It is stored and sent separately, because the summary's released encoding has no field for it.
+    /// Filled in by the code that shows the job. It is stored and sent separately, because the
+    /// summary's released encoding has no field for it.
     #[serde(skip)]
     pub report: Report,
 }
@@ -71,7 +73,8 @@ impl Summary {
         }
     }
 
-    /// The job's total number of tasks, including those not yet submitted. `None` while that is unknown.
+    /// The job's total number of tasks, including those not yet submitted. `None` while that is
+    /// unknown.
     pub fn total(&self) -> Option<u64> {
         let total = self.report.total.or_else(|| self.ended_ms.map(|_| 0))?;
         Some(total.max(self.counts.tasks))
@@ -134,7 +137,8 @@ pub struct Error {
 }
 
 impl Error {
-    /// A key that groups similar errors: the function, and the cause's first line without words that contain digits.
+    /// A key that groups similar errors: the function, and the cause's first line without words
+    /// that contain digits.
     pub fn kind(&self) -> String {
         let function = self.call.split('(').next();
         let words = self.cause.lines().take(1).flat_map(|line| line.split(' '));
@@ -162,7 +166,8 @@ pub struct Details {
     pub is_truncated: bool,
 }
 
-/// A page is the older encoding of the same stretches. It has neither slots nor reasons for queueing.
+/// A page is the older encoding of the same stretches. It has neither slots nor reasons for
+/// queueing.
 impl From<Page> for Details {
     fn from(page: Page) -> Self {
         let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
@@ -210,7 +215,8 @@ pub enum QueueReason {
 /// Something that has happened to a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// A try has failed. `count` is the number of failures of the same [kind](Error::kind) that this event stands for.
+    /// A try has failed. `count` is the number of failures of the same [kind](Error::kind) that
+    /// this event stands for.
     Failed {
         error: Error,
         count: u64,

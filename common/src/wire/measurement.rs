@@ -1,6 +1,7 @@
 //! What a worker measures and tells the leader, in a form that can grow without a new protocol.
 //!
-//! Each [`Measurement`] is encoded separately, with its variant tag and its length, so a reader can skip those that it cannot decode. The cluster must therefore work without any of them.
+//! Each [`Measurement`] is encoded separately, with its variant tag and its length, so a reader can
+//! skip those that it cannot decode. The cluster must therefore work without any of them.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,19 +12,22 @@ use crate::codec;
 use crate::id::{AttemptId, JobId};
 use crate::wire::usage::{FunctionUsage, Load, TaskSample};
 
-/// One fact about a worker or its attempts. A new one is a variant at the end, and may be sent to any release.
+/// One fact about a worker or its attempts. A new one is a variant at the end, and may be sent to
+/// any release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Measurement {
-    /// These attempts wait for a program that is being fetched, or is slow to start. Their slots are free for other jobs.
-    /// Holds until the next heartbeat.
+    /// These attempts wait for a program that is being fetched, or is slow to start. Their slots
+    /// are free for other jobs. Holds until the next heartbeat.
     Starting(Vec<AttemptId>),
-    /// Whether the worker has been idle for its `--idle-timeout`, and leaves as soon as it keeps no blob.
+    /// Whether the worker has been idle for its `--idle-timeout`, and leaves as soon as it keeps no
+    /// blob.
     Leaving(bool),
     /// The bytes of memory that a task needs, for the batches of these attempts.
     MemoryNeeds(Vec<(AttemptId, u64)>),
     /// The resources that each function has used since the last heartbeat.
     Used(Vec<(JobId, String, FunctionUsage)>),
-    /// The total load of all executors, and the oldest running tasks. Sent every second while tasks run.
+    /// The total load of all executors, and the oldest running tasks. Sent every second while tasks
+    /// run.
     Running(Load, Vec<TaskSample>),
     /// The worker cannot write to its disk. Sent with each heartbeat while that lasts.
     Disk(DiskFault),

@@ -1,5 +1,5 @@
-//! The list of coordinators according to the log. Workers and programs receive it, so they can find coordinators added
-//! later.
+//! The list of coordinators according to the log. Workers and programs receive it, so they can find
+//! coordinators added later.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,7 +11,8 @@ use crate::id::{CoordinatorId, LogIndex, Term};
 /// The coordinators as of one log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// The term and index of that entry; 0 for the founding members. Of two lists, the later one is valid.
+    /// The term and index of that entry; 0 for the founding members. Of two lists, the later one is
+    /// valid.
     pub since: (Term, LogIndex),
     /// Sorted by id. Empty while the log is empty.
     pub all: Vec<Member>,

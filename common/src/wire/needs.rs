@@ -1,7 +1,9 @@
-//! The chunks that a segment's tasks map. Sent with the arguments, so that the leader can prefer workers that have them.
+//! The chunks that a segment's tasks map. Sent with the arguments, so that the leader can prefer
+//! workers that have them.
 //!
-//! This is soft state and never in the log. A new leader does not know the needs of tasks committed earlier, and places
-//! them as if they had none. So it costs nothing in the replicated state, and nothing for a batch without blobs.
+//! This is soft state and never in the log. A new leader does not know the needs of tasks committed
+//! earlier, and places them as if they had none. So it costs nothing in the replicated state, and
+//! nothing for a batch without blobs.
 //!
 //! ```text
 //! runs    tasks 12  blob 0 chunks 0..8      consecutive tasks that map the same
@@ -16,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::id::BlobId;
 use crate::wire::data::ChunkRange;
 
-/// Most runs in one [`SegmentNeeds`]; neighbours are merged to stay within it. A segment is dispatched in about 64 ranges or
-/// fewer, so finer runs would not change placement.
+/// Most runs in one [`SegmentNeeds`]; neighbours are merged to stay within it. A segment is
+/// dispatched in about 64 ranges or fewer, so finer runs would not change placement.
 pub const RUNS_MAX: usize = 64;
 
 /// Most blobs in one run. Those with the most mapped chunks are kept.

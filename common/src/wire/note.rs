@@ -1,5 +1,5 @@
-//! Progress and log lines of running tasks. Delivery is best effort: nothing waits for them, and they are not in the
-//! Raft log. Only [findings](crate::findings) are repeated.
+//! Progress and log lines of running tasks. Delivery is best effort: nothing waits for them, and
+//! they are not in the Raft log. Only [findings](crate::findings) are repeated.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -27,13 +27,17 @@ pub const ECHO_VARIABLE: &str = "ALLHANDS_ECHO";
 /// The field that marks a line as printed by a task. Its value is `stdout` or `stderr`.
 pub const PRINTED_FIELD: &str = "printed";
 
-/// A line that has a second [`PRINTED_FIELD`] with this value is only for the history: the program has already received it over a direct link.
+/// A line that has a second [`PRINTED_FIELD`] with this value is only for the history: the program
+/// has already received it over a direct link.
 pub const HISTORY_COPY: &str = "copy";
 
-/// The field that marks a warning about a task's environment. A program shows one warning for each value.
+/// The field that marks a warning about a task's environment. A program shows one warning for each
+/// value.
 pub const WARNING_TOPIC_FIELD: &str = "allhands.about";
 
-/// The field that marks a list of a task's lookups. Only the program can tell whether they are worth a warning. The value is the executor's random id, a space, and the number of such lists that the executor has sent before.
+/// The field that marks a list of a task's lookups. Only the program can tell whether they are
+/// worth a warning. The value is the executor's random id, a space, and the number of such lists
+/// that the executor has sent before.
 pub const LOOKUPS_FIELD: &str = "allhands.looked_for";
 
 /// A [`TaskMessage`] and its sender.
@@ -144,7 +148,8 @@ impl Line {
         self.bytes() <= LINE_BYTES_MAX && self.fields.len() <= FIELDS_MAX
     }
 
-    /// A label for display: the stream to which the line was printed, or its level if it was logged.
+    /// A label for display: the stream to which the line was printed, or its level if it was
+    /// logged.
     pub fn origin(&self) -> &str {
         let printed = self.fields.iter().find(|(name, _)| name == PRINTED_FIELD);
         printed.map_or_else(|| self.level.name(), |(_, stream)| stream)

@@ -1,8 +1,8 @@
 //! The leader's record of a job's tasks: stretches of attempts, with their times.
 //!
-//! All times are on the leader's monotonic clock. A worker reports only durations (how long tasks ran, how long one has
-//! waited), and the leader subtracts them from the time of arrival. So no other machine's clock is read, and a time may
-//! be late by one message's latency.
+//! All times are on the leader's monotonic clock. A worker reports only durations (how long tasks
+//! ran, how long one has waited), and the leader subtracts them from the time of arrival. So no
+//! other machine's clock is read, and a time may be late by one message's latency.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -49,7 +49,8 @@ pub struct Page {
     pub now: Moment,
     /// The stretches of attempts, in dispatch order.
     pub stretches: Vec<Stretch>,
-    /// Only on the last page: tasks waiting for other tasks or for a slot. At most [`WAITING_SHOWN_MAX`] stretches.
+    /// Only on the last page: tasks waiting for other tasks or for a slot. At most
+    /// [`WAITING_SHOWN_MAX`] stretches.
     pub waiting: Vec<Stretch>,
     /// Number of waiting stretches left out.
     pub omitted_waiting: u64,
@@ -82,7 +83,8 @@ pub struct Stretch {
     pub attempt: Option<(AttemptId, WorkerId)>,
     /// When the first task was submitted, to the millisecond.
     pub submitted: Moment,
-    /// When they became ready, if not at `submitted`: their last dependency arrived, or an earlier attempt ended.
+    /// When they became ready, if not at `submitted`: their last dependency arrived, or an earlier
+    /// attempt ended.
     pub ready: Option<Moment>,
     /// When they were given to the worker.
     pub assigned: Option<Moment>,
@@ -135,7 +137,8 @@ impl Stretch {
         TaskId { batch: self.batch, index: self.range.start }
     }
 
-    /// Whether it counts as a try. Tasks that were given back unstarted continue in another stretch.
+    /// Whether it counts as a try. Tasks that were given back unstarted continue in another
+    /// stretch.
     pub const fn is_try(&self) -> bool {
         !matches!(self.end, Some(EndReason::Returned))
     }

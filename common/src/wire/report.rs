@@ -1,6 +1,8 @@
-//! What a program tells the leader about its job, for people: how many tasks it plans, and how it has ended.
+//! What a program tells the leader about its job, for people: how many tasks it plans, and how it
+//! has ended.
 //!
-//! None of it is in the log. The history stores a [`Report`] as it is encoded, so these types are a format on disk too.
+//! None of it is in the log. The history stores a [`Report`] as it is encoded, so these types are a
+//! format on disk too.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -9,16 +11,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::usage::FunctionUsage;
 
-/// The facts about a job that are not in the log, and so not in its [summary](super::history::Summary).
+/// The facts about a job that are not in the log, and so not in its
+/// [summary](super::history::Summary).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The job's total number of tasks, including those not yet submitted. `None` if unknown.
     pub total: Option<u64>,
-    /// How the program ended. `None` if it is still running, exited without reporting, or is not needed by its job.
+    /// How the program ended. `None` if it is still running, exited without reporting, or is not
+    /// needed by its job.
     pub exit: Option<Exit>,
     /// The resources that each function has used since the latest leader took over.
     pub used: Vec<(String, FunctionUsage)>,
-    /// The run time so far of a task that takes far longer than its peers, or 0 if there is no such task.
+    /// The run time so far of a task that takes far longer than its peers, or 0 if there is no such
+    /// task.
     pub straggler_ms: u64,
 }
 

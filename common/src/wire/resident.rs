@@ -1,6 +1,7 @@
 //! Messages about [resident values](crate::resident).
 //!
-//! A *reader* is a worker or a program that needs such a value. It asks a replica over a [direct link](super::direct).
+//! A *reader* is a worker or a program that needs such a value. It asks a replica over a [direct
+//! link](super::direct).
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -36,7 +37,8 @@ impl Value {
 pub enum ToReplica {
     /// Answered by a [`FromReplica::Value`] for each.
     Want(Vec<ValueId>),
-    /// Asks the replica to keep a copy of a value that belongs to the identity `owner`. Answered by [`FromReplica::Kept`].
+    /// Asks the replica to keep a copy of a value that belongs to the identity `owner`. Answered by
+    /// [`FromReplica::Kept`].
     Keep { owner: String, value: Value },
 }
 
@@ -56,7 +58,8 @@ pub enum FromReplica {
 pub enum FromReader {
     /// Answered by [`ToReader::Address`].
     WantAddress(WorkerId),
-    /// No replica has delivered these values. Answered by a [`ToReader::Value`] for each, and repeated to a new leader.
+    /// No replica has delivered these values. Answered by a [`ToReader::Value`] for each, and
+    /// repeated to a new leader.
     Want(Vec<ValueId>),
 }
 

@@ -1,6 +1,8 @@
 //! How a worker gets a *tree*, a set of the program's files, such as its Python environment.
 //!
-//! An [option](crate::options::Tree) of the batch names the tree. The program packs it into blobs only when a worker asks, so a shared file system costs nothing. The leader only forwards the messages: a worker repeats its request until it has all packs.
+//! An [option](crate::options::Tree) of the batch names the tree. The program packs it into blobs
+//! only when a worker asks, so a shared file system costs nothing. The leader only forwards the
+//! messages: a worker repeats its request until it has all packs.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -29,7 +31,8 @@ pub enum FromProgram {
     Packs { tree: TreeId, blobs: Vec<(PackId, BlobRef)> },
     /// The program cannot read its files.
     Failed { tree: TreeId, cause: String },
-    /// The program cannot be reached. This message comes from the leader or from the worker's own event loop.
+    /// The program cannot be reached. This message comes from the leader or from the worker's own
+    /// event loop.
     Unreachable { tree: TreeId, cause: String },
     /// Asks whether the worker sees the program's own files.
     Probe { stamp: String },

@@ -1,4 +1,5 @@
-//! Running tasks and their resource usage, as workers report them to the leader and the leader shows them to users.
+//! Running tasks and their resource usage, as workers report them to the leader and the leader
+//! shows them to users.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -22,7 +23,8 @@ pub struct Load {
     pub memory_bytes: u64,
 }
 
-/// The sampled resource usage of a function's tasks. Its encoding is also a disk format of the history.
+/// The sampled resource usage of a function's tasks. Its encoding is also a disk format of the
+/// history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FunctionUsage {
     pub cpu_us: u64,
@@ -39,7 +41,8 @@ impl FunctionUsage {
         self.peak_bytes = self.peak_bytes.max(more.peak_bytes);
     }
 
-    /// The mean CPU usage in percent of one core. `None` if the tasks ran too briefly to tell, since the kernel counts in hundredths of a second.
+    /// The mean CPU usage in percent of one core. `None` if the tasks ran too briefly to tell,
+    /// since the kernel counts in hundredths of a second.
     pub fn cpu_percent(&self) -> Option<u64> {
         (self.run_us >= 200_000).then(|| self.cpu_us / (self.run_us / 100))
     }

@@ -1,8 +1,9 @@
 //! Worker ↔ coordinator.
 //!
-//! Within a registration, the leader numbers its [`ToWorker::Orders`] and the worker numbers its heartbeats. A
-//! heartbeat carries the last processed number and the worker's *inventory*: all ranges that it holds. The leader takes
-//! a range for lost only if it was sent at or below that number and is missing from the inventory.
+//! Within a registration, the leader numbers its [`ToWorker::Orders`] and the worker numbers its
+//! heartbeats. A heartbeat carries the last processed number and the worker's *inventory*: all
+//! ranges that it holds. The leader takes a range for lost only if it was sent at or below that
+//! number and is missing from the inventory.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -60,22 +61,24 @@ pub enum FromWorker {
     WantProgram { program: ProgramId, piece: Piece },
     /// The worker was told to stop, and accepts no new tasks.
     Draining,
-    /// Asks who has chunks of a blob. Answered by [`ToWorker::Holders`], more than once if nobody has it yet. Resent to
-    /// each new leader while the worker waits.
+    /// Asks who has chunks of a blob. Answered by [`ToWorker::Holders`], more than once if nobody
+    /// has it yet. Resent to each new leader while the worker waits.
     WantBlob {
         blob: BlobRef,
         /// Set if the named holders are unreachable. A coordinator then relays the chunks.
         use_relay: bool,
     },
-    /// Changes in the worker's store. At most [`crate::limit::BLOB_UPDATES_MAX`] blobs in both lists together.
+    /// Changes in the worker's store. At most [`crate::limit::BLOB_UPDATES_MAX`] blobs in both
+    /// lists together.
     HaveBlobs {
         /// Blobs that are new or have become complete, and whether each is complete.
         added: Vec<(BlobRef, bool)>,
         /// Blobs that it no longer has, or no longer wants.
         removed: Vec<BlobId>,
     },
-    /// Batches submitted by tasks on this worker. Each is answered by [`Order::SubmitAcknowledged`], and resent until then, also to
-    /// a new leader. A task's outcome is not reported before all its submissions are answered.
+    /// Batches submitted by tasks on this worker. Each is answered by
+    /// [`Order::SubmitAcknowledged`], and resent until then, also to a new leader. A task's outcome
+    /// is not reported before all its submissions are answered.
     Submit(Vec<ChildCall>),
     /// A task cancels tasks that it has called or has handles on.
     Cancel {
@@ -92,8 +95,8 @@ pub enum FromWorker {
         /// Shown to users.
         reason: String,
     },
-    /// The worker cannot complete a blob that it was told to keep ([`Order::Keep`]), or has evicted one that it kept
-    /// for the result cache.
+    /// The worker cannot complete a blob that it was told to keep ([`Order::Keep`]), or has evicted
+    /// one that it kept for the result cache.
     CannotKeep {
         blob: BlobId,
         /// Shown to users; at most [`crate::limit::REFUSAL_BYTES_MAX`] long.
@@ -103,14 +106,16 @@ pub enum FromWorker {
     CorruptData { node: Node, blob: BlobId },
     /// Log lines and progress of tasks; at most [`crate::wire::note::NOTES_MAX`]. Never resent.
     Notes(Vec<Note>),
-    /// Subscribes tasks to outcomes without blocking them. Each comes in an [`Order::AwaitedOutcome`] once it exists. Resent
-    /// until answered. At most [`crate::limit::WATCHED_MAX`].
+    /// Subscribes tasks to outcomes without blocking them. Each comes in an
+    /// [`Order::AwaitedOutcome`] once it exists. Resent until answered. At most
+    /// [`crate::limit::WATCHED_MAX`].
     Watch {
         /// The owner of the tasks' executor.
         owner: String,
         awaited: Vec<Awaited>,
     },
-    /// A task polls for an outcome without blocking. Answered by [`Order::AwaitedOutcome`] or [`Order::NotReady`]. Never resent.
+    /// A task polls for an outcome without blocking. Answered by [`Order::AwaitedOutcome`] or
+    /// [`Order::NotReady`]. Never resent.
     Poll {
         /// The owner of the task's executor.
         owner: String,
@@ -118,12 +123,14 @@ pub enum FromWorker {
     },
     /// An observation for the history. Never resent.
     Observed(AttemptId, Observation),
-    /// Asks the job's client to open a [direct link](super::direct), after [`ToWorker::AllowDirect`]. Answered by the link,
-    /// by [`ToWorker::NoLink`], or not at all.
+    /// Asks the job's client to open a [direct link](super::direct), after
+    /// [`ToWorker::AllowDirect`]. Answered by the link, by [`ToWorker::NoLink`], or not at all.
     WantLink { job: JobId },
-    /// Asks the client by way of the leader, because there is no direct link. Resent until [`ToWorker::Arguments`] comes.
+    /// Asks the client by way of the leader, because there is no direct link. Resent until
+    /// [`ToWorker::Arguments`] comes.
     WantArguments(WantArguments),
-    /// Follows a heartbeat if there are measurements. Sent only to a leader that has sent [`ToWorker::Jobs`], since older leaders do not know this message. Never resent.
+    /// Follows a heartbeat if there are measurements. Sent only to a leader that has sent
+    /// [`ToWorker::Jobs`], since older leaders do not know this message. Never resent.
     Measured(Measurements),
     /// A message about a file tree, for the program of this job.
     Tree(JobId, ToProgram),
@@ -135,7 +142,8 @@ pub enum FromWorker {
     Value(Value),
     /// Adds to [`StoreInfo::results`], within the same limit.
     HoldsResults(Vec<BatchId>),
-    /// A short form of [`Self::Heartbeat`] that lists only the running attempts. A worker sends it if it has many blocked tasks and has missed no order.
+    /// A short form of [`Self::Heartbeat`] that lists only the running attempts. A worker sends it
+    /// if it has many blocked tasks and has missed no order.
     ShortHeartbeat { number: u64, processed: u64, running: Vec<AttemptId> },
 }
 
@@ -158,7 +166,8 @@ pub struct ChildCall {
     pub segment: Bulk,
     /// References from its tasks to other tasks.
     pub dependencies: Vec<Dependency>,
-    /// The arrays that its arguments and context have handles on, and whether this worker has a complete copy of each.
+    /// The arrays that its arguments and context have handles on, and whether this worker has a
+    /// complete copy of each.
     pub arrays: Vec<(BlobRef, bool)>,
 }
 
@@ -199,10 +208,11 @@ pub struct StoreInfo {
     pub node: String,
     /// Addresses of its bulk endpoint; at most [`ADDRESSES_MAX`].
     pub addresses: Vec<SocketAddr>,
-    /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At most [`crate::limit::WORKER_BLOBS_MAX`].
+    /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At
+    /// most [`crate::limit::WORKER_BLOBS_MAX`].
     pub blobs: Vec<(BlobRef, bool)>,
-    /// The batches whose results it stores, or that its executors know. The leader sends [`Order::Forget`] when one is over.
-    /// At most [`crate::limit::WORKER_RESULTS_MAX`].
+    /// The batches whose results it stores, or that its executors know. The leader sends
+    /// [`Order::Forget`] when one is over. At most [`crate::limit::WORKER_RESULTS_MAX`].
     pub results: Vec<BatchId>,
 }
 
@@ -237,8 +247,8 @@ pub struct InventoryEntry {
 pub struct Blocked {
     /// Its index in the batch.
     pub index: u32,
-    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Each is answered by an [`Order::AwaitedOutcome`], even if
-    /// the task needs only one of them.
+    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Each is answered by an
+    /// [`Order::AwaitedOutcome`], even if the task needs only one of them.
     pub awaited: Vec<Awaited>,
     /// How long it has waited.
     pub waited_us: u64,
@@ -265,8 +275,8 @@ pub enum RangeEnd {
         /// References from their results to other tasks.
         dependencies: Vec<Dependency>,
     },
-    /// Not an end: the single task in `range` waits for other tasks' outcomes, and occupies no slot until `Resumed`.
-    /// Unstarted tasks of its attempt are given back separately.
+    /// Not an end: the single task in `range` waits for other tasks' outcomes, and occupies no slot
+    /// until `Resumed`. Unstarted tasks of its attempt are given back separately.
     Blocked {
         on: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
@@ -289,13 +299,14 @@ pub enum RangeEnd {
     Interrupted,
     /// They cannot run on this worker.
     Refused { cause: Cause },
-    /// Not an end: they ran, and their outcomes are on a direct link. They occupy no slot, and `Ran` follows.
+    /// Not an end: they ran, and their outcomes are on a direct link. They occupy no slot, and
+    /// `Ran` follows.
     Delivering,
 }
 
 impl FromWorker {
-    /// Reassembles a split inventory. `parts` holds the entries received so far. Returns `None` for a
-    /// [`FromWorker::InventoryPart`], and any other message with its inventory complete.
+    /// Reassembles a split inventory. `parts` holds the entries received so far. Returns `None` for
+    /// a [`FromWorker::InventoryPart`], and any other message with its inventory complete.
     pub fn reassemble_inventory(mut self, parts: &mut Vec<InventoryEntry>) -> Option<Self> {
         match &mut self {
             Self::InventoryPart(part) => {
@@ -363,8 +374,8 @@ impl HasBulk for FromWorker {
 }
 
 impl RangeReport {
-    /// Its weight in a bundle: the bytes of its outcomes, plus four times the bytes of its task references. The factor
-    /// keeps a bundle's head within a quarter of the bulk limit.
+    /// Its weight in a bundle: the bytes of its outcomes, plus four times the bytes of its task
+    /// references. The factor keeps a bundle's head within a quarter of the bulk limit.
     pub fn bytes(&self) -> usize {
         match &self.how {
             RangeEnd::Ran { segment, dependencies, .. } => {
@@ -405,7 +416,8 @@ impl HasBulk for RangeReport {
 pub enum ToWorker {
     /// The leader has accepted the registration.
     Registered {
-        /// The leader's term. The worker refuses messages with a term below the highest that it has seen.
+        /// The leader's term. The worker refuses messages with a term below the highest that it has
+        /// seen.
         term: Term,
     },
     /// Names the current leader. Every coordinator sends it when it learns of a change.
@@ -433,8 +445,8 @@ pub enum ToWorker {
     ProgramUnknown {
         program: ProgramId,
     },
-    /// A node that may be unable to dial this worker wants its chunks. The worker dials the node, which then requests
-    /// chunks over that connection.
+    /// A node that may be unable to dial this worker wants its chunks. The worker dials the node,
+    /// which then requests chunks over that connection.
     BlobWanted {
         /// The node and its addresses.
         by: Holder,
@@ -442,12 +454,12 @@ pub enum ToWorker {
     /// The response to [`FromWorker::WantBlob`].
     Holders {
         blob: BlobId,
-        /// Nodes that have chunks of the blob or soon will, and whether each is known to have all of it. Empty if
-        /// nobody has it. At most [`crate::limit::HOLDERS_LISTED_MAX`].
+        /// Nodes that have chunks of the blob or soon will, and whether each is known to have all
+        /// of it. Empty if nobody has it. At most [`crate::limit::HOLDERS_LISTED_MAX`].
         holders: Vec<(Holder, bool)>,
     },
-    /// The blob was a file used in place, the file has changed, and no complete copy exists. Missing chunks will never
-    /// come.
+    /// The blob was a file used in place, the file has changed, and no complete copy exists.
+    /// Missing chunks will never come.
     SourceChanged {
         blob: BlobId,
         /// The file's path on the program's machine.
@@ -467,8 +479,8 @@ pub enum ToWorker {
     },
     /// The client's response to [`FromWorker::WantArguments`].
     Arguments(Arguments),
-    /// Precedes the manifest of a program, and says where its chunks are. A worker that gets none, or reaches neither
-    /// holder, asks for them with [`FromWorker::WantProgram`].
+    /// Precedes the manifest of a program, and says where its chunks are. A worker that gets none,
+    /// or reaches neither holder, asks for them with [`FromWorker::WantProgram`].
     ProgramHolders {
         program: ProgramId,
         /// A worker that has the program, or is fetching it from front to back.
@@ -488,13 +500,17 @@ pub enum ToWorker {
         now: bool,
     },
     Reader(ToReader),
-    /// Names the worker that keeps the second copies of this job's values. With `None`, the values go through the log.
+    /// Names the worker that keeps the second copies of this job's values. With `None`, the values
+    /// go through the log.
     Partner(JobId, Option<WorkerId>),
-    /// Requests these resident values, to store them in the log. Answered by a [`FromWorker::Value`] for each.
+    /// Requests these resident values, to store them in the log. Answered by a
+    /// [`FromWorker::Value`] for each.
     WantValues(Vec<ValueId>),
-    /// Tells a draining worker without tasks that it may exit, because its resident values are not needed. Sent in response to its heartbeat.
+    /// Tells a draining worker without tasks that it may exit, because its resident values are not
+    /// needed. Sent in response to its heartbeat.
     MayLeave,
-    /// Requests the full inventory. Sent in response to a [`FromWorker::ShortHeartbeat`] from a worker that the leader had declared lost.
+    /// Requests the full inventory. Sent in response to a [`FromWorker::ShortHeartbeat`] from a
+    /// worker that the leader had declared lost.
     WantInventory,
 }
 
@@ -516,25 +532,29 @@ pub enum Order {
     },
     /// Stop an attempt, including its running task.
     Cancel { attempt: AttemptId },
-    /// Outcomes of these tasks are committed, from this attempt or another. The worker can drop its copies.
+    /// Outcomes of these tasks are committed, from this attempt or another. The worker can drop its
+    /// copies.
     Committed { attempt: AttemptId, range: TaskRange },
     /// No range of this batch will follow.
     Forget { batch: BatchId },
     /// An outcome that tasks on this worker have asked for.
     AwaitedOutcome {
-        /// The owner whose executors may receive it. `None` if the response is that the task is unknown.
+        /// The owner whose executors may receive it. `None` if the response is that the task is
+        /// unknown.
         owner: Option<String>,
         given: OutcomeReply,
     },
     /// The response to [`FromWorker::Submit`]: the batch is committed, or never can be.
     SubmitAcknowledged {
         batch: BatchId,
-        /// The submitting attempt. Another attempt that submits the same batch gets its own response.
+        /// The submitting attempt. Another attempt that submits the same batch gets its own
+        /// response.
         attempt: AttemptId,
     },
-    /// Keep complete copies of these blobs until [`Order::Release`], fetching them if necessary. Resent by each leader
-    /// and after each registration. A blob that is not confirmed within [`crate::limit::PIN_GRACE_MS`] may be evicted.
-    /// At most [`crate::limit::BLOB_UPDATES_MAX`] per order.
+    /// Keep complete copies of these blobs until [`Order::Release`], fetching them if necessary.
+    /// Resent by each leader and after each registration. A blob that is not confirmed within
+    /// [`crate::limit::PIN_GRACE_MS`] may be evicted. At most [`crate::limit::BLOB_UPDATES_MAX`]
+    /// per order.
     Keep {
         blobs: Vec<BlobRef>,
         /// Replaces the value of an earlier `Keep`.
@@ -546,7 +566,8 @@ pub enum Order {
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
     /// The response to [`FromWorker::Poll`] if the outcome does not exist yet.
     NotReady { awaited: Awaited },
-    /// Follows a `Run`, and says over how many slots to spread its range. Without this order, idle slots steal parts of the range.
+    /// Follows a `Run`, and says over how many slots to spread its range. Without this order, idle
+    /// slots steal parts of the range.
     Spread { attempt: AttemptId, slots: u32 },
 }
 
@@ -555,10 +576,11 @@ pub enum Order {
 pub enum NeededBy {
     /// For a connected program, or for calls made by tasks.
     Session,
-    /// For a detached job, and possibly others. The blob is synced to disk and kept across a restart of the worker.
+    /// For a detached job, and possibly others. The blob is synced to disk and kept across a
+    /// restart of the worker.
     Job(JobId),
-    /// Only for the result cache. The blob is evicted if the store has no other room ([`FromWorker::CannotKeep`]), and
-    /// never displaces other cached blobs.
+    /// Only for the result cache. The blob is evicted if the store has no other room
+    /// ([`FromWorker::CannotKeep`]), and never displaces other cached blobs.
     Cache,
 }
 
@@ -574,7 +596,8 @@ pub struct WorkerBatch {
     pub spec: Arc<BatchSpec>,
     /// The context of `map_with`; empty when there is none.
     pub context: Bulk,
-    /// Whether other tasks may depend on these. If so, an outcome without a value includes the text of its call.
+    /// Whether other tasks may depend on these. If so, an outcome without a value includes the text
+    /// of its call.
     pub keeps_outcomes: bool,
 }
 
@@ -588,15 +611,16 @@ pub struct Run {
     pub segments: Vec<Bulk>,
     /// Number of threads that share these tasks. 1 unless the batch prefers threads.
     pub threads: u16,
-    /// Whether to run them one at a time in an executor of their own. Set if one of them is suspected of killing an
-    /// executor that ran several tasks at once.
+    /// Whether to run them one at a time in an executor of their own. Set if one of them is
+    /// suspected of killing an executor that ran several tasks at once.
     pub is_isolated: bool,
-    /// Whether each task after the first takes the previous task's value. They run in order in one executor, until one
-    /// has no value.
+    /// Whether each task after the first takes the previous task's value. They run in order in one
+    /// executor, until one has no value.
     pub chained: bool,
     /// The expected run time of one task, if there is an estimate.
     pub task_ns: Option<u64>,
-    /// The outcomes that the tasks take as arguments, and of the executions whose end they have waited for.
+    /// The outcomes that the tasks take as arguments, and of the executions whose end they have
+    /// waited for.
     pub input_outcomes: Vec<OutcomeReply>,
     /// What the tasks need to know of their earlier tries, sorted by task.
     pub previous_tries: Vec<EarlierTries>,

@@ -1,27 +1,29 @@
 //! The chunk store: one machine's blobs, on disk, content-addressed and mapped read-only.
 //!
-//! A worker, coordinator or client opens a [`Store`]. It either reserves space and writes chunks in any order as they
-//! arrive ([`Blob::write_chunk`]), or stores a whole stream ([`Store::put`]). It can then read chunks, map them, or
-//! pass descriptors to other processes. All calls block on the disk. Clone a [`Store`] to share it.
+//! A worker, coordinator or client opens a [`Store`]. It either reserves space and writes chunks in
+//! any order as they arrive ([`Blob::write_chunk`]), or stores a whole stream ([`Store::put`]). It
+//! can then read chunks, map them, or pass descriptors to other processes. All calls block on the
+//! disk. Clone a [`Store`] to share it.
 //!
-//! A blob is one sparse file of its full length, plus an *entry* file with its metadata (`blobs/layout.rs`,
-//! `blobs/entry.rs`). Space is allocated only for wanted chunks, so a full disk shows in [`Store::reserve`],
-//! [`Store::reserve_part`] and [`Blob::reserve`].
+//! A blob is one sparse file of its full length, plus an *entry* file with its metadata
+//! (`blobs/layout.rs`, `blobs/entry.rs`). Space is allocated only for wanted chunks, so a full disk
+//! shows in [`Store::reserve`], [`Store::reserve_part`] and [`Blob::reserve`].
 //!
 //! **Integrity.** No byte is handed out before its chunk's hash was verified. After that a checksum
-//! (`blobs/checksums.rs`) detects disk corruption: on every read, and before mapping a chunk that was not checked in
-//! the last ten minutes. External blobs (`blobs/external.rs`) are trusted without hashing. Corruption under an existing map is not
-//! detected.
+//! (`blobs/checksums.rs`) detects disk corruption: on every read, and before mapping a chunk that
+//! was not checked in the last ten minutes. External blobs (`blobs/external.rs`) are trusted
+//! without hashing. Corruption under an existing map is not detected.
 //!
-//! **A crash of the process** loses no written data, only the pins of leases and of the cache. **A crash of the
-//! machine** can lose anything that was not made durable ([`Store::make_durable`]), because writes are not synced.
-//! Whatever survives is found and checked later. Partial blobs stay and can be completed.
+//! **A crash of the process** loses no written data, only the pins of leases and of the cache. **A
+//! crash of the machine** can lose anything that was not made durable ([`Store::make_durable`]),
+//! because writes are not synced. Whatever survives is found and checked later. Partial blobs stay
+//! and can be completed.
 //!
-//! **Space.** A blob stays while an owner pins it or a [`Blob`] handle exists. When room is needed, other blobs are
-//! evicted, least recently used first, and then those that only the result cache pins. Chunks that any process may have
-//! mapped stay, and count, until the last map is dropped (`mapped.rs`). A *partial handle* ([`Store::reserve_part`])
-//! keeps only the chunks that are [in use](InUse). A caller that needs room which others are using waits for a limited
-//! time.
+//! **Space.** A blob stays while an owner pins it or a [`Blob`] handle exists. When room is needed,
+//! other blobs are evicted, least recently used first, and then those that only the result cache
+//! pins. Chunks that any process may have mapped stay, and count, until the last map is dropped
+//! (`mapped.rs`). A *partial handle* ([`Store::reserve_part`]) keeps only the chunks that are [in
+//! use](InUse). A caller that needs room which others are using waits for a limited time.
 
 use std::fmt;
 use std::io;
@@ -72,7 +74,8 @@ use layout::Layout;
 pub use owner::{Owner, ParseOwnerError};
 pub use verified::VerifiedChunk;
 
-/// The blobs in one directory. The directory stays locked while a clone of this or a [`Blob`] exists.
+/// The blobs in one directory. The directory stays locked while a clone of this or a [`Blob`]
+/// exists.
 #[derive(Debug, Clone)]
 pub struct Store {
     shared: Arc<StoreInner>,
@@ -155,11 +158,12 @@ impl Drop for RemovedBlob {
 }
 
 impl Store {
-    /// Opens or creates the store of `cluster` in `dir`, with a quota of `quota_bytes`. Cleans up after a crash, and
-    /// evicts blobs beyond the quota.
+    /// Opens or creates the store of `cluster` in `dir`, with a quota of `quota_bytes`. Cleans up
+    /// after a crash, and evicts blobs beyond the quota.
     ///
     /// # Errors
-    /// Another process has it open, it belongs to another cluster or version, or an I/O error occurs.
+    /// Another process has it open, it belongs to another cluster or version, or an I/O error
+    /// occurs.
     pub fn open(dir: &Path, cluster: ClusterId, quota_bytes: u64) -> Result<Self, OpenStoreError> {
         Self::open_on(Arc::new(RealDisk), dir, cluster, quota_bytes)
     }
@@ -177,20 +181,21 @@ impl Store {
         open::open(disk, dir, cluster, quota_bytes)
     }
 
-    /// From now on, removes an unpinned blob with its last handle instead of when room is needed. For a store whose
-    /// blobs are useful only to the holders of handles.
+    /// From now on, removes an unpinned blob with its last handle instead of when room is needed.
+    /// For a store whose blobs are useful only to the holders of handles.
     pub fn enable_eager_removal(&self) {
         self.shared.removes_unreferenced.store(true, Ordering::Relaxed);
     }
 
-    /// Sets a callback that is called repeatedly while a caller waits for room that maps occupy. It should drop maps
-    /// that are only kept for later use. Only the first callback is kept.
+    /// Sets a callback that is called repeatedly while a caller waits for room that maps occupy. It
+    /// should drop maps that are only kept for later use. Only the first callback is kept.
     pub fn set_full_callback(&self, drop_idle_maps: impl Fn() + Send + Sync + 'static) {
         _ = self.shared.full_callbacks.drop_idle_maps.set(Box::new(drop_idle_maps));
     }
 
-    /// Sets a callback that is asked when handles and pins leave no room. It returns whether some will soon be
-    /// released, in which case the store waits as it does for maps. Only the first callback is kept.
+    /// Sets a callback that is asked when handles and pins leave no room. It returns whether some
+    /// will soon be released, in which case the store waits as it does for maps. Only the first
+    /// callback is kept.
     pub fn set_wait_callback(&self, may_wait: impl Fn() -> bool + Send + Sync + 'static) {
         _ = self.shared.full_callbacks.may_wait.set(Box::new(may_wait));
     }
@@ -217,7 +222,8 @@ impl Store {
         Some(self.new_handle(body, None, false))
     }
 
-    /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's index in each.
+    /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's
+    /// index in each.
     fn blobs_with_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(Blob, u32)> {
         let mut index = self.lock();
         let places = index.locate_chunk(chunk, except);
@@ -251,7 +257,8 @@ impl Store {
 
     /// Removes a pin. Returns whether it existed.
     pub fn release(&self, id: &BlobId, owner: Owner) -> bool {
-        // With eager removal, dropping this temporary handle removes a blob that only the pin has kept alive.
+        // With eager removal, dropping this temporary handle removes a blob that only the pin has
+        // kept alive.
         let _last = self.peek(id);
         let mut index = self.lock();
         let released = index.release(id, owner);
@@ -261,8 +268,8 @@ impl Store {
         released
     }
 
-    /// Makes a complete blob and its current job pins survive a crash of the machine. First verifies chunks that were
-    /// not checked since the store was opened.
+    /// Makes a complete blob and its current job pins survive a crash of the machine. First
+    /// verifies chunks that were not checked since the store was opened.
     ///
     /// # Errors
     /// The blob is not complete, or the disk fails.
@@ -294,7 +301,8 @@ impl Store {
         Err(SyncError::Lost { id: *id, path, source })
     }
 
-    /// Removes an unpinned blob, if it is here. Existing handles then fail, and existing maps stay valid.
+    /// Removes an unpinned blob, if it is here. Existing handles then fail, and existing maps stay
+    /// valid.
     ///
     /// # Errors
     /// The blob is pinned.
@@ -354,7 +362,8 @@ impl Store {
         Some(self.new_handle(body, used, partial))
     }
 
-    /// Removes a pin's file. If that fails, the pin comes back at the next start, and stays unless its owner releases it again.
+    /// Removes a pin's file. If that fails, the pin comes back at the next start, and stays unless
+    /// its owner releases it again.
     fn remove_pin(&self, id: &BlobId, owner: Owner) {
         let path = self.shared.layout.pin(owner, id);
         if let Err(error) = self.shared.disk.remove(&path) {
@@ -366,7 +375,8 @@ impl Store {
         }
     }
 
-    /// Records that a handle was dropped. With eager removal, also removes the blob if it has no handles or pins left.
+    /// Records that a handle was dropped. With eager removal, also removes the blob if it has no
+    /// handles or pins left.
     fn release_handle(&self, body: &Arc<Body>, partial: bool) -> Option<RemovedBlob> {
         let mut index = self.lock();
         let last = index.release_handle(body, partial);
@@ -384,7 +394,8 @@ impl Store {
         Some(RemovedBlob { store: self.clone(), file: held.body.remove(), bytes: held.disk_bytes })
     }
 
-    /// Creates a handle, and records the use if `used` is set. In that case the index must be unlocked: recording locks the blob, which can take a long time during a renewal.
+    /// Creates a handle, and records the use if `used` is set. In that case the index must be
+    /// unlocked: recording locks the blob, which can take a long time during a renewal.
     fn new_handle(&self, body: Arc<Body>, used: Option<u64>, partial: bool) -> Blob {
         if let Some(used) = used {
             body.record_use(used);

@@ -1,8 +1,12 @@
 //! Pooled, page-aligned buffers for chunks on their way to or from a disk or the network.
 //!
-//! They are pooled because the kernel zeroes fresh memory page by page, which takes as long as hashing it.
+//! They are pooled because the kernel zeroes fresh memory page by page, which takes as long as
+//! hashing it.
 //!
-//! They are aligned because a large `Vec` begins 16 bytes into a page, where AMD's processors copy slowly. Linux fills read buffers with `rep movsb`, which takes five times as long if the target is less than 64 bytes further into its page than the source. Chunks are page-aligned in their files. (Reading from the page cache on an EPYC of 2022: 580 µs per mebibyte instead of 120.)
+//! They are aligned because a large `Vec` begins 16 bytes into a page, where AMD's processors copy
+//! slowly. Linux fills read buffers with `rep movsb`, which takes five times as long if the target
+//! is less than 64 bytes further into its page than the source. Chunks are page-aligned in their
+//! files. (Reading from the page cache on an EPYC of 2022: 580 µs per mebibyte instead of 120.)
 
 use std::io::{self, Read};
 use std::ops::{Deref, DerefMut};

@@ -4,8 +4,8 @@
 //! checksum u64 | kind u32 | payload bytes u32 | job u64 | milliseconds since 1970 u64 | payload
 //! ```
 //!
-//! Integers are little-endian. The checksum is XXH3 of all that follows it. A payload's layout never changes. A new layout gets
-//! a new kind, which older releases copy but do not read.
+//! Integers are little-endian. The checksum is XXH3 of all that follows it. A payload's layout
+//! never changes. A new layout gets a new kind, which older releases copy but do not read.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -21,9 +21,11 @@ pub const SUMMARY: u32 = 1;
 pub const DETAILS: u32 = 2;
 /// The payload is a `Report`. If a job has several, the latest one applies.
 pub const REPORT: u32 = 3;
-/// Written by an embedded cluster. The payload is a provisional `Summary`, which applies if the program writes no later one.
+/// Written by an embedded cluster. The payload is a provisional `Summary`, which applies if the
+/// program writes no later one.
 pub const INTERIM_SUMMARY: u32 = 4;
-/// Written by an embedded cluster. The payload is the path of the socket on which the program serves queries.
+/// Written by an embedded cluster. The payload is the path of the socket on which the program
+/// serves queries.
 pub const SOCKET: u32 = 5;
 /// In a [spool](crate::spool): the payload is the owner of its results, and their `Caching`.
 pub(crate) const SPOOLED_BATCH: u32 = 6;

@@ -1,13 +1,15 @@
 //! Files used in place: mapped where they are, and hashed only on demand.
 //!
-//! A client opens one for `Shared::open` and passes its descriptor to a worker on the same machine, which maps it.
-//! Nothing is copied or persisted.
+//! A client opens one for `Shared::open` and passes its descriptor to a worker on the same machine,
+//! which maps it. Nothing is copied or persisted.
 //!
-//! The file belongs to its user, who may write or truncate it while it is mapped. The map then shows other bytes, and
-//! reading a page beyond the new end raises SIGBUS. So the guarantee is weaker than for blobs: a change is *detected*
-//! ([`FileInPlace::check`], before and after each use), and results computed from it are rejected. An executor that
-//! dies is replaced. A program that reads its own map dies with an explanation ([`crate::map::install_sigbus_handler`]). Two
-//! writes within one tick of the file system's clock (4 ms or less) that keep the length look like one.
+//! The file belongs to its user, who may write or truncate it while it is mapped. The map then
+//! shows other bytes, and reading a page beyond the new end raises SIGBUS. So the guarantee is
+//! weaker than for blobs: a change is *detected* ([`FileInPlace::check`], before and after each
+//! use), and results computed from it are rejected. An executor that dies is replaced. A program
+//! that reads its own map dies with an explanation ([`crate::map::install_sigbus_handler`]). Two
+//! writes within one tick of the file system's clock (4 ms or less) that keep the length look like
+//! one.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,8 +39,9 @@ pub use error::InPlaceError;
 
 /// Most cached manifests. For 1,024 files of 1 GiB they take 32 MiB.
 const CACHED_MANIFESTS_MAX: usize = 1024;
-/// Two ticks of the slowest file system clock. A file that changed this shortly before it was hashed could change again
-/// with the same timestamp. A timestamp further in the future, after the clock was set back, is safe too.
+/// Two ticks of the slowest file system clock. A file that changed this shortly before it was
+/// hashed could change again with the same timestamp. A timestamp further in the future, after the
+/// clock was set back, is safe too.
 const SETTLE_TIME_NS: i128 = 20_000_000;
 
 /// A file used in place.
@@ -48,7 +51,8 @@ pub struct FileInPlace {
     /// Only for messages.
     path: PathBuf,
     identity: FileRef,
-    /// Set once the file was hashed at least `SETTLE_TIME_NS` after its last change. Outlasts the bounded process-wide cache.
+    /// Set once the file was hashed at least `SETTLE_TIME_NS` after its last change. Outlasts the
+    /// bounded process-wide cache.
     manifest: OnceLock<Arc<Manifest>>,
     /// Set if [`Copies`] made the file. Removes the file on drop.
     _removal: Option<copies::RemoveOnDrop>,
@@ -105,7 +109,8 @@ impl FileInPlace {
         }
     }
 
-    /// Maps the bytes `range`, if the file is unchanged. Call [`Self::check`] again after using them.
+    /// Maps the bytes `range`, if the file is unchanged. Call [`Self::check`] again after using
+    /// them.
     ///
     /// # Errors
     /// It was changed, is shorter, or the system refuses.
@@ -133,7 +138,8 @@ impl FileInPlace {
         Reader { file: &self.file, position: 0 }
     }
 
-    /// The file's manifest. Hashes the file the first time, and caches the result in this process by the file's identity.
+    /// The file's manifest. Hashes the file the first time, and caches the result in this process
+    /// by the file's identity.
     ///
     /// # Errors
     /// It was changed, cannot be read, or is too long.
@@ -267,7 +273,8 @@ fn identity_of(stat: &Statx) -> FileRef {
     }
 }
 
-/// Forces a sync with the server of a network file system, since cached attributes may be a minute old.
+/// Forces a sync with the server of a network file system, since cached attributes may be a minute
+/// old.
 fn stat(file: &File, path: &Path) -> Result<Statx, InPlaceError> {
     let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     rustix::fs::statx(file, c"", how, StatxFlags::BASIC_STATS).map_err(|error| InPlaceError::Io {

@@ -1,9 +1,10 @@
 //! Storage on one machine.
 //!
-//! * [`blobs`] is the chunk store: blobs on disk, verified chunk by chunk and mapped read-only ([`map`]). It reaches
-//!   the file system through [`disk`](allhands_os::disk). [`pieces`] frames an array that is streamed while it is written.
-//! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and [`tree`] the
-//!   files that they need.
+//! * [`blobs`] is the chunk store: blobs on disk, verified chunk by chunk and mapped read-only
+//!   ([`map`]). It reaches the file system through [`disk`](allhands_os::disk). [`pieces`] frames
+//!   an array that is streamed while it is written.
+//! * [`in_place`] maps a user's files without copying them, [`program`] stores executables, and
+//!   [`tree`] the files that they need.
 //! * [`table`] opens key-value tables, and [`scratch`] makes temporary directories.
 //! * [`frames`] are the records of a history's files, and of a [`spool`] of results.
 //!

@@ -1,12 +1,13 @@
 //! Read-only maps of files, and the file ranges that another process can map.
 //!
-//! The worker asks the store for a [`FileRange`] and passes it to an executor over a Unix socket. The executor maps it
-//! with the same code as the worker would. A map keeps its file alive, even after the store has removed it.
+//! The worker asks the store for a [`FileRange`] and passes it to an executor over a Unix socket.
+//! The executor maps it with the same code as the worker would. A map keeps its file alive, even
+//! after the store has removed it.
 //!
-//! A map of a stored blob never changes and never shrinks: the file has its full length from the start, is never
-//! truncated, and a chunk that was handed out is never overwritten. Only a disk that cannot read a mapped page still
-//! ends the process with SIGBUS. None of this holds for files in place ([`crate::in_place`]), whose owner may write or
-//! truncate them.
+//! A map of a stored blob never changes and never shrinks: the file has its full length from the
+//! start, is never truncated, and a chunk that was handed out is never overwritten. Only a disk
+//! that cannot read a mapped page still ends the process with SIGBUS. None of this holds for files
+//! in place ([`crate::in_place`]), whose owner may write or truncate them.
 
 use std::fmt;
 use std::io;
@@ -69,7 +70,8 @@ impl FileRange {
     }
 }
 
-/// Mapped bytes of a file. Byte 0 of a blob is page-aligned, so the slice is aligned as its offset is.
+/// Mapped bytes of a file. Byte 0 of a blob is page-aligned, so the slice is aligned as its offset
+/// is.
 pub struct Map {
     /// `None` for an empty range, which `mmap` rejects.
     pages: Option<Mmap>,
@@ -129,8 +131,8 @@ const SIGBUS_MESSAGE: &str = "allhands: SIGBUS: this program read past the end o
 /// The SIGBUS action before [`install_sigbus_handler`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Installs a SIGBUS handler that explains the crash if a mapped file was truncated. The process still dies, because
-/// the map has no bytes to show.
+/// Installs a SIGBUS handler that explains the crash if a mapped file was truncated. The process
+/// still dies, because the map has no bytes to show.
 #[expect(unsafe_code, reason = "signals are the system's only way to say it")]
 pub fn install_sigbus_handler() {
     static INSTALLED: Once = Once::new();
@@ -145,13 +147,14 @@ pub fn install_sigbus_handler() {
         let mut action = *before;
         action.sa_sigaction = on_sigbus as *const () as usize;
         action.sa_flags |= libc::SA_SIGINFO;
-        // SAFETY: the handler has the signature that SA_SIGINFO requires. It only calls `write` and `sigaction`, which
-        // are async-signal-safe.
+        // SAFETY: the handler has the signature that SA_SIGINFO requires. It only calls `write` and
+        // `sigaction`, which are async-signal-safe.
         unsafe { libc::sigaction(libc::SIGBUS, &raw const action, ptr::null_mut()) };
     });
 }
 
-/// Prints the message and restores the previous action. The faulting read is then repeated, and ends the process as usual.
+/// Prints the message and restores the previous action. The faulting read is then repeated, and
+/// ends the process as usual.
 #[expect(unsafe_code, reason = "signals are the system's only way to say it")]
 extern "C" fn on_sigbus(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {
     // SAFETY: the pointer and length are those of a static string.
@@ -168,10 +171,10 @@ extern "C" fn on_sigbus(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub(crate) fn map(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Map, MapError> {
     let Some(options) = options(file, offset, bytes)? else { return Ok(Map { pages: None }) };
-    // SAFETY: the map is read-only and lies within the file. Files of the store are never cut, and a chunk is
-    // written before it is handed out, never after (`blobs/body.rs`), so the bytes stay there and stay the
-    // same. Files in place belong to others: their users are told (`in_place.rs`) and check the file's
-    // identity around each use.
+    // SAFETY: the map is read-only and lies within the file. Files of the store are never cut, and
+    // a chunk is written before it is handed out, never after (`blobs/body.rs`), so the bytes stay
+    // there and stay the same. Files in place belong to others: their users are told
+    // (`in_place.rs`) and check the file's identity around each use.
     let pages = unsafe { options.map(file.as_raw_fd()) };
     Ok(Map { pages: Some(pages.map_err(|source| MapError::System { bytes, source })?) })
 }
@@ -190,10 +193,12 @@ fn map_private(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<PrivateM
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub(crate) fn write_through_map(file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> bool {
     let Ok(Some(options)) = options(file, offset, bytes.len() as u64) else { return false };
-    // SAFETY: the map lies within the file, which nobody else has seen, and no other thread writes this part of it.
+    // SAFETY: the map lies within the file, which nobody else has seen, and no other thread writes
+    // this part of it.
     let Ok(mut pages) = (unsafe { options.map_mut(file.as_raw_fd()) }) else { return false };
     _ = pages.advise(Advice::HugePage);
-    // Populating the pages first turns a full disk into an error, instead of a SIGBUS during the copy.
+    // Populating the pages first turns a full disk into an error, instead of a SIGBUS during the
+    // copy.
     pages.advise(Advice::PopulateWrite).map(|()| pages.copy_from_slice(bytes)).is_ok()
 }
 

@@ -1,14 +1,16 @@
 //! Tracks which bytes of a file any process may have mapped.
 //!
-//! The kernel keeps the list: each descriptor that is handed out holds a read lock on its bytes. This is an open file
-//! description (OFD) lock, so it travels with the descriptor. It ends when all copies are closed and all maps made from
-//! it are gone, even if their process is killed. No explicit release is needed.
+//! The kernel keeps the list: each descriptor that is handed out holds a read lock on its bytes.
+//! This is an open file description (OFD) lock, so it travels with the descriptor. It ends when all
+//! copies are closed and all maps made from it are gone, even if their process is killed. No
+//! explicit release is needed.
 
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Marks `bytes` as possibly mapped through `file`, which must have been opened for this purpose alone.
+/// Marks `bytes` as possibly mapped through `file`, which must have been opened for this purpose
+/// alone.
 ///
 /// # Errors
 /// The file system has no locks.
@@ -19,7 +21,8 @@ pub(crate) fn mark(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
     fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, bytes).map(drop)
 }
 
-/// The parts of `bytes` that are marked through other open files than `file`. Unordered, and possibly repeated.
+/// The parts of `bytes` that are marked through other open files than `file`. Unordered, and
+/// possibly repeated.
 ///
 /// # Errors
 /// The file system has no locks.

@@ -3,8 +3,9 @@
 //! ```text
 //! piece   length u32, not 0 | bytes          end   0 u32
 //! ```
-//! Integers are little-endian. A task streams an array through a pipe to the process that stores it. A closed pipe only
-//! shows that its writer is gone. The end marker shows that the array is complete.
+//! Integers are little-endian. A task streams an array through a pipe to the process that stores
+//! it. A closed pipe only shows that its writer is gone. The end marker shows that the array is
+//! complete.
 
 use std::io::{self, ErrorKind, Read, Write};
 

@@ -1,7 +1,8 @@
 //! Programs as files, and their assembly from chunks.
 //!
-//! A program's id is the blob id of its bytes, so each chunk can be verified separately. Chunks that an earlier program
-//! in the same directory also has are copied from there. A client sends the others [compressed](compression).
+//! A program's id is the blob id of its bytes, so each chunk can be verified separately. Chunks
+//! that an earlier program in the same directory also has are copied from there. A client sends the
+//! others [compressed](compression).
 //!
 //! ```text
 //! DIR/ID        a program, executable; it has this name once it is on the disk
@@ -84,7 +85,8 @@ pub struct Assembly {
     part_path: PathBuf,
     manifest: Arc<Manifest>,
     missing: Mutex<BTreeSet<u32>>,
-    /// Held during a write, so that no write is in progress once `missing` is empty. It is a separate lock so that readers do not wait for a write that hangs.
+    /// Held during a write, so that no write is in progress once `missing` is empty. It is a
+    /// separate lock so that readers do not wait for a write that hangs.
     writing: Mutex<()>,
 }
 
@@ -110,7 +112,8 @@ pub enum AssemblyError {
 
 impl Assembly {
     /// Starts assembling `program` in `directory` from its encoded manifest. The program may be up
-    /// to `bytes_max` long. Reuses chunks that are already in the directory, and blocks while it reads them.
+    /// to `bytes_max` long. Reuses chunks that are already in the directory, and blocks while it
+    /// reads them.
     ///
     /// # Errors
     /// The manifest is not that of the program, the program is too long, or an I/O error occurs.
@@ -174,10 +177,12 @@ impl Assembly {
         self.write(chunk, &verified.ok_or(AssemblyError::Damaged { chunk })?)
     }
 
-    /// As [`Self::add_chunk`], for a chunk that was compressed, perhaps against the program `base` of the same directory.
+    /// As [`Self::add_chunk`], for a chunk that was compressed, perhaps against the program `base`
+    /// of the same directory.
     ///
     /// # Errors
-    /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or is not the sender's.
+    /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or is not the
+    /// sender's.
     pub fn add_compressed_chunk(
         &self,
         chunk: u32,
@@ -260,7 +265,8 @@ fn list(directory: &Path) -> io::Result<Vec<(ProgramId, u64)>> {
     Ok(found.into_iter().rev().map(|(_, id, bytes)| (id, bytes)).collect())
 }
 
-/// Copies the wanted chunks that `from` has to their positions in `to`, and removes them from `wanted`.
+/// Copies the wanted chunks that `from` has to their positions in `to`, and removes them from
+/// `wanted`.
 fn copy_matching_chunks(
     from: &File,
     to: &File,

@@ -1,8 +1,10 @@
-//! Temporary directories that are removed when their process ends: for executors' files, and for a program's blobs.
+//! Temporary directories that are removed when their process ends: for executors' files, and for a
+//! program's blobs.
 //!
-//! Each directory is locked while its owner lives. An unlocked one was left by a process that was killed together with
-//! its remover. Unlike a process id, a lock also works for an owner in another PID namespace. It does not work across
-//! machines, so on a shared file system each machine considers only the directories that it made since its last boot.
+//! Each directory is locked while its owner lives. An unlocked one was left by a process that was
+//! killed together with its remover. Unlike a process id, a lock also works for an owner in another
+//! PID namespace. It does not work across machines, so on a shared file system each machine
+//! considers only the directories that it made since its last boot.
 
 mod remover;
 
@@ -26,7 +28,8 @@ const PREFIX: &str = "allhands-";
 static BOOT_ID: LazyLock<String> =
     LazyLock::new(|| allhands_os::proc::boot_id().chars().take(8).collect());
 
-/// Longest path of a pool's directory. Leaves room for a socket's name, since a socket's path has at most 107 bytes.
+/// Longest path of a pool's directory. Leaves room for a socket's name, since a socket's path has
+/// at most 107 bytes.
 const PATH_BYTES_MAX: usize = 80;
 
 /// Modes: for this user only, and traversable by others who know a name inside.
@@ -52,16 +55,17 @@ impl Directory {
         Ok(Self { path, _lock: None, remover: None })
     }
 
-    /// Locks the existing directory `path`, for this user alone. It stays if this process is killed. Returns `None` if another
-    /// process has locked or removed it.
+    /// Locks the existing directory `path`, for this user alone. It stays if this process is
+    /// killed. Returns `None` if another process has locked or removed it.
     pub(crate) fn take_over(path: PathBuf) -> io::Result<Option<Self>> {
         let Some(lock) = lock(&path)? else { return Ok(None) };
         lock.set_permissions(Permissions::from_mode(PRIVATE_MODE))?;
         Ok(Some(Self { path, _lock: Some(lock), remover: None }))
     }
 
-    /// A directory of this process among the system's temporary files (`TMPDIR`), for this user alone. What earlier
-    /// processes of this user left there when they were killed is removed first.
+    /// A directory of this process among the system's temporary files (`TMPDIR`), for this user
+    /// alone. What earlier processes of this user left there when they were killed is removed
+    /// first.
     ///
     /// # Errors
     /// When it cannot be made.
@@ -69,7 +73,8 @@ impl Directory {
         Self::in_temp_dir(&std::env::temp_dir())
     }
 
-    /// As [`Directory::temporary`], for sockets, whose paths must be short. Uses `/tmp` if `TMPDIR` is too long.
+    /// As [`Directory::temporary`], for sockets, whose paths must be short. Uses `/tmp` if `TMPDIR`
+    /// is too long.
     ///
     /// # Errors
     /// When it cannot be made.
@@ -126,8 +131,8 @@ impl Directory {
     }
 }
 
-/// The space that a temporary store leaves free for others, above all for its cluster's log. On a small disk it leaves
-/// half.
+/// The space that a temporary store leaves free for others, above all for its cluster's log. On a
+/// small disk it leaves half.
 const RESERVED_BYTES: u64 = 512 << 20;
 
 /// The free space of the file system at `path`, or at its nearest existing ancestor.
@@ -207,8 +212,8 @@ fn sweep(parent: &Path) {
     }
 }
 
-/// The directories in `parent` that this user's processes made on this machine. `is_shared`: other machines may use
-/// `parent`.
+/// The directories in `parent` that this user's processes made on this machine. `is_shared`: other
+/// machines may use `parent`.
 fn own_directories(parent: &Path, is_shared: bool) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
     let ours = entries.filter(|entry| is_ours(entry, is_shared));
@@ -222,8 +227,8 @@ fn is_ours(entry: &DirEntry, is_shared: bool) -> bool {
     boot_id.is_some_and(|is_this| is_this || !is_shared) && entry.metadata().is_ok_and(is_own)
 }
 
-/// The boot id in a name made by [`Directory::temporary`]; empty for names of earlier releases. Returns `None` for
-/// other names, which may have the same prefix.
+/// The boot id in a name made by [`Directory::temporary`]; empty for names of earlier releases.
+/// Returns `None` for other names, which may have the same prefix.
 fn boot_id_in(name: &str) -> Option<&str> {
     let mut parts = name.strip_prefix(PREFIX)?.splitn(3, '-');
     let mut number = || parts.next()?.parse::<u32>().ok();

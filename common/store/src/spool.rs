@@ -1,7 +1,9 @@
-//! Spools: files that hold the newest results of a named run until the cache of an embedded cluster has written them.
+//! Spools: files that hold the newest results of a named run until the cache of an embedded cluster
+//! has written them.
 //!
-//! On their way to the cache, results wait in buffers that die with the program. So an executor appends each one to its spool
-//! before it starts the next task. Nothing is synced, and only other programs read a spool.
+//! On their way to the cache, results wait in buffers that die with the program. So an executor
+//! appends each one to its spool before it starts the next task. Nothing is synced, and only other
+//! programs read a spool.
 //!
 //! ```text
 //! spools/BATCH/        locked by the program, and removed when the batch's results are written
@@ -24,7 +26,9 @@ use crate::scratch::Directory;
 /// The variable that tells an executor the directory of its cluster's cache.
 pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
 
-/// How long an executor appends to one file. It keeps its last two files, so the cache has written a file's results before the file is removed, unless the cache is so far behind that it drops results anyway.
+/// How long an executor appends to one file. It keeps its last two files, so the cache has written
+/// a file's results before the file is removed, unless the cache is so far behind that it drops
+/// results anyway.
 const ROTATION_INTERVAL: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_secs(5) };
 const FILE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 

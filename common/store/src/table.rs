@@ -1,7 +1,8 @@
-//! Key-value tables on disk, with one writer and any number of reading processes: LMDB, through `heed`.
+//! Key-value tables on disk, with one writer and any number of reading processes: LMDB, through
+//! `heed`.
 //!
-//! Transactions are atomic and survive a crash at any point once committed. There is no daemon and no log: a reader
-//! sees the file's pages as they were when its transaction began.
+//! Transactions are atomic and survive a crash at any point once committed. There is no daemon and
+//! no log: a reader sees the file's pages as they were when its transaction began.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,19 +17,21 @@ use allhands_os::file_system;
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 
-/// If the address space is limited, the file may grow by that limit divided by this number. The rest is left to the program.
+/// If the address space is limited, the file may grow by that limit divided by this number. The
+/// rest is left to the program.
 const ADDRESS_SPACE_DIVISOR: u64 = 8;
 
 /// Most tables in one directory, and most concurrent readers across all processes.
 const TABLES_MAX: u32 = 5;
 const READERS_MAX: u32 = 1024;
 
-/// The error for a shared file system. Processes of different machines do not see each other's locks there, and would
-/// corrupt the tables.
+/// The error for a shared file system. Processes of different machines do not see each other's
+/// locks there, and would corrupt the tables.
 const ON_SHARED_FILE_SYSTEM: &str = "the directory is on a network file system, which other \
      machines may use at the same time: choose a directory on a local disk";
 
-/// The error for a process id collision. LMDB identifies readers by process id, and two containers can have the same one.
+/// The error for a process id collision. LMDB identifies readers by process id, and two containers
+/// can have the same one.
 const PROCESS_ID_TAKEN: &str = "the directory is in use by a process with the same pid in another \
      container: give each container a directory of its own (ALLHANDS_CACHE)";
 
@@ -47,7 +50,8 @@ fn is_lock_conflict(error: &io::Error) -> bool {
     matches!(code, Some(Errno::AGAIN | Errno::ACCESS))
 }
 
-/// The map sizes to try for a file of `file_bytes`, if the process's address space is limited to `limit` bytes.
+/// The map sizes to try for a file of `file_bytes`, if the process's address space is limited to
+/// `limit` bytes.
 fn map_sizes(limit: Option<u64>, file_bytes: u64) -> [usize; 3] {
     // LMDB wants whole pages, which have at most 1 MiB.
     let most = limit.map_or(u64::MAX, |limit| {
@@ -69,12 +73,12 @@ pub fn explain_address_limit(error: heed::Error) -> heed::Error {
     )))
 }
 
-/// Opens the tables in `directory`, creating it if necessary. It must be on a local disk, because the locks are in
-/// shared memory.
+/// Opens the tables in `directory`, creating it if necessary. It must be on a local disk, because
+/// the locks are in shared memory.
 ///
 /// # Errors
-/// It cannot be created or mapped, is already open in this process, holds something else, or is on a network file
-/// system. Or a process in another container uses it and has the same process id.
+/// It cannot be created or mapped, is already open in this process, holds something else, or is on
+/// a network file system. Or a process in another container uses it and has the same process id.
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub fn open(directory: &Path) -> Result<Env, OpenError> {
     let failed = |source| OpenError { directory: directory.to_owned(), source };
@@ -88,8 +92,9 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
     for map_size in map_sizes(getrlimit(Resource::As).current, file_bytes) {
         let mut options = EnvOpenOptions::new();
         options.map_size(map_size).max_dbs(TABLES_MAX).max_readers(READERS_MAX);
-        // SAFETY: the files are written only through LMDB, which changes no page that a reader can see and never cuts
-        // them; its locks are in use, and none of its flags that give up a guarantee.
+        // SAFETY: the files are written only through LMDB, which changes no page that a reader can
+        // see and never cuts them; its locks are in use, and none of its flags that give up a
+        // guarantee.
         match unsafe { options.open(directory) } {
             Ok(env) => {
                 return match env.read_txn().map(drop) {

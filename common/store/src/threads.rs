@@ -7,8 +7,8 @@ use std::thread;
 /// Most threads for one blob. Four cores hash and copy faster than a network or disk delivers.
 pub(crate) const THREADS_MAX: usize = 4;
 
-/// Runs `work` on this thread and others: one per core, but at most `parts` and [`THREADS_MAX`]. Waits for all of them,
-/// and returns the first error.
+/// Runs `work` on this thread and others: one per core, but at most `parts` and [`THREADS_MAX`].
+/// Waits for all of them, and returns the first error.
 pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync) -> Result<(), E> {
     // The number of cores is cached, because finding it reads several files.
     static CORES: LazyLock<usize> =

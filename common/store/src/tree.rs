@@ -1,6 +1,10 @@
-//! Trees: sets of a program's files that tasks need on other machines, such as its Python environment.
+//! Trees: sets of a program's files that tasks need on other machines, such as its Python
+//! environment.
 //!
-//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of these. Each becomes a blob ([`pack`]) when a worker asks for it. The worker keeps packs unpacked on its [`shelf`], and links them into a directory in which each file has its original path. A [`stamp`] lets the worker skip all this if it already sees the program's files.
+//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of these.
+//! Each becomes a blob ([`pack`]) when a worker asks for it. The worker keeps packs unpacked on its
+//! [`shelf`], and links them into a directory in which each file has its original path. A [`stamp`]
+//! lets the worker skip all this if it already sees the program's files.
 
 pub mod contents;
 pub mod libraries;
@@ -28,14 +32,16 @@ use allhands_os::elf::Version;
 pub struct Selection {
     /// Absolute paths. What their symbolic links lead to belongs to the tree too.
     pub roots: Vec<(OsString, Kind)>,
-    /// The program's `LD_LIBRARY_PATH`. It is `Some` for a Python environment, and the tree then includes the libraries that its shared objects need.
+    /// The program's `LD_LIBRARY_PATH`. It is `Some` for a Python environment, and the tree then
+    /// includes the libraries that its shared objects need.
     pub library_path: Option<Vec<OsString>>,
 }
 
 /// What a root of a tree is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// A directory of installed packages. Its entries change independently, so each is packed separately.
+    /// A directory of installed packages. Its entries change independently, so each is packed
+    /// separately.
     Packages,
     /// A file or directory that was installed as a whole.
     Installed,
@@ -51,7 +57,8 @@ pub enum Kind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     pub selection: Selection,
-    /// A digest of the files' paths, lengths and modification times. A copy that preserves these has the same digest.
+    /// A digest of the files' paths, lengths and modification times. A copy that preserves these
+    /// has the same digest.
     pub digest: [u8; 16],
     pub packs: Vec<ListedPack>,
     /// Directories that must be created even if no file is in them.
@@ -77,7 +84,9 @@ impl Listing {
         self.packs.iter().fold(0, |sum, pack| sum.saturating_add(pack.bytes))
     }
 
-    /// Whether a symbolic link must point into the worker's copy even when the tree is mounted at the program's paths. This holds for links to the program's [system](is_system_path) libraries, which must never replace the worker's own.
+    /// Whether a symbolic link must point into the worker's copy even when the tree is mounted at
+    /// the program's paths. This holds for links to the program's [system](is_system_path)
+    /// libraries, which must never replace the worker's own.
     pub fn must_link_into_copy(&self, link: &Path, target: &Path) -> bool {
         let has_libraries = self.selection.library_path.is_some() || !self.libraries.is_empty();
         has_libraries && (is_system_path(link) || is_system_path(target))

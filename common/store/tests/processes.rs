@@ -1,4 +1,5 @@
-//! Tests that need a second process, usually this test executable again. They are separate from the other tests, whose open files a child process would share until it calls `exec`.
+//! Tests that need a second process, usually this test executable again. They are separate from the
+//! other tests, whose open files a child process would share until it calls `exec`.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs::File;

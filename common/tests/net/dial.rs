@@ -85,7 +85,8 @@ async fn connection_succeeds_even_if_only_one_of_several_addresses_responds() {
     let server = serve_echo(identity(&authority, Role::Coordinator, "c1"));
     let deaf = deaf(std::net::Ipv4Addr::LOCALHOST);
     let silent = deaf.local_addr().unwrap();
-    // As `localhost` is on most machines; one without IPv6 cannot dial it, which is no reason to fail.
+    // As `localhost` is on most machines; one without IPv6 cannot dial it, which is no reason to
+    // fail.
     let v6 = (Ipv6Addr::LOCALHOST, silent.port()).into();
     let dialler = dialler(&authority, v6);
     let addresses = [v6, silent, server.address];

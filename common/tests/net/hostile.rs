@@ -1,4 +1,5 @@
-//! Tests peers that misbehave, die or come back. Other links are unaffected, and the affected side is notified.
+//! Tests peers that misbehave, die or come back. Other links are unaffected, and the affected side
+//! is notified.
 
 use std::time::Duration;
 
@@ -232,8 +233,8 @@ async fn half_open_handshakes_do_not_block_new_peers() {
     }
 }
 
-/// A coordinator in a runtime of its own, which can be torn down without a word to anybody, as by a kill. Its
-/// idle timeout is that of any process.
+/// A coordinator in a runtime of its own, which can be torn down without a word to anybody, as by a
+/// kill. Its idle timeout is that of any process.
 struct Mortal {
     runtime: tokio::runtime::Runtime,
     address: std::net::SocketAddr,
@@ -283,9 +284,9 @@ async fn connection_to_a_killed_peer_times_out() {
     assert!(error.retry_can_help());
 }
 
-/// A peer that comes back on its address with its directory disowns the connections of its former life,
-/// which is sooner than any idle timeout. A machine too busy to bring it back within that timeout gets
-/// another try.
+/// A peer that comes back on its address with its directory disowns the connections of its former
+/// life, which is sooner than any idle timeout. A machine too busy to bring it back within that
+/// timeout gets another try.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_peer_is_noticed_at_once() {
     let ca = authority(1);

@@ -1,4 +1,5 @@
-//! Authorities and identities on disk: layout, modes, and every way in which a directory can be wrong.
+//! Authorities and identities on disk: layout, modes, and every way in which a directory can be
+//! wrong.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -174,7 +175,8 @@ fn certificate_signed_by_a_worker_is_rejected() {
     let forged = Authority::load(dir.path())
         .and_then(|worker| worker.issue(Role::Admin, "me", year(), "me".into()))
         .unwrap();
-    // With the true authority's certificate, and with the leaf and the worker's certificate as a chain.
+    // With the true authority's certificate, and with the leaf and the worker's certificate as a
+    // chain.
     let true_ca = IdentityFiles { ca_pem: impostor.ca_pem.clone(), ..forged.clone() };
     assert!(Identity::verify(&true_ca, SystemTime::now()).is_err());
     let mut chained = true_ca;

@@ -1,4 +1,5 @@
-//! A machine without a certificate can request one, and can do nothing else. A machine with a revoked certificate is refused.
+//! A machine without a certificate can request one, and can do nothing else. A machine with a
+//! revoked certificate is refused.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};

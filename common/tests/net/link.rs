@@ -155,9 +155,9 @@ async fn flush_one_by_one(endpoint: &Endpoint, server: SocketAddr) -> Result<usi
     Ok(received)
 }
 
-/// The load that `link::pace` is for. Without it this takes four times as long (6.2 s against 1.5 s), and
-/// with a larger congestion window to start from the connection died of its own idle timeout, which is here that
-/// of any process. A machine that stalls for as long gets another try.
+/// The load that `link::pace` is for. Without it this takes four times as long (6.2 s against
+/// 1.5 s), and with a larger congestion window to start from the connection died of its own idle
+/// timeout, which is here that of any process. A machine that stalls for as long gets another try.
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_delivers_many_tiny_frames_that_are_flushed_one_by_one() {
     // The frames take 400 round trips, which may be slow.

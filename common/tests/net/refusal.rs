@@ -1,4 +1,5 @@
-//! Tests each way in which a connection is refused, over real QUIC on loopback. The side that can fix the problem gets a clear message.
+//! Tests each way in which a connection is refused, over real QUIC on loopback. The side that can
+//! fix the problem gets a clear message.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -1,4 +1,5 @@
-//! What the network tests share: a cluster's identities in memory, two message types, an echo server.
+//! What the network tests share: a cluster's identities in memory, two message types, an echo
+//! server.
 
 pub(crate) mod raw;
 
@@ -71,7 +72,8 @@ pub(crate) fn expired(authority: &Authority, role: Role, name: &str) -> Identity
     Identity::verify(&files, ago(30)).unwrap()
 }
 
-/// One for which nobody is dead because this machine stalls. Of two ends the less patient one counts.
+/// One for which nobody is dead because this machine stalls. Of two ends the less patient one
+/// counts.
 pub(crate) fn bind(identity: Identity) -> Endpoint {
     Endpoint::bind(identity, LOOPBACK).unwrap().with_idle_timeout(DEADLINE).unwrap()
 }

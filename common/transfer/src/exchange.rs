@@ -1,10 +1,13 @@
 //! Decides which peer is asked for which chunk, and how requests from peers are answered.
 //!
-//! [`Exchange`] is a deterministic machine: events go in, actions come out, time is an argument. It has no clock, socket,
-//! thread or randomness, and never sees the bytes of a chunk. The shell (`node`) and the simulator (`tests/nodes/sim.rs`) drive the same
-//! code. Its state is lost in a crash: chunks stay in the store, and callers repeat their wants.
+//! [`Exchange`] is a deterministic machine: events go in, actions come out, time is an argument. It
+//! has no clock, socket, thread or randomness, and never sees the bytes of a chunk. The shell
+//! (`node`) and the simulator (`tests/nodes/sim.rs`) drive the same code. Its state is lost in a
+//! crash: chunks stay in the store, and callers repeat their wants.
 //!
-//! It has two halves. `fetch` finds holders for wanted chunks, and `serve` handles the chunk requests of other peers. They meet in one place: a requested chunk that this node is still fetching is forwarded as soon as it arrives, so a broadcast flows through all nodes at once.
+//! It has two halves. `fetch` finds holders for wanted chunks, and `serve` handles the chunk
+//! requests of other peers. They meet in one place: a requested chunk that this node is still
+//! fetching is forwarded as soon as it arrives, so a broadcast flows through all nodes at once.
 
 mod action;
 mod config;
@@ -27,7 +30,8 @@ pub struct Peer(pub u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FetchRequestId(pub u64);
 
-/// The id of a *want*: one local caller's wait for chunks. The shell assigns it, and never reuses it.
+/// The id of a *want*: one local caller's wait for chunks. The shell assigns it, and never reuses
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WantId(pub u64);
 

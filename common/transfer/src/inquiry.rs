@@ -1,6 +1,8 @@
 //! Asking the leader who holds a blob: its response, the timeouts, and when to ask again.
 //!
-//! The code that talks to the leader owns the [`Inquiry`] and feeds it responses. Each waiter has a [`HolderUpdates`] subscribed to it. Workers and programs ask over different links, but share this logic. Nothing survives a crash.
+//! The code that talks to the leader owns the [`Inquiry`] and feeds it responses. Each waiter has a
+//! [`HolderUpdates`] subscribed to it. Workers and programs ask over different links, but share
+//! this logic. Nothing survives a crash.
 
 use std::time::Duration;
 
@@ -9,20 +11,23 @@ use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// How long one leader may keep reporting that a blob has no holder. Holders announce themselves at once, and again to a new leader. Time without a response does not count: the leader is then dead, or waits for a program that may have the blob.
+/// How long one leader may keep reporting that a blob has no holder. Holders announce themselves at
+/// once, and again to a new leader. Time without a response does not count: the leader is then
+/// dead, or waits for a program that may have the blob.
 pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_TIMEOUT_MS);
 
 /// How long to wait for a response from a leader. This is longer than any failover.
 pub const LEADERLESS_MAX: Duration = Duration::from_secs(30);
 
-/// The time limit of one fetch, even if it makes progress. A blob of 1 TiB takes 15 minutes at 10 Gbit/s.
+/// The time limit of one fetch, even if it makes progress. A blob of 1 TiB takes 15 minutes at 10
+/// Gbit/s.
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How many sets of holders from the leader are tried before a fetch fails.
 pub const ROUNDS_MAX: u32 = 3;
 
-/// The interval for repeating the request. The leader reports new holders unasked; repeating covers a lost request, and a
-/// leader that believes that nobody waits any more.
+/// The interval for repeating the request. The leader reports new holders unasked; repeating covers
+/// a lost request, and a leader that believes that nobody waits any more.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The leader's latest answer.
@@ -130,7 +135,8 @@ impl HolderUpdates {
             if let Some(step) = self.read_response() {
                 return step;
             }
-            // After a stall all branches may be ready: read the response and ask again before giving up.
+            // After a stall all branches may be ready: read the response and ask again before
+            // giving up.
             tokio::select! {
                 biased;
                 changed = self.latest.changed() => {
@@ -197,7 +203,8 @@ mod tests {
         vec![(Holder { node, addresses: Vec::new() }, true)]
     }
 
-    /// Waits on a leader that first names no holder, then reacts to each repeated request. Returns the end, and its second.
+    /// Waits on a leader that first names no holder, then reacts to each repeated request. Returns
+    /// the end, and its second.
     async fn wait_on(leader: impl Fn(&Inquiry, u64)) -> (Result<NextStep, NoHolder>, u64) {
         let inquiry = Inquiry::default();
         let began = Instant::now();

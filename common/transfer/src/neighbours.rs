@@ -1,8 +1,9 @@
 //! Gets blobs from other stores on this machine, as files instead of over the network.
 //!
-//! A program and the workers on its machine each have a store. Stores of one user and cluster find each other by a socket in
-//! their temporary directories. A process that lacks bytes asks there before it tries the network. A neighbour that has the
-//! whole blob lends its file; the asking store shares that file, or copies from it if it cannot.
+//! A program and the workers on its machine each have a store. Stores of one user and cluster find
+//! each other by a socket in their temporary directories. A process that lacks bytes asks there
+//! before it tries the network. A neighbour that has the whole blob lends its file; the asking
+//! store shares that file, or copies from it if it cannot.
 //!
 //! ```text
 //! requester ── blob's id ──► lender
@@ -77,7 +78,8 @@ impl Lender for Store {
     }
 }
 
-/// One store's access to the other stores of this machine. Cheap to clone; it lends until the last clone is dropped.
+/// One store's access to the other stores of this machine. Cheap to clone; it lends until the last
+/// clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Neighbours {
     store: Store,
@@ -91,8 +93,9 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    /// Starts lending the blobs of `lender`, and fetching into `store`. `directory` is the path of a [`scratch::Directory`] of
-    /// this process; neighbours have theirs beside it. Must be called inside a tokio runtime.
+    /// Starts lending the blobs of `lender`, and fetching into `store`. `directory` is the path of
+    /// a [`scratch::Directory`] of this process; neighbours have theirs beside it. Must be called
+    /// inside a tokio runtime.
     ///
     /// # Errors
     /// The socket cannot be created in `directory`.
@@ -121,7 +124,8 @@ impl Neighbours {
         })
     }
 
-    /// Brings these bytes of a blob into the store, if a neighbour has the blob. The returned guard keeps them there.
+    /// Brings these bytes of a blob into the store, if a neighbour has the blob. The returned guard
+    /// keeps them there.
     pub async fn fetch(&self, blob: BlobRef, bytes: Range<u64>) -> Option<InUse> {
         let this = self.clone();
         // A panic counts as not found.
@@ -151,7 +155,8 @@ impl Neighbours {
         self.silent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shares the lent file, or copies `bytes` out of it. Returns `None` if some of them are still missing afterwards.
+    /// Shares the lent file, or copies `bytes` out of it. Returns `None` if some of them are still
+    /// missing afterwards.
     fn import(&self, lent: &LentBlob, bytes: Range<u64>) -> Option<InUse> {
         let manifest = &*lent.manifest;
         let id = lent.manifest.id();
@@ -234,7 +239,8 @@ fn request_blob(
     Ok(Some(LentBlob { manifest: Arc::new(manifest), file, stored: *stored != 0 }))
 }
 
-/// Connects with `response_timeout` as the timeout of every operation, including the connect: a stopped process's backlog may be full.
+/// Connects with `response_timeout` as the timeout of every operation, including the connect: a
+/// stopped process's backlog may be full.
 fn connect(socket: &Path, response_timeout: Duration) -> io::Result<UnixStream> {
     let family = AddressFamily::UNIX;
     let kind = SocketType::STREAM;

@@ -6,9 +6,10 @@
 //! peers ───► └──────────┘ ─► jobs on the blocking pool: read, or verify and write
 //! ```
 //!
-//! One task owns the exchange and all peer state, and never blocks. Chunks are verified and written on the blocking pool while
-//! the next ones are received. The exchange bounds memory by limiting the chunks requested and being sent. If the loop falls
-//! behind, readers wait, and QUIC's flow control stops the sender.
+//! One task owns the exchange and all peer state, and never blocks. Chunks are verified and written
+//! on the blocking pool while the next ones are received. The exchange bounds memory by limiting
+//! the chunks requested and being sent. If the loop falls behind, readers wait, and QUIC's flow
+//! control stops the sender.
 
 mod error;
 mod holder_link;
@@ -63,7 +64,8 @@ const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 /// The settings of a node.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// The addresses of this node's bulk endpoint. Empty for a client, which accepts no connections.
+    /// The addresses of this node's bulk endpoint. Empty for a client, which accepts no
+    /// connections.
     pub addresses: Vec<SocketAddr>,
     /// Limits and timeouts.
     pub config: Config,
@@ -73,7 +75,8 @@ pub struct Options {
 #[derive(Debug, Clone)]
 pub struct Fetch {
     pub blob: BlobId,
-    /// The blob's length according to its handle. It bounds the size of the manifest that is accepted.
+    /// The blob's length according to its handle. It bounds the size of the manifest that is
+    /// accepted.
     pub length: u64,
     /// The wanted bytes; `None` for all.
     pub bytes: Option<Range<u64>>,
@@ -103,8 +106,8 @@ pub enum Report {
         /// The length according to `node`.
         bytes: u64,
     },
-    /// A local chunk is damaged on disk. This node tries to get it back from the peer that requested it. A reader of this
-    /// report that knows other holders should fetch it from them.
+    /// A local chunk is damaged on disk. This node tries to get it back from the peer that
+    /// requested it. A reader of this report that knows other holders should fetch it from them.
     Damaged { blob: BlobId, chunk: u32 },
 }
 
@@ -118,8 +121,8 @@ impl WantIds {
     }
 }
 
-/// Fetches chunks for this process and serves those of its store. Cheap to clone; it ends with the last
-/// clone.
+/// Fetches chunks for this process and serves those of its store. Cheap to clone; it ends with the
+/// last clone.
 #[derive(Debug, Clone)]
 pub struct Transfer {
     inputs: mpsc::Sender<Input>,
@@ -138,8 +141,8 @@ impl core::fmt::Debug for DynStore {
     }
 }
 
-/// Prepares a runtime for a node, with a blocking pool for the disk. It takes one thread for every two cores: the rest is for tasks
-/// and hashing.
+/// Prepares a runtime for a node, with a blocking pool for the disk. It takes one thread for every
+/// two cores: the rest is for tasks and hashing.
 pub fn runtime_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(network_threads()).thread_name(NETWORK_THREAD).enable_all();
@@ -150,12 +153,15 @@ fn network_threads() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2).min(BULK_SOCKETS_MAX)
 }
 
-/// Builds a daemon's runtime for a node. The many threads that read, hash and write chunks have a lower priority, so that transfers delay no heartbeat. The few network threads keep the normal priority, or peers would consider a busy machine unreachable.
+/// Builds a daemon's runtime for a node. The many threads that read, hash and write chunks have a
+/// lower priority, so that transfers delay no heartbeat. The few network threads keep the normal
+/// priority, or peers would consider a busy machine unreachable.
 ///
 /// # Errors
 /// The system has no thread or no descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
-    // Tokio has one naming hook for both kinds of thread. It names the network threads first, while it builds the runtime.
+    // Tokio has one naming hook for both kinds of thread. It names the network threads first, while
+    // it builds the runtime.
     let named = AtomicUsize::new(0);
     let network = network_threads();
     let name = move || match named.fetch_add(1, Ordering::Relaxed) < network {
@@ -172,7 +178,8 @@ pub fn runtime() -> io::Result<Runtime> {
     let mut builder = runtime_builder();
     let runtime =
         builder.thread_name_fn(name).on_thread_start(start).on_thread_park(park).build()?;
-    // Wait until all network threads have started. Otherwise a disk thread could take one of their jobs from tokio's queue.
+    // Wait until all network threads have started. Otherwise a disk thread could take one of their
+    // jobs from tokio's queue.
     let mut begun = Vec::new();
     while begun.len() < network
         && let Ok(thread) = parked.recv()
@@ -183,8 +190,8 @@ pub fn runtime() -> io::Result<Runtime> {
 }
 
 impl Transfer {
-    /// Starts a node on `endpoint`, which is best bound with
-    /// [`Endpoint::bind_bulk`]. Must be called inside a tokio runtime. The reports are for the leader.
+    /// Starts a node on `endpoint`, which is best bound with [`Endpoint::bind_bulk`]. Must be
+    /// called inside a tokio runtime. The reports are for the leader.
     pub fn start(
         endpoint: Endpoint,
         store: Arc<dyn ChunkStore>,
@@ -193,8 +200,8 @@ impl Transfer {
         Self::start_serving_from(endpoint, Arc::clone(&store), store, options)
     }
 
-    /// Like [`Self::start`], but serves other nodes from a second store. That store may offer more than is kept, for example by
-    /// fetching on demand.
+    /// Like [`Self::start`], but serves other nodes from a second store. That store may offer more
+    /// than is kept, for example by fetching on demand.
     pub fn start_serving_from(
         endpoint: Endpoint,
         store: Arc<dyn ChunkStore>,
@@ -225,7 +232,9 @@ impl Transfer {
         self.want(fetch, false).await
     }
 
-    /// As [`Self::fetch`], from holders that may still be fetching the blob themselves. All of them fetch from front to back, so a chunk is passed on as soon as it arrives. No other node is asked.
+    /// As [`Self::fetch`], from holders that may still be fetching the blob themselves. All of them
+    /// fetch from front to back, so a chunk is passed on as soon as it arrives. No other node is
+    /// asked.
     ///
     /// # Errors
     /// As [`Self::fetch`].
@@ -288,7 +297,8 @@ impl Transfer {
         Ok(connection)
     }
 
-    /// Receives the direct links that clients open on this node's connections. Until this is called, they are refused.
+    /// Receives the direct links that clients open on this node's connections. Until this is
+    /// called, they are refused.
     pub async fn direct_links(&self) -> mpsc::Receiver<IncomingLink> {
         let (applicants, receiver) = mpsc::channel(PENDING_DIRECT_LINKS_MAX);
         // Fails only if the loop has ended.

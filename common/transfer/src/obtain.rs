@@ -1,5 +1,5 @@
-//! Fetches bytes of a blob from the holders that the leader names. Workers and programs share this, and ask over different
-//! links.
+//! Fetches bytes of a blob from the holders that the leader names. Workers and programs share this,
+//! and ask over different links.
 
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
@@ -16,7 +16,8 @@ use crate::store::BlobGuard;
 pub trait HolderLookup {
     type Error: From<FetchError>;
 
-    /// Sends the request once. `use_relay` means that some named holders are unreachable, so a coordinator should relay the blob.
+    /// Sends the request once. `use_relay` means that some named holders are unreachable, so a
+    /// coordinator should relay the blob.
     ///
     /// # Errors
     /// The link to the leader has ended for good.
@@ -29,7 +30,8 @@ pub trait HolderLookup {
     fn no_holder_error(&self, why: NoHolder) -> Self::Error;
 }
 
-/// Fetches from the holders that the leader names. The caller has already asked once; this asks again if those holders fail.
+/// Fetches from the holders that the leader names. The caller has already asked once; this asks
+/// again if those holders fail.
 ///
 /// # Errors
 /// The blob has no holder, its holders do not deliver, or there is no leader.

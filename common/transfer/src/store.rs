@@ -1,7 +1,7 @@
 //! The interface that a node needs from a chunk store.
 //!
-//! Its functions may block: they are called on the blocking pool. `disk` implements it for the real store; tests wrap that to
-//! inject faults. `programs` adds a directory of programs to any store.
+//! Its functions may block: they are called on the blocking pool. `disk` implements it for the real
+//! store; tests wrap that to inject faults. `programs` adds a directory of programs to any store.
 
 mod disk;
 mod programs;
@@ -34,9 +34,9 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// There is no room, or the store cannot be written.
     fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError>;
 
-    /// Prepares `bytes` of a blob for fetching, and returns the chunks that are present. Within `bytes`, stored chunks are
-    /// checked, chunks that other blobs contain are copied, and room is reserved for the rest. The returned guard keeps those
-    /// chunks and their room.
+    /// Prepares `bytes` of a blob for fetching, and returns the chunks that are present. Within
+    /// `bytes`, stored chunks are checked, chunks that other blobs contain are copied, and room is
+    /// reserved for the rest. The returned guard keeps those chunks and their room.
     ///
     /// # Errors
     /// There is no room, or the store cannot be read, or written.

@@ -1,4 +1,5 @@
-//! The executor's side of its worker's blob socket. Through it, an executor borrows files to map, and stores large results and the arrays that tasks put or write.
+//! The executor's side of its worker's blob socket. Through it, an executor borrows files to map,
+//! and stores large results and the arrays that tasks put or write.
 //!
 //! Any thread may send a request. Each request carries its own socket for the reply.
 
@@ -38,7 +39,8 @@ pub fn open(socket: OwnedFd) {
     _ = SOCKET.set(socket);
 }
 
-/// Starts, once, a thread that empties the cache of mappings whenever the worker sends `RELEASE_MAPPED_BLOBS`.
+/// Starts, once, a thread that empties the cache of mappings whenever the worker sends
+/// `RELEASE_MAPPED_BLOBS`.
 fn evict_when_crowded(socket: &'static OwnedFd) {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
@@ -147,7 +149,8 @@ fn stored_reference(reply: Reply) -> Result<BlobRef, Cause> {
     }
 }
 
-/// An array that the worker stores while it is being written. Dropping it before `finish` discards the array.
+/// An array that the worker stores while it is being written. Dropping it before `finish` discards
+/// the array.
 #[derive(Debug)]
 pub struct BlobStream {
     pieces: PiecesWriter<PipeWriter>,
@@ -233,7 +236,8 @@ impl BlobStream {
     }
 }
 
-/// Writes `pieces` into an unnamed file in the worker's store, which adopts it. Returns `None` if this user lacks permission, or the disk is full, since only the worker can free space.
+/// Writes `pieces` into an unnamed file in the worker's store, which adopts it. Returns `None` if
+/// this user lacks permission, or the disk is full, since only the worker can free space.
 fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let store = std::env::var_os(STORE_VARIABLE)?;

@@ -1,4 +1,5 @@
-//! An executor's cache of mappings for later tasks. Eviction is LRU. The cache is emptied when the worker needs the space.
+//! An executor's cache of mappings for later tasks. Eviction is LRU. The cache is emptied when the
+//! worker needs the space.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -8,7 +9,8 @@ use rustix::process::{Resource, getrlimit};
 
 use super::mapping::Mapping;
 
-/// The maximum number of cached mappings. Each holds an open file, and most of the process's file limit is left to its tasks.
+/// The maximum number of cached mappings. Each holds an open file, and most of the process's file
+/// limit is left to its tasks.
 static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 4).map_or(128, |maps| maps.min(128))
@@ -37,7 +39,8 @@ impl LastUsed {
 /// Caches `mapping`, and evicts others if necessary.
 pub fn insert(mapping: &Arc<Mapping>) {
     let mut cached = CACHED.lock().unwrap_or_else(PoisonError::into_inner);
-    // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system call, so only large mappings are checked.
+    // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system
+    // call, so only large mappings are checked.
     let is_stale =
         |cached: &mut Arc<Mapping>| cached.length() >= 1 << 20 && cached.check().is_err();
     let mut evicted: Vec<_> = cached.extract_if(.., is_stale).collect();
@@ -50,8 +53,8 @@ pub fn insert(mapping: &Arc<Mapping>) {
     cached.push(Arc::clone(mapping));
     drop(cached);
     if !evicted.is_empty() {
-        // Dropping the last reference to an array frees its space, perhaps gibibytes, and the task should not wait for that.
-        // It does wait if no thread can be started.
+        // Dropping the last reference to an array frees its space, perhaps gibibytes, and the task
+        // should not wait for that. It does wait if no thread can be started.
         _ = thread::Builder::new().name("allhands-unmap".into()).spawn(move || drop(evicted));
     }
 }

@@ -1,5 +1,5 @@
-//! Records the array handles in a call's arguments during serialization, so that the call keeps those arrays alive until its
-//! tasks have ended.
+//! Records the array handles in a call's arguments during serialization, so that the call keeps
+//! those arrays alive until its tasks have ended.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

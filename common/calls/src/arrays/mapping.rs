@@ -1,8 +1,9 @@
 //! The mappings behind array handles, and their lookup.
 //!
-//! One list holds every live mapping of this process. Decoding a handle searches it first: a program finds the arrays that it
-//! has put or opened, an executor those that earlier tasks have mapped. An executor borrows any other array from its worker,
-//! and caches the mapping for later tasks.
+//! One list holds every live mapping of this process. Decoding a handle searches it first: a
+//! program finds the arrays that it has put or opened, an executor those that earlier tasks have
+//! mapped. An executor borrows any other array from its worker, and caches the mapping for later
+//! tasks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -57,11 +58,13 @@ pub enum Origin {
     Remote(Box<dyn RemoteBlob>),
     /// They are in a file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: Offers },
-    /// Lent by the worker: the file, the offset of the mapped bytes in it, and its identity if it is a file in place.
+    /// Lent by the worker: the file, the offset of the mapped bytes in it, and its identity if it
+    /// is a file in place.
     Lent(OwnedFd, u64, Option<FileRef>),
 }
 
-/// A blob that this process has put into a store for a cluster. The store keeps the blob until this is dropped.
+/// A blob that this process has put into a store for a cluster. The store keeps the blob until this
+/// is dropped.
 #[derive(Debug)]
 pub struct Stored {
     cluster: ClusterId,
@@ -160,8 +163,8 @@ impl Mapping {
         self.content
     }
 
-    /// The name under which handles are serialized. If they may leave the machine, a file in place is hashed and named as a
-    /// blob.
+    /// The name under which handles are serialized. If they may leave the machine, a file in place
+    /// is hashed and named as a blob.
     pub fn serialized_content(self: &Arc<Self>) -> Result<Content, InPlaceError> {
         match &self.origin {
             Origin::InPlace { file, .. } if handles_may_leave_machine() => {
@@ -215,7 +218,8 @@ impl Mapping {
         }
     }
 
-    /// The bytes `range`, which must lie within `mapped`. Returns `None` if they are not mapped yet.
+    /// The bytes `range`, which must lie within `mapped`. Returns `None` if they are not mapped
+    /// yet.
     #[inline]
     pub fn bytes(&self, range: &Range<u64>) -> Option<&[u8]> {
         if range.is_empty() {
@@ -226,8 +230,9 @@ impl Mapping {
         Some(&map[at(range.start)..at(range.end)])
     }
 
-    /// Maps bytes that are not mapped yet, and fetches them if necessary. For a part of a remote array, returns a separate
-    /// map of that part. Otherwise maps the whole array and returns `None`.
+    /// Maps bytes that are not mapped yet, and fetches them if necessary. For a part of a remote
+    /// array, returns a separate map of that part. Otherwise maps the whole array and returns
+    /// `None`.
     ///
     /// # Errors
     /// The bytes are lost, or unavailable for now.
@@ -250,10 +255,12 @@ impl Mapping {
         Ok(None)
     }
 
-    /// Makes `workers` workers keep the array for as long as `self` lives. Does nothing in an embedded cluster.
+    /// Makes `workers` workers keep the array for as long as `self` lives. Does nothing in an
+    /// embedded cluster.
     ///
     /// # Errors
-    /// The array is a file in place or was lent, or workers already keep too many arrays for this process.
+    /// The array is a file in place or was lent, or workers already keep too many arrays for this
+    /// process.
     pub fn replicate(&self, workers: u8) -> Result<()> {
         let (pinner, blob) = match &self.origin {
             Origin::Put(stored) => match &stored.offering {
@@ -365,7 +372,8 @@ fn path_of(file: &OwnedFd) -> PathBuf {
     std::fs::read_link(&link).unwrap_or(link)
 }
 
-/// The offers of a file in place to remote clusters, one per cluster. They last as long as the file is held.
+/// The offers of a file in place to remote clusters, one per cluster. They last as long as the file
+/// is held.
 #[derive(Debug, Default)]
 pub struct Offers(Mutex<Vec<(ClusterId, Box<dyn Offering>)>>);
 
@@ -433,7 +441,8 @@ impl Drop for Mapping {
 
 /// The map that holds `range` of `content`, borrowed from the worker if need be.
 pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause> {
-    // Dropped only after the list is unlocked: dropping the last reference to a mapping locks the list.
+    // Dropped only after the list is unlocked: dropping the last reference to a mapping locks the
+    // list.
     let held: Vec<Arc<Mapping>> = {
         let live = live();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
@@ -442,7 +451,8 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
     let found = found.or_else(|| held.iter().find(|mapping| mapping.covers(range)).cloned());
     // Borrowing may need the space that these mappings take.
     drop(held);
-    // Recording is enabled even if the lookup fails, because `task::run` must then check the task for that failure.
+    // Recording is enabled even if the lookup fails, because `task::run` must then check the task
+    // for that failure.
     handles::enable();
     let mapping = match found {
         // A task does not start before all its arrays are mapped.
@@ -487,7 +497,8 @@ fn borrow_uncached(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, 
     Ok(register(Mapping::new(content, bytes, Some(map), origin)))
 }
 
-/// Maps an array that a task of this process has just stored with its worker. The mapping is not cached.
+/// Maps an array that a task of this process has just stored with its worker. The mapping is not
+/// cached.
 pub fn map_new_array(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
     let content = reference.content();
     let all = 0..reference.bytes;
@@ -534,8 +545,8 @@ thread_local! {
     static PREFERRED: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `read`, and resolves the handles that it decodes to `mappings` first. Another cluster of this process may have the same
-/// content.
+/// Runs `read`, and resolves the handles that it decodes to `mappings` first. Another cluster of
+/// this process may have the same content.
 #[inline]
 pub fn with_preferred<R>(mappings: &[Arc<Mapping>], read: impl FnOnce() -> R) -> R {
     struct Restore(Vec<Arc<Mapping>>);

@@ -1,5 +1,5 @@
-//! The array state of the task on this thread: the files in place that it uses, its arguments that are blobs, and the cause
-//! of a failed handle lookup.
+//! The array state of the task on this thread: the files in place that it uses, its arguments that
+//! are blobs, and the cause of a failed handle lookup.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -29,17 +29,20 @@ thread_local! {
     };
 }
 
-/// Runs a task whose blob arguments are `lent`. `is_refused` tells from the task's result whether an argument was refused.
+/// Runs a task whose blob arguments are `lent`. `is_refused` tells from the task's result whether
+/// an argument was refused.
 ///
 /// # Errors
-/// The task was refused because a handle was not found. Or a file in place that it used has changed, which voids the result.
+/// The task was refused because a handle was not found. Or a file in place that it used has
+/// changed, which voids the result.
 #[inline]
 pub fn run<R>(
     lent: Vec<Arc<Mapping>>,
     run: impl FnOnce() -> R,
     is_refused: impl FnOnce(&R) -> bool,
 ) -> Result<R, Cause> {
-    // A task may run other tasks inline, each with its own state. `run` is called in one place only, so that it is inlined.
+    // A task may run other tasks inline, each with its own state. `run` is called in one place
+    // only, so that it is inlined.
     let outer =
         handles::is_enabled().then(|| TASK.replace(TaskArrays { lent, ..TaskArrays::default() }));
     let ran = run();
@@ -112,7 +115,8 @@ impl TaskArrays {
     }
 }
 
-/// Runs `read`, which decodes a value for this task and later ones. Also returns the files in place that the value uses.
+/// Runs `read`, which decodes a value for this task and later ones. Also returns the files in place
+/// that the value uses.
 pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
     let before = TASK.with_borrow_mut(|task| std::mem::take(&mut task.in_place));
     let value = read();

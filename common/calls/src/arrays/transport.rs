@@ -13,7 +13,8 @@ use allhands_store::map::{FileRange, Map};
 
 /// Pins blobs on workers, so that they are kept for this process.
 pub trait BlobPinner: Debug + Send + Sync {
-    /// Counts a new handle on a blob that workers must keep. Returns `false` if the limit of handles is reached.
+    /// Counts a new handle on a blob that workers must keep. Returns `false` if the limit of
+    /// handles is reached.
     fn keep(&self, keep: KeepRequest) -> bool;
 
     /// Releases one handle on `blob`.

@@ -37,7 +37,8 @@ impl fmt::Display for Kind {
                 let text =
                     |at: usize| Some(causes.get(at)?.1.as_ref().map(|cause| cause.cause.as_str()));
                 for (at, (address, _)) in causes.iter().enumerate() {
-                    // Addresses with the same error are listed together, as happens when their gateway fails.
+                    // Addresses with the same error are listed together, as happens when their
+                    // gateway fails.
                     if text(at) == text(at + 1) {
                         write!(f, "{address}, ")?;
                         continue;

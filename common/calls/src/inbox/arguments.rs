@@ -1,13 +1,14 @@
-//! The argument segments of unfinished tasks. Their size measures a call's window, and a task's error shows its arguments
-//! from them. Costs are per segment, never per task.
+//! The argument segments of unfinished tasks. Their size measures a call's window, and a task's
+//! error shows its arguments from them. Costs are per segment, never per task.
 
 use std::collections::VecDeque;
 
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
-/// Beyond this many bytes, times the window's scale, committed segments are dropped, oldest first, even if their tasks have not ended. Errors of those
-/// tasks show no arguments. Calls with a smaller window never reach this.
+/// Beyond this many bytes, times the window's scale, committed segments are dropped, oldest first,
+/// even if their tasks have not ended. Errors of those tasks show no arguments. Calls with a
+/// smaller window never reach this.
 const COMMITTED_BYTES_MAX: usize = 32 << 20;
 
 /// Argument segments of one part, in order.
@@ -55,7 +56,8 @@ impl PendingArguments {
         self.segments.push_back(pending);
     }
 
-    /// The bytes that count towards a window that is `scale` times as large. Stored arguments count in full, because the store does not grow with the window.
+    /// The bytes that count towards a window that is `scale` times as large. Stored arguments count
+    /// in full, because the store does not grow with the window.
     pub const fn bytes(&self, scale: usize) -> usize {
         (self.bytes - self.stored) / scale + self.stored
     }

@@ -24,7 +24,8 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    /// Makes the directories above `path`, which lies in the named `output`. A `root` that is not empty stands for `/`.
+    /// Makes the directories above `path`, which lies in the named `output`. A `root` that is not
+    /// empty stands for `/`.
     pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
         let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
         let start =
@@ -52,7 +53,8 @@ impl Destination {
         openat(&self.directory, &self.name, flags, Mode::empty()).ok().map(File::from)
     }
 
-    /// Writes a file with `bytes`, which must have the length in `contents`. If it replaces a file, it takes that file's mode.
+    /// Writes a file with `bytes`, which must have the length in `contents`. If it replaces a file,
+    /// it takes that file's mode.
     pub(super) fn write(&self, bytes: &mut dyn Read, contents: Option<Contents>) -> io::Result<()> {
         let is_executable = contents.is_some_and(|contents| contents.is_executable);
         let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });

@@ -34,7 +34,8 @@ impl Program {
         fs::read_to_string(self.path(name)).ok()
     }
 
-    /// Receives the outcome of a new task of `batch`, which claims that these files have `length` more bytes than they do.
+    /// Receives the outcome of a new task of `batch`, which claims that these files have `length`
+    /// more bytes than they do.
     fn receive(&mut self, batch: u8, files: &[(&str, &str)], more: u64) -> Result<(), String> {
         let entry = |(name, text): &(&str, &str)| {
             let bytes = text.len() as u64 + more;

@@ -1,5 +1,6 @@
-//! Records the executions that a call or a result refers to while it is serialized, so that it can declare them as
-//! dependencies and keep them alive. `Execution`'s `Serialize` records them, and so do arguments that are made of outcomes.
+//! Records the executions that a call or a result refers to while it is serialized, so that it can
+//! declare them as dependencies and keep them alive. `Execution`'s `Serialize` records them, and so
+//! do arguments that are made of outcomes.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -78,8 +79,9 @@ impl Drop for WritingGuard {
     }
 }
 
-/// Runs `write`, which writes a call or a result. Also returns the executions recorded meanwhile, without duplicates. If this
-/// call is nested in another value's `Serialize`, that value keeps its own records.
+/// Runs `write`, which writes a call or a result. Also returns the executions recorded meanwhile,
+/// without duplicates. If this call is nested in another value's `Serialize`, that value keeps its
+/// own records.
 #[inline(always)]
 pub fn gather<R>(write: impl FnOnce() -> R) -> (R, Vec<ReferencedExecution>) {
     // `write` is called in one place only, so that it is inlined: this runs for every task.

@@ -1,10 +1,12 @@
-//! The lock-free operations on a slot and on a lane. `model.rs` compiles this file with loom's atomics too.
+//! The lock-free operations on a slot and on a lane. `model.rs` compiles this file with loom's
+//! atomics too.
 
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
 use super::{AtomicU64, Running};
 
-/// One cache line of the cell: the header, a slot or a lane. Only a lane uses more than the first word.
+/// One cache line of the cell: the header, a slot or a lane. Only a lane uses more than the first
+/// word.
 #[derive(Default)]
 #[repr(C, align(64))]
 pub(super) struct Line {
@@ -74,7 +76,8 @@ impl Line {
     pub(super) fn running(&self) -> Option<Running> {
         let current = self.word.load(Acquire);
         let started_us = self.started_us.load(Acquire);
-        // If the word has changed meanwhile, `started_us` may belong to another task, and this one could seem overdue.
+        // If the word has changed meanwhile, `started_us` may belong to another task, and this one
+        // could seem overdue.
         let is_same_task = self.word.load(Relaxed) == current;
         let (sequence, number) = split(current);
         let index = number.checked_sub(1).filter(|_| is_same_task)?;

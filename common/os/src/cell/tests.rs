@@ -1,4 +1,5 @@
-//! Tests of the cell with concurrent takers, with limits that are lowered meanwhile, and across processes.
+//! Tests of the cell with concurrent takers, with limits that are lowered meanwhile, and across
+//! processes.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -70,7 +71,8 @@ fn worker_sees_in_shared_memory_which_task_each_executor_thread_runs_and_since_w
     assert_eq!(worker.running(4).count(), 1);
 }
 
-/// A lane that goes from one task to the next is never seen with the time of another: that would be overdue.
+/// A lane that goes from one task to the next is never seen with the time of another: that would be
+/// overdue.
 #[test]
 fn concurrent_reader_never_sees_a_task_with_the_start_time_of_another() {
     const TASKS: u32 = 1_000_000;

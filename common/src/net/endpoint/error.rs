@@ -67,7 +67,8 @@ impl ConnectError {
     }
 }
 
-/// Why an incoming connection was not accepted. It is only logged, since there is no connection to report it on.
+/// Why an incoming connection was not accepted. It is only logged, since there is no connection to
+/// report it on.
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptError {
     #[error("the handshake with {address} failed")]

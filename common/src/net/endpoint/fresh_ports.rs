@@ -1,6 +1,9 @@
 //! Dials from a fresh port if the usual one gets no response.
 //!
-//! A NAT picks the destination for a pair of ports at the first packet, and each further packet keeps that mapping alive. A Kubernetes Service that was dialled before it had a pod would thus never respond. Firewalls may admit only the usual port, so dials alternate between the usual port and a fresh one.
+//! A NAT picks the destination for a pair of ports at the first packet, and each further packet
+//! keeps that mapping alive. A Kubernetes Service that was dialled before it had a pod would thus
+//! never respond. Firewalls may admit only the usual port, so dials alternate between the usual
+//! port and a fresh one.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,7 +16,8 @@ use super::udp_socket;
 /// The maximum number of fresh ports at a time. Each is an open file.
 const PORTS_MAX: usize = 32;
 
-/// The maximum number of remembered addresses. Without it, the addresses of departed workers would accumulate.
+/// The maximum number of remembered addresses. Without it, the addresses of departed workers would
+/// accumulate.
 const ADDRESSES_MAX: usize = 1024;
 
 #[derive(Debug)]

@@ -1,6 +1,9 @@
-//! The UDP sockets of an endpoint. One task receives on each, so several let transfers use several cores.
+//! The UDP sockets of an endpoint. One task receives on each, so several let transfers use several
+//! cores.
 //!
-//! The accepting sockets share one port, and the kernel assigns each peer to one of them by its address. They cannot dial, because the response might arrive at another socket. So the dialling sockets have their own ports, which no peer needs to reach.
+//! The accepting sockets share one port, and the kernel assigns each peer to one of them by its
+//! address. They cannot dial, because the response might arrive at another socket. So the dialling
+//! sockets have their own ports, which no peer needs to reach.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,8 +15,8 @@ use std::task::Poll;
 use quinn::{Endpoint, EndpointConfig, Incoming, TokioRuntime};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Requested size of both socket buffers; the kernel may grant less. The default of 208 KiB drops packets as soon as
-/// two peers send a bundle at once.
+/// Requested size of both socket buffers; the kernel may grant less. The default of 208 KiB drops
+/// packets as soon as two peers send a bundle at once.
 const BUFFER_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -32,7 +35,8 @@ impl Sockets {
         address: SocketAddr,
         count: usize,
     ) -> io::Result<Self> {
-        // `SO_REUSEPORT` is set only after the first socket is bound, so that binding fails if another process has the port.
+        // `SO_REUSEPORT` is set only after the first socket is bound, so that binding fails if
+        // another process has the port.
         let first = udp_socket(address, false)?;
         let bound = first.local_addr()?.as_socket().unwrap_or(address);
         let mut any_port = address;
@@ -99,7 +103,8 @@ pub(in crate::net) fn udp_socket(address: SocketAddr, shares_port: bool) -> io::
     Ok(socket)
 }
 
-/// The size of the smaller buffer. Linux caps a request silently, and reports twice what it has granted.
+/// The size of the smaller buffer. Linux caps a request silently, and reports twice what it has
+/// granted.
 fn granted_bytes(socket: &Socket) -> io::Result<usize> {
     Ok(socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2)
 }

@@ -1,7 +1,7 @@
 //! Addresses printed by a command, `exec:COMMAND`, for example of cloud machines found by a tag.
 //!
-//! `sh` runs the command, which prints `HOST:PORT` of all coordinators, separated by commas, blanks or newlines. The
-//! first run fixes the number of addresses. Later runs only replace addresses.
+//! `sh` runs the command, which prints `HOST:PORT` of all coordinators, separated by commas, blanks
+//! or newlines. The first run fixes the number of addresses. Later runs only replace addresses.
 
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +18,8 @@ const LOG_TARGET: &str = "allhands_common::net::place::listing";
 /// The prefix that marks a list as a command.
 const PREFIX: &str = "exec:";
 
-/// How long the output is reused. A cloud's tool takes a second, and unreachable coordinators are dialled once a second.
+/// How long the output is reused. A cloud's tool takes a second, and unreachable coordinators are
+/// dialled once a second.
 const REFRESH_AFTER: Duration = Duration::from_secs(10);
 
 /// How long to wait for the command before its previous output is used.
@@ -52,7 +53,8 @@ impl Listing {
         self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The current address at `index`. Falls back to the previous one if the command fails or takes too long.
+    /// The current address at `index`. Falls back to the previous one if the command fails or takes
+    /// too long.
     pub(super) async fn address(self: &Arc<Self>, index: usize) -> Option<String> {
         let (done, is_done) = oneshot::channel();
         let listing = Arc::clone(self);
@@ -115,8 +117,8 @@ fn run(command: &str) -> Result<Vec<String>, HostPortError> {
     if listed.is_empty() { Err(failed("the command printed nothing".into())) } else { Ok(listed) }
 }
 
-/// Addresses that are still listed keep their index, whatever the printed order. New addresses replace the others. So
-/// no coordinator is dialled twice.
+/// Addresses that are still listed keep their index, whatever the printed order. New addresses
+/// replace the others. So no coordinator is dialled twice.
 fn reassign(addresses: &mut [String], listed: &[String]) {
     let new: Vec<_> = listed.iter().filter(|name| !addresses.contains(name)).cloned().collect();
     let left = addresses.iter_mut().filter(|name| !listed.contains(name));

@@ -46,7 +46,8 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    /// Whether a retry can succeed. That is so only if the certificate is not valid yet, as the clock may still be adjusted.
+    /// Whether a retry can succeed. That is so only if the certificate is not valid yet, as the
+    /// clock may still be adjusted.
     pub const fn retry_can_help(&self) -> bool {
         matches!(self, Self::NotYetValid { .. })
     }

@@ -50,7 +50,8 @@ impl IdentityFiles {
         })
     }
 
-    /// Writes the directory (mode 0700, secrets 0600). It must not exist yet: identities are not overwritten.
+    /// Writes the directory (mode 0700, secrets 0600). It must not exist yet: identities are not
+    /// overwritten.
     pub fn save(&self) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.directory)?;
         write_new(&self.directory.join(CERT), &self.cert_pem, 0o644)?;

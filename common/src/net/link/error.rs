@@ -56,7 +56,8 @@ impl LinkError {
             ReadError::ConnectionLost(error) => {
                 Self::Lost { peer, source: Cause::from_error(&error) }
             }
-            // We use only ordered reads and no 0-RTT, so this can only be a stream that we have stopped ourselves.
+            // We use only ordered reads and no 0-RTT, so this can only be a stream that we have
+            // stopped ourselves.
             ReadError::ClosedStream
             | ReadError::IllegalOrderedRead
             | ReadError::ZeroRttRejected => Self::AlreadyClosed { peer },

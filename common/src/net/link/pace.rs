@@ -1,20 +1,22 @@
 //! How many buffers a writer may hand to QUIC per round trip.
 //!
-//! quinn finds the bytes of every packet by walking the stream's unacknowledged buffers from the oldest one on
-//! (`SendBuffer::get` in quinn-proto 0.11.19), under the connection's lock. With ten thousand frames of twenty bytes,
-//! each flushed separately, each packet costs milliseconds. That starves the acknowledgements that would shorten the
-//! list, and a healthy connection ends in an idle timeout (seen on loopback). So a writer is limited to a number of
-//! buffers per round trip. Frames that are fed and flushed together share a buffer and are not affected.
+//! quinn finds the bytes of every packet by walking the stream's unacknowledged buffers from the
+//! oldest one on (`SendBuffer::get` in quinn-proto 0.11.19), under the connection's lock. With ten
+//! thousand frames of twenty bytes, each flushed separately, each packet costs milliseconds. That
+//! starves the acknowledgements that would shorten the list, and a healthy connection ends in an
+//! idle timeout (seen on loopback). So a writer is limited to a number of buffers per round trip.
+//! Frames that are fed and flushed together share a buffer and are not affected.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// Buffers per round trip, about as many as are unacknowledged at a time: the walk then costs under a
-/// microsecond. On a LAN this still is half a million flushes per second.
+/// Buffers per round trip, about as many as are unacknowledged at a time: the walk then costs under
+/// a microsecond. On a LAN this still is half a million flushes per second.
 const BUFFERS_PER_TRIP: usize = 512;
 
-/// The shortest pacing interval. Under load, acknowledgements arrive no more often than this, and timers are no finer.
+/// The shortest pacing interval. Under load, acknowledgements arrive no more often than this, and
+/// timers are no finer.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]

@@ -1,12 +1,13 @@
 //! The receiving half of a QUIC stream.
 //!
-//! Heads are decoded in place from the received packets. Bulk is copied once, into a buffer of exactly its length,
-//! because even a short slice of a packet would keep the whole receive batch (up to 400 KiB) alive. A caller that soon
-//! copies the bulk anyway can take it as uncopied pieces (`scattered`), since the reader's copy limits chunk
-//! throughput.
+//! Heads are decoded in place from the received packets. Bulk is copied once, into a buffer of
+//! exactly its length, because even a short slice of a packet would keep the whole receive batch
+//! (up to 400 KiB) alive. A caller that soon copies the bulk anyway can take it as uncopied pieces
+//! (`scattered`), since the reader's copy limits chunk throughput.
 //!
-//! An invalid frame is a protocol violation, and only this module closes connections for it. A frame of another
-//! protocol version does not close the connection, because the refusal must still reach the peer.
+//! An invalid frame is a protocol violation, and only this module closes connections for it. A
+//! frame of another protocol version does not close the connection, because the refusal must still
+//! reach the peer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -50,7 +51,8 @@ pub(in crate::net) struct FrameReader {
     connection: Connection,
 }
 
-/// The maximum number of uncopied pieces; a mebibyte has about 900. Each piece keeps its whole packet alive, so a peer that sends one byte at a time could otherwise fill the memory.
+/// The maximum number of uncopied pieces; a mebibyte has about 900. Each piece keeps its whole
+/// packet alive, so a peer that sends one byte at a time could otherwise fill the memory.
 const PIECES_MAX: usize = 1 << 12;
 
 #[derive(Debug, Default)]
@@ -127,7 +129,8 @@ impl FrameReader {
         })
     }
 
-    /// The next frame, if it is one of `kinds`. Its lengths are checked before anything is allocated.
+    /// The next frame, if it is one of `kinds`. Its lengths are checked before anything is
+    /// allocated.
     pub(in crate::net) async fn frame(
         &mut self,
         kinds: &[Kind],
@@ -180,7 +183,9 @@ impl FrameReader {
         })
     }
 
-    /// Reads exactly `want` bytes. Returns `None` if the stream has ended gracefully before the first. With `copy`, the bytes get their own buffer. Cancel-safe, if the next call asks for the same bytes.
+    /// Reads exactly `want` bytes. Returns `None` if the stream has ended gracefully before the
+    /// first. With `copy`, the bytes get their own buffer. Cancel-safe, if the next call asks for
+    /// the same bytes.
     async fn read_exact(&mut self, want: usize, copy: bool) -> Result<Option<Bytes>, LinkError> {
         if want == 0 {
             return Ok(Some(Bytes::new()));

@@ -33,7 +33,9 @@ impl<In: Message + HasBulk> LinkReceiver<In> {
         self.reader.received_bytes()
     }
 
-    /// As [`Self::recv_message`], but returns bulk as the pieces in which it arrived, without copying. The pieces keep whole receive buffers alive, so join them soon, for example with [`bulk::attach`].
+    /// As [`Self::recv_message`], but returns bulk as the pieces in which it arrived, without
+    /// copying. The pieces keep whole receive buffers alive, so join them soon, for example with
+    /// [`bulk::attach`].
     ///
     /// # Errors
     /// As [`Self::recv_message`].

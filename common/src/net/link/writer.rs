@@ -1,5 +1,5 @@
-//! The sending half of a QUIC stream: heads are encoded into one growing buffer, bulk is handed on as it is,
-//! without a copy.
+//! The sending half of a QUIC stream: heads are encoded into one growing buffer, bulk is handed on
+//! as it is, without a copy.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::codec;
 use crate::frame::{HEADER_BYTES, Header, Message};
 use crate::net::connection::Connection;
 
-/// The queue size at which [`FrameWriter::flush_if_full`] waits. A quarter of QUIC's own stream buffer is enough to
-/// keep it busy.
+/// The queue size at which [`FrameWriter::flush_if_full`] waits. A quarter of QUIC's own stream
+/// buffer is enough to keep it busy.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// Bulk up to this size is copied behind its head rather than queued on its own: a copy of 4 KiB costs less
-/// than one more buffer through the stack.
+/// Bulk up to this size is copied behind its head rather than queued on its own: a copy of 4 KiB
+/// costs less than one more buffer through the stack.
 const INLINE_BULK_BYTES_MAX: usize = 4 << 10;
 
 /// The reset code of an abandoned stream. The number has no meaning.
@@ -131,8 +131,8 @@ impl FrameWriter {
 
 impl Drop for FrameWriter {
     fn drop(&mut self) {
-        // An error means that the stream is already finished or gone. quinn's own drop would finish it, and the peer
-        // would mistake the truncation for the orderly end.
+        // An error means that the stream is already finished or gone. quinn's own drop would finish
+        // it, and the peer would mistake the truncation for the orderly end.
         let _ = self.stream.reset(ABANDONED_CODE);
     }
 }

@@ -1,4 +1,5 @@
-//! The far end of a tunnel: it sends the datagrams of a stream from a UDP socket, and writes back what that socket receives.
+//! The far end of a tunnel: it sends the datagrams of a stream from a UDP socket, and writes back
+//! what that socket receives.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -20,10 +21,12 @@ use super::socket::to_ipv6_mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
 use crate::net::endpoint::udp_socket;
 
-/// After this long without input, the near end counts as gone, although `sshd` may not notice for hours.
+/// After this long without input, the near end counts as gone, although `sshd` may not notice for
+/// hours.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// A peer that has not answered for so long has no connection any more, and is dialled from a fresh port.
+/// A peer that has not answered for so long has no connection any more, and is dialled from a fresh
+/// port.
 const UNANSWERED_MAX: Duration = Duration::from_secs(3);
 
 /// The maximum number of fresh ports. Each is an open file.
@@ -53,7 +56,8 @@ impl Port {
     }
 }
 
-/// Records that a datagram is sent to `peer`. Returns whether the peer has been silent for so long that another port should be tried.
+/// Records that a datagram is sent to `peer`. Returns whether the peer has been silent for so long
+/// that another port should be tried.
 fn is_stuck(unanswered: &Unanswered, peer: SocketAddr) -> bool {
     let mut unanswered = unanswered.lock().unwrap_or_else(PoisonError::into_inner);
     let now = Instant::now();
@@ -119,7 +123,8 @@ async fn look_up(name: String, outbox: Outbox) {
     outbox.send(Frame::Resolved(name, addresses));
 }
 
-/// Forwards the socket's datagrams into the tunnel. If the socket fails, its peers seem silent, and are moved to other ports.
+/// Forwards the socket's datagrams into the tunnel. If the socket fails, its peers seem silent, and
+/// are moved to other ports.
 async fn receive(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, unanswered: Unanswered) {
     let mut buffer = vec![0; DATAGRAMS_BYTES_MAX];
     let mut metas = [RecvMeta::default()];

@@ -1,4 +1,5 @@
-//! The SSH hosts and the commands through which a cluster can be reached, as its directory names them.
+//! The SSH hosts and the commands through which a cluster can be reached, as its directory names
+//! them.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,8 @@ use crate::net::access::Role;
 use crate::net::host_port::{ADDRESSES_FILE, command_of};
 use crate::net::identity::Identity;
 
-/// The file in a cluster's directory that has a gateway on each line: `HOST`, `HOST COMMAND` or `exec:COMMAND`.
+/// The file in a cluster's directory that has a gateway on each line: `HOST`, `HOST COMMAND` or
+/// `exec:COMMAND`.
 pub const GATEWAYS_FILE: &str = "ssh";
 
 /// A way to run `allhands` in a place from which UDP reaches the cluster.
@@ -21,7 +23,9 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Reads the gateways from the cluster's directory, which is the parent of the directory of `identity`. Daemons have none. `warn` gets a message for the user if the file, or a line of it, cannot be read.
+    /// Reads the gateways from the cluster's directory, which is the parent of the directory of
+    /// `identity`. Daemons have none. `warn` gets a message for the user if the file, or a line of
+    /// it, cannot be read.
     pub fn load_all(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
         let is_person = matches!(identity.own().role, Role::Client | Role::Admin);
         let directory = identity.directory().parent();
@@ -53,7 +57,8 @@ impl Gateway {
     pub fn ssh(host: &str, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);
-        // Use an existing control master, but never become one, or ending this process would end the user's other sessions.
+        // Use an existing control master, but never become one, or ending this process would end
+        // the user's other sessions.
         ssh.args(["-o", "RemoteCommand=none", "-o", "ControlMaster=no"]);
         ssh.args(options).args(["--", host]);
         ssh

@@ -1,4 +1,5 @@
-//! The process of a tunnel, such as `ssh`. It ends when its standard input closes, so also when this process is killed.
+//! The process of a tunnel, such as `ssh`. It ends when its standard input closes, so also when
+//! this process is killed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,7 +17,8 @@ use super::stream::{BUFFER_BYTES, GREETING};
 /// How long a login may take. Through a jump host on another continent it takes some four seconds.
 pub const LOGIN_DEADLINE: Duration = Duration::from_secs(12);
 
-/// A tunnel that is silent for so long is broken. That leaves time for a login within a session's lease.
+/// A tunnel that is silent for so long is broken. That leaves time for a login within a session's
+/// lease.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The most that is read of a banner, or kept of an error.
@@ -32,7 +34,8 @@ pub(super) struct Login {
 struct Process(Child);
 
 impl Login {
-    /// Starts the process and waits for the greeting. The error is the last line of its standard error.
+    /// Starts the process and waits for the greeting. The error is the last line of its standard
+    /// error.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut login, errors) = Self::spawn(gateway)
             .map_err(|error| format!("cannot start it ({error}); is it installed?"))?;
@@ -46,7 +49,8 @@ impl Login {
         let reason = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
         let reason = reason
             .unwrap_or_else(|| format!("`{} tunnel` ended without answering", gateway.command));
-        // The command may be missing because `allhands up` had copied it there, and the cluster removed it when it shut down for being idle.
+        // The command may be missing because `allhands up` had copied it there, and the cluster
+        // removed it when it shut down for being idle.
         match gateway.host.is_some()
             && gateway.command.contains('/')
             && (reason.contains("No such file") || reason.contains("not found"))

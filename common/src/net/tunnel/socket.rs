@@ -1,4 +1,5 @@
-//! The near end of a tunnel as a UDP socket for quinn. It never blocks: what cannot be sent is lost.
+//! The near end of a tunnel as a UDP socket for quinn. It never blocks: what cannot be sent is
+//! lost.
 
 use std::io::{self, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};

@@ -28,11 +28,12 @@ const FRAME_BYTES_MAX: usize = 2 * DATAGRAMS_BYTES_MAX;
 /// The size of the buffer for one read or write.
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
-/// The capacity of the queue of frames. With single Ethernet packets that is 12 MB, more than `ssh` has in flight.
+/// The capacity of the queue of frames. With single Ethernet packets that is 12 MB, more than `ssh`
+/// has in flight.
 const QUEUED_MAX: usize = 8192;
 
-/// Datagrams that have waited so long are dropped. TCP loses nothing, so only this tells QUIC to send more slowly, before
-/// the delay reaches its idle timeout.
+/// Datagrams that have waited so long are dropped. TCP loses nothing, so only this tells QUIC to
+/// send more slowly, before the delay reaches its idle timeout.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// An idle end of the tunnel sends a heartbeat at this interval.

@@ -16,8 +16,9 @@ use super::verified::VerifiedChunk;
 use crate::buffer::Buffer;
 use crate::map::{FileRange, Map, MapError};
 
-/// A handle on a blob, complete or not. The blob is not evicted while a clone of this exists, and maps stay valid
-/// without one. A partial handle ([`Store::reserve_part`]) protects only the chunks that are [in use](InUse).
+/// A handle on a blob, complete or not. The blob is not evicted while a clone of this exists, and
+/// maps stay valid without one. A partial handle ([`Store::reserve_part`]) protects only the chunks
+/// that are [in use](InUse).
 #[derive(Debug, Clone)]
 pub struct Blob {
     pub(super) body: Arc<Body>,
@@ -53,7 +54,8 @@ impl Blob {
         &self.body.manifest
     }
 
-    /// Whether all chunks are here. Chunks found when the store was opened are assumed intact until their first use.
+    /// Whether all chunks are here. Chunks found when the store was opened are assumed intact until
+    /// their first use.
     pub fn is_complete(&self) -> bool {
         self.body.is_complete()
     }
@@ -68,9 +70,9 @@ impl Blob {
         runs(self.body.presence(), false)
     }
 
-    /// Allocates space for the chunks that cover the bytes `range`, so they can be written however full the disk gets.
-    /// These chunks stay while the result lives. Waits for a limited time for room that others use, and holds nothing
-    /// while it waits.
+    /// Allocates space for the chunks that cover the bytes `range`, so they can be written however
+    /// full the disk gets. These chunks stay while the result lives. Waits for a limited time for
+    /// room that others use, and holds nothing while it waits.
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.
@@ -83,8 +85,8 @@ impl Blob {
         })
     }
 
-    /// Writes chunk `index`, unless it is here. Several threads may write chunks of one blob. If they write the same
-    /// chunk, it is written once. Durable after [`Store::make_durable`].
+    /// Writes chunk `index`, unless it is here. Several threads may write chunks of one blob. If
+    /// they write the same chunk, it is written once. Durable after [`Store::make_durable`].
     ///
     /// # Errors
     /// The bytes do not match the chunk's hash, or the write fails.
@@ -93,7 +95,8 @@ impl Blob {
         self.write_checked(index, bytes)
     }
 
-    /// As [`Blob::write_chunk`], without hashing again: only compares the verified id with the manifest.
+    /// As [`Blob::write_chunk`], without hashing again: only compares the verified id with the
+    /// manifest.
     ///
     /// # Errors
     /// The id is not that of chunk `index`, or the write fails.
@@ -145,7 +148,8 @@ impl Blob {
         InUse::new(self, self.manifest().chunks_of(range))
     }
 
-    /// Maps the bytes `range`. Only the chunks that cover it must be here, and only they are checked.
+    /// Maps the bytes `range`. Only the chunks that cover it must be here, and only they are
+    /// checked.
     ///
     /// # Errors
     /// A chunk is not here or is damaged, the blob is shorter, or the system refuses.

@@ -1,14 +1,16 @@
 //! One blob's files, and the [state](ChunkState) of each of its chunks.
 //!
-//! Only verified chunks are handed out. Such a chunk is never overwritten in that file, because it may be mapped. A
-//! complete file is sealed (made read-only). To repair a damaged chunk, the intact chunks are copied into a new file
-//! (`body/renewal.rs`).
+//! Only verified chunks are handed out. Such a chunk is never overwritten in that file, because it
+//! may be mapped. A complete file is sealed (made read-only). To repair a damaged chunk, the intact
+//! chunks are copied into a new file (`body/renewal.rs`).
 //!
-//! When room is needed, a chunk that is neither in use nor mapped becomes `Unallocated` again (`body/space.rs`).
+//! When room is needed, a chunk that is neither in use nor mapped becomes `Unallocated` again
+//! (`body/space.rs`).
 //!
-//! A *claim* is the entry's bit that says a chunk is there. It is set after the chunk was written, and nothing is
-//! synced, so some claims are wrong after a crash. A claimed chunk is hashed at its first use. After [`RECHECK_AFTER`], a
-//! chunk is checked again by its checksum, because disks corrupt data silently.
+//! A *claim* is the entry's bit that says a chunk is there. It is set after the chunk was written,
+//! and nothing is synced, so some claims are wrong after a crash. A claimed chunk is hashed at its
+//! first use. After [`RECHECK_AFTER`], a chunk is checked again by its checksum, because disks
+//! corrupt data silently.
 
 use std::io;
 use std::ops::Range;
@@ -38,7 +40,8 @@ pub(super) use chunks::ChunkState;
 use chunks::ChunkStates;
 pub(super) use space::EvictedChunks;
 
-/// How long a verified chunk is handed out without another check. Rereading a gibibyte takes about 0.2 s of a core.
+/// How long a verified chunk is handed out without another check. Rereading a gibibyte takes about
+/// 0.2 s of a core.
 pub(super) const RECHECK_AFTER: Duration = Duration::from_secs(600);
 
 /// A blob's files and chunk states, shared by the index and all handles.
@@ -51,7 +54,8 @@ pub(super) struct Body {
     pub(super) is_external: bool,
     disk: Arc<dyn Disk>,
     checksums: Checksums,
-    /// Held while writing to the file. The kernel admits one writer at a time, and makes the others spin.
+    /// Held while writing to the file. The kernel admits one writer at a time, and makes the others
+    /// spin.
     writing: Mutex<()>,
     state: Mutex<State>,
     /// Signalled when writing or freeing a chunk, or renewing the file, has finished.
@@ -63,7 +67,8 @@ pub(super) struct Body {
 #[derive(Debug)]
 struct State {
     chunks: ChunkStates,
-    /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation proves nothing.
+    /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation
+    /// proves nothing.
     generation: u64,
     /// The start of the current [`RECHECK_AFTER`] period. `None` if the chunks have no hashes.
     verified_since: Option<Instant>,
@@ -188,7 +193,8 @@ impl Body {
         }
     }
 
-    /// The length needs its own check: the manifest's author may have hashed a chunk of another length.
+    /// The length needs its own check: the manifest's author may have hashed a chunk of another
+    /// length.
     pub(super) fn has_length(&self, index: u32, bytes: &[u8]) -> bool {
         let range = self.manifest.range_of(index);
         range.is_some_and(|range| range.end - range.start == bytes.len() as u64)
@@ -363,8 +369,8 @@ impl Body {
         }
     }
 
-    /// Opens the file for reading, if these chunks are all here and intact. Checks those that need it first. They are
-    /// protected from eviction while the file is open or mapped.
+    /// Opens the file for reading, if these chunks are all here and intact. Checks those that need
+    /// it first. They are protected from eviction while the file is open or mapped.
     pub(super) fn open_verified(&self, chunks: Range<u32>) -> Result<Arc<dyn DiskFile>, ReadError> {
         self.expire_verification(Instant::now());
         loop {
@@ -384,7 +390,8 @@ impl Body {
         }
     }
 
-    /// Opens the file for reading if all chunks are here, checked or not. They are protected while it is open.
+    /// Opens the file for reading if all chunks are here, checked or not. They are protected while
+    /// it is open.
     pub(super) fn open_whole(&self) -> Result<Option<Arc<dyn DiskFile>>, ReadError> {
         let state = self.lock();
         if !state.chunks.are_all_present() {
@@ -395,7 +402,8 @@ impl Body {
         noted.map(|()| Some(file)).map_err(|source| self.read_error(source))
     }
 
-    /// Verifies each chunk in the range that needs a check. A damaged chunk becomes missing, which is not an error.
+    /// Verifies each chunk in the range that needs a check. A damaged chunk becomes missing, which
+    /// is not an error.
     pub(super) fn scrub(&self, chunks: Range<u32>) -> Result<(), ReadError> {
         self.expire_verification(Instant::now());
         let state = self.lock();
@@ -442,8 +450,8 @@ impl Body {
         })
     }
 
-    /// Writes the entry's claim bits for the group of eight chunks that contains `index`. If that fails, the chunk is
-    /// only fetched again after a restart.
+    /// Writes the entry's claim bits for the group of eight chunks that contains `index`. If that
+    /// fails, the chunk is only fetched again after a restart.
     fn write_claim_bits(&self, state: &State, index: u32) {
         if state.removed {
             return;
@@ -501,7 +509,8 @@ impl Body {
         entry.sync().map_err(|error| (self.paths.entry.clone(), error))
     }
 
-    /// Unlinks the files. Returns the open data file: dropping it frees the space, which may be slow.
+    /// Unlinks the files. Returns the open data file: dropping it frees the space, which may be
+    /// slow.
     pub(super) fn remove(&self) -> Option<Arc<dyn DiskFile>> {
         let mut state = self.lock();
         state.removed = true;

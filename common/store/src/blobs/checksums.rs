@@ -1,8 +1,8 @@
 //! Checksums of a blob's chunks, to detect disk corruption without hashing again.
 //!
-//! The hash proves that bytes from any source belong to the blob, and is checked when they arrive. After that only the
-//! disk can change them, which a checksum detects in a fifth of the time. A chunk's content never changes, so its
-//! checksum stays valid whatever happens to the file.
+//! The hash proves that bytes from any source belong to the blob, and is checked when they arrive.
+//! After that only the disk can change them, which a checksum detects in a fifth of the time. A
+//! chunk's content never changes, so its checksum stays valid whatever happens to the file.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -51,7 +51,8 @@ impl Checksums {
         }
     }
 
-    /// Whether `bytes` are the chunk `id` at `index`. Uses the checksum if it is known, else the hash.
+    /// Whether `bytes` are the chunk `id` at `index`. Uses the checksum if it is known, else the
+    /// hash.
     pub(super) fn are_intact(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
         match self.0.get(index as usize).map_or(UNKNOWN, |stored| stored.load(Ordering::Relaxed)) {
             UNKNOWN => {

@@ -11,7 +11,8 @@ pub struct Claim {
 }
 
 impl Store {
-    /// Reserves `bytes` of the quota, and evicts blobs if necessary. Waits for a limited time for space that others use.
+    /// Reserves `bytes` of the quota, and evicts blobs if necessary. Waits for a limited time for
+    /// space that others use.
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.
@@ -25,8 +26,8 @@ impl Store {
         Ok(Claim { store: self.clone(), bytes })
     }
 
-    /// Sets a callback that is asked when evicting blobs leaves no room. It drops a claim that is not needed, and returns
-    /// whether it had one. Only the first callback is kept.
+    /// Sets a callback that is asked when evicting blobs leaves no room. It drops a claim that is
+    /// not needed, and returns whether it had one. Only the first callback is kept.
     pub fn set_release_callback(&self, release: impl Fn() -> bool + Send + Sync + 'static) {
         _ = self.shared.full_callbacks.release.set(Box::new(release));
     }

@@ -5,10 +5,10 @@
 //! 32  chunk ids, 32 bytes each
 //!  .  one bit a chunk: it was written; chunk i is bit i % 8 of byte i / 8
 //! ```
-//! Integers are little-endian. Length and chunk ids are written once, and are verified by the file's name, which is
-//! their hash. The rest is updated in place without syncing. The last use only orders evictions, and a bit is only a
-//! claim: the chunk is hashed before any byte of it is handed out. So the order in which writes reach the disk does not
-//! matter.
+//! Integers are little-endian. Length and chunk ids are written once, and are verified by the
+//! file's name, which is their hash. The rest is updated in place without syncing. The last use
+//! only orders evictions, and a bit is only a claim: the chunk is hashed before any byte of it is
+//! handed out. So the order in which writes reach the disk does not matter.
 
 use std::io;
 

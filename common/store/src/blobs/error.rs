@@ -45,7 +45,8 @@ pub enum OpenStoreError {
     },
 }
 
-/// There is no room, and nothing may be evicted to make some. Trying again helps once pins are released.
+/// There is no room, and nothing may be evicted to make some. Trying again helps once pins are
+/// released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the data store is full: {needed_bytes} bytes are needed, but {held_bytes} of {quota_bytes} \
@@ -68,8 +69,8 @@ pub enum ReserveError {
     /// The quota does not allow it.
     #[error(transparent)]
     Full(StoreFull),
-    /// The disk is full although the quota allows more, and nothing may be evicted. Trying again helps once
-    /// there is space.
+    /// The disk is full although the quota allows more, and nothing may be evicted. Trying again
+    /// helps once there is space.
     #[error("the disk of {dir} has no room for {bytes} more bytes: free space there")]
     DiskFull {
         id: BlobId,
@@ -119,7 +120,8 @@ pub enum WriteError {
     },
 }
 
-/// Why bytes of a blob cannot be read. Trying again helps once missing chunks are fetched and written.
+/// Why bytes of a blob cannot be read. Trying again helps once missing chunks are fetched and
+/// written.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The position is beyond the blob's end. Trying again cannot help.
@@ -137,7 +139,8 @@ pub enum ReadError {
         /// The first chunk that is missing.
         index: u32,
     },
-    /// The disk gave back other bytes than were written, or none. The chunk counts as missing from now on.
+    /// The disk gave back other bytes than were written, or none. The chunk counts as missing from
+    /// now on.
     #[error("chunk {index} of blob {id} is damaged on disk")]
     Damaged {
         id: BlobId,
@@ -172,8 +175,8 @@ pub enum PutError {
     /// The quota does not allow it.
     #[error(transparent)]
     Full(StoreFull),
-    /// The disk is full although the quota allows more, and nothing may be evicted. Trying again helps once
-    /// there is space.
+    /// The disk is full although the quota allows more, and nothing may be evicted. Trying again
+    /// helps once there is space.
     #[error("the disk of {dir} is full")]
     DiskFull {
         /// The bytes allocated so far.
@@ -181,8 +184,8 @@ pub enum PutError {
         /// The store's directory.
         dir: PathBuf,
     },
-    /// The bytes changed while they were stored, because they map a file that is being written. Trying again helps once
-    /// the writing is done.
+    /// The bytes changed while they were stored, because they map a file that is being written.
+    /// Trying again helps once the writing is done.
     #[error(
         "a memory-mapped file changed while it was being copied; try again once nothing \
          writes to it"
@@ -244,8 +247,8 @@ pub enum SyncError {
         #[source]
         source: ReadError,
     },
-    /// It cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is lost, and trying
-    /// again may help.
+    /// It cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is
+    /// lost, and trying again may help.
     #[error("cannot flush {path} to disk")]
     Transient {
         id: BlobId,
@@ -253,8 +256,8 @@ pub enum SyncError {
         #[source]
         source: io::Error,
     },
-    /// The sync failed. It is unknown which data was lost, so the blob was removed. Trying again helps after it was
-    /// fetched again.
+    /// The sync failed. It is unknown which data was lost, so the blob was removed. Trying again
+    /// helps after it was fetched again.
     #[error("{path} was removed because the disk failed to write it")]
     Lost {
         id: BlobId,

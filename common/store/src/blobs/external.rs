@@ -1,7 +1,8 @@
 //! Blobs that outlive a store: their files are saved elsewhere, and come back as *external* blobs.
 //!
-//! The store of an embedded cluster is deleted when its program ends. The result cache keeps blobs in its own
-//! directory. A program that finds one there gives its store a hard link to the file, without copying or hashing it.
+//! The store of an embedded cluster is deleted when its program ends. The result cache keeps blobs
+//! in its own directory. A program that finds one there gives its store a hard link to the file,
+//! without copying or hashing it.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,8 +19,8 @@ use super::put::hash_chunks;
 use super::{Blob, Store};
 
 impl Blob {
-    /// Saves the blob durably as the new file `path`, which outlives this store. On the same disk this is a hard link
-    /// to a file that is no longer written.
+    /// Saves the blob durably as the new file `path`, which outlives this store. On the same disk
+    /// this is a hard link to a file that is no longer written.
     ///
     /// # Errors
     /// The blob is not complete, or the disk fails.
@@ -36,9 +37,10 @@ impl Blob {
 }
 
 impl Store {
-    /// Adds the complete blob in the file `path` as an external blob. The store owns the file from now on, and removes it with
-    /// the blob. An external blob does not count towards the quota and is not hashed: the caller vouches for its bytes. Returns
-    /// `None` if the file has the wrong length, or the store has an incomplete copy.
+    /// Adds the complete blob in the file `path` as an external blob. The store owns the file from
+    /// now on, and removes it with the blob. An external blob does not count towards the quota and
+    /// is not hashed: the caller vouches for its bytes. Returns `None` if the file has the wrong
+    /// length, or the store has an incomplete copy.
     pub fn adopt(&self, manifest: Manifest, path: PathBuf) -> Option<Blob> {
         let id = manifest.id();
         let is_whole = fs::metadata(&path).is_ok_and(|file| file.len() == manifest.bytes());
@@ -64,8 +66,8 @@ impl Store {
 }
 
 impl Store {
-    /// Called before a put. If the blob is here as an external blob, which was never hashed, hashes it and removes it if it is
-    /// corrupt.
+    /// Called before a put. If the blob is here as an external blob, which was never hashed, hashes
+    /// it and removes it if it is corrupt.
     pub(super) fn check_external(&self, id: &BlobId) {
         let Some(blob) = self.peek(id).filter(|blob| blob.body.is_external) else { return };
         let found = blob

@@ -1,7 +1,8 @@
 //! Avoids fetching chunks that are already on this machine.
 //!
-//! An array that was edited in one place shares all other chunks with its earlier version. Those are copied from the
-//! other blob, and each is checked. Chunks can also be copied from a file of another process on this machine.
+//! An array that was edited in one place shares all other chunks with its earlier version. Those
+//! are copied from the other blob, and each is checked. Chunks can also be copied from a file of
+//! another process on this machine.
 
 use std::fs::File;
 use std::ops::Range;
@@ -29,9 +30,9 @@ pub enum GatherError {
 }
 
 impl Blob {
-    /// Reserves the bytes `range` as [`Blob::reserve`] does, checks the chunks that should be here, and copies missing
-    /// ones from other blobs of the store. Afterwards [`Blob::present`] lists the intact chunks. A damaged one counts
-    /// as missing.
+    /// Reserves the bytes `range` as [`Blob::reserve`] does, checks the chunks that should be here,
+    /// and copies missing ones from other blobs of the store. Afterwards [`Blob::present`] lists
+    /// the intact chunks. A damaged one counts as missing.
     ///
     /// # Errors
     /// There is no room, or the disk refuses.
@@ -39,8 +40,8 @@ impl Blob {
         self.gather_with_file(range, None)
     }
 
-    /// As [`Blob::gather`], but also copies from `file`, which should hold the same bytes as this blob. Only chunks
-    /// with the right hash are copied.
+    /// As [`Blob::gather`], but also copies from `file`, which should hold the same bytes as this
+    /// blob. Only chunks with the right hash are copied.
     ///
     /// # Errors
     /// As [`Blob::gather`].
@@ -83,8 +84,8 @@ impl Blob {
     fn copy_from_others(&self, index: u32, bytes: &mut Buffer) -> Result<bool, GatherError> {
         let Some(chunk) = self.manifest().chunks().get(index as usize) else { return Ok(false) };
         for (other, at) in self.store().blobs_with_chunk(chunk, &self.id()) {
-            // An unreadable chunk counts as absent. The length is checked because a manifest may list a chunk at an
-            // index where it does not fit.
+            // An unreadable chunk counts as absent. The length is checked because a manifest may
+            // list a chunk at an index where it does not fit.
             if other.body.read_chunk(at, bytes).is_ok() && self.body.has_length(index, bytes) {
                 self.body.write_hashed(index, HashedChunk::of(bytes)).map_err(GatherError::Copy)?;
                 return Ok(true);

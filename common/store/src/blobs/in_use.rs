@@ -1,8 +1,8 @@
 //! Protects chunks from eviction while they are being fetched or are about to be mapped.
 //!
-//! Over time, a worker's tasks may need more than its store holds. So a blob with only partial handles
-//! ([`Store::reserve_part`](super::Store::reserve_part)) is evicted like one without handles. Only the chunks under an
-//! [`InUse`] stay, and those that may be mapped (`mapped.rs`).
+//! Over time, a worker's tasks may need more than its store holds. So a blob with only partial
+//! handles ([`Store::reserve_part`](super::Store::reserve_part)) is evicted like one without
+//! handles. Only the chunks under an [`InUse`] stay, and those that may be mapped (`mapped.rs`).
 
 use std::ops::Range;
 

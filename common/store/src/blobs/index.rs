@@ -1,6 +1,8 @@
-//! The store's in-memory index: pins, handles, order of use, and space accounting. It decides what is evicted.
+//! The store's in-memory index: pins, handles, order of use, and space accounting. It decides what
+//! is evicted.
 //!
-//! It changes no file: the store carries out its decisions. It is rebuilt from the file names at each start.
+//! It changes no file: the store carries out its decisions. It is rebuilt from the file names at
+//! each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,7 +44,8 @@ pub(super) struct Index {
     blobs: BTreeMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
     by_use: BTreeMap<u64, BlobId>,
-    /// The first index of each chunk in each manifest, whether the chunk is here or not. About 100 bytes per mebibyte.
+    /// The first index of each chunk in each manifest, whether the chunk is here or not. About 100
+    /// bytes per mebibyte.
     by_chunk: BTreeMap<(ChunkId, BlobId), u32>,
 }
 
@@ -78,7 +81,8 @@ impl IndexedBlob {
         self.handles == 0 && self.owners.iter().eq([&Owner::Cache])
     }
 
-    /// Whether its idle chunks may be evicted: all handles are partial, and at most the cache pins it.
+    /// Whether its idle chunks may be evicted: all handles are partial, and at most the cache pins
+    /// it.
     fn may_evict_idle(&self) -> bool {
         self.handles == self.partial_handles
             && self.owners.iter().all(|owner| *owner == Owner::Cache)
@@ -153,7 +157,8 @@ impl Index {
         }
     }
 
-    /// Records a use. Returns the new number to write to the entry, or `None` if the blob is already the most recent.
+    /// Records a use. Returns the new number to write to the entry, or `None` if the blob is
+    /// already the most recent.
     pub(super) fn touch(&mut self, id: &BlobId) -> Option<u64> {
         let held = self.blobs.get_mut(id)?;
         if held.last_use == self.clock {
@@ -187,8 +192,8 @@ impl Index {
         Some(held.body.clone())
     }
 
-    /// Counts a dropped handle, unless a later `Body` has replaced this one. Returns whether the blob now has neither
-    /// handles nor pins.
+    /// Counts a dropped handle, unless a later `Body` has replaced this one. Returns whether the
+    /// blob now has neither handles nor pins.
     pub(super) fn release_handle(&mut self, body: &Arc<Body>, partial: bool) -> bool {
         match self.blobs.get_mut(&body.id) {
             Some(held) if Arc::ptr_eq(&held.body, body) => {
@@ -211,7 +216,8 @@ impl Index {
         self.blobs.get_mut(id).is_some_and(|held| held.owners.remove(&owner))
     }
 
-    /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's index in each.
+    /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's
+    /// index in each.
     pub(super) fn locate_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(BlobId, u32)> {
         let all = self.by_chunk.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
         let places = all.map(|((_, id), at)| (*id, *at)).filter(|(id, _)| id != except);
@@ -232,7 +238,8 @@ impl Index {
     /// Chooses the victims to evict so that `needed_bytes` fit, the least valuable first.
     ///
     /// # Errors
-    /// Evicting everything possible would not be enough, or the space that is already being freed will suffice. In both cases nothing should be evicted.
+    /// Evicting everything possible would not be enough, or the space that is already being freed
+    /// will suffice. In both cases nothing should be evicted.
     pub(super) fn choose_victims(&self, needed_bytes: u64) -> Result<Vec<Victim>, StoreFull> {
         let taken = self.held_bytes + self.incoming_bytes + self.freeing_bytes;
         let mut excess = taken.saturating_add(needed_bytes).saturating_sub(self.quota_bytes);
@@ -262,8 +269,8 @@ impl Index {
         self.victims().nth(skipped).map(|(victim, _)| victim)
     }
 
-    /// The victims in eviction order: unpinned blobs, then those that only the result cache pins. Within each group,
-    /// the least recently used come first.
+    /// The victims in eviction order: unpinned blobs, then those that only the result cache pins.
+    /// Within each group, the least recently used come first.
     fn victims(&self) -> impl Iterator<Item = (Victim, u64)> + '_ {
         let may_evict_idle = || {
             let by_use = self.by_use.values().filter_map(|id| self.blobs.get(id));

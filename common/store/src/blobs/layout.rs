@@ -9,8 +9,8 @@
 //! pins/OWNER.BLOB         an empty file: this owner pins this blob
 //! incoming/NUMBER         bytes whose name is not known yet; nothing of it survives a start
 //! ```
-//! BLOB is the blob's id. The file names serve as the persistent index, since the file system keeps them safe through a
-//! crash.
+//! BLOB is the blob's id. The file names serve as the persistent index, since the file system keeps
+//! them safe through a crash.
 
 use std::path::{Path, PathBuf};
 

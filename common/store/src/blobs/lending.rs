@@ -1,9 +1,9 @@
-//! Shares one file between two stores of a machine. A program and the workers beside it each have a store, and a
-//! complete blob need not be copied between them.
+//! Shares one file between two stores of a machine. A program and the workers beside it each have a
+//! store, and a complete blob need not be copied between them.
 //!
-//! One store lends an open file ([`Blob::lend`]), and the other hard-links it ([`Store::share`]). Complete files are
-//! never written, and no holes are punched into a file with several links (`body/space.rs`). The file goes with its
-//! last link, and counts towards each store's quota.
+//! One store lends an open file ([`Blob::lend`]), and the other hard-links it ([`Store::share`]).
+//! Complete files are never written, and no holes are punched into a file with several links
+//! (`body/space.rs`). The file goes with its last link, and counts towards each store's quota.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -21,8 +21,8 @@ use super::{Blob, Store};
 const LOG_TARGET: &str = "allhands_store::blobs::lent";
 
 impl Blob {
-    /// Returns the blob as a read-only file, for another store of this machine; `None` if it is incomplete. No chunk is
-    /// evicted while the file is open.
+    /// Returns the blob as a read-only file, for another store of this machine; `None` if it is
+    /// incomplete. No chunk is evicted while the file is open.
     ///
     /// # Errors
     /// The blob is gone, or the system refuses.
@@ -37,9 +37,9 @@ impl Blob {
 }
 
 impl Store {
-    /// Adds a blob that another store of this machine has lent, without copying it. Its chunks are checked at their
-    /// first use. Returns `None` if this store already has some of the blob, or cannot link the file, as on another
-    /// disk.
+    /// Adds a blob that another store of this machine has lent, without copying it. Its chunks are
+    /// checked at their first use. Returns `None` if this store already has some of the blob, or
+    /// cannot link the file, as on another disk.
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.

@@ -1,8 +1,9 @@
 //! Opens a store: checks its lock and stamp, and cleans up after a crash.
 //!
-//! Opening removes data files without an entry, entries without a data file of the right length, torn entries, pins of
-//! absent blobs, and everything in `incoming/`. Foreign file names are left alone. An entry's claims are trusted until
-//! first use (`body.rs`), so opening reads only entries and no data.
+//! Opening removes data files without an entry, entries without a data file of the right length,
+//! torn entries, pins of absent blobs, and everything in `incoming/`. Foreign file names are left
+//! alone. An entry's claims are trusted until first use (`body.rs`), so opening reads only entries
+//! and no data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
@@ -138,7 +139,8 @@ fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Ent
             Ok(Some(entry)) if bytes.contains(id) => _ = found.insert(*id, entry),
             Ok(_) => {}
             Err(error) => {
-                // Leave it: the next start may be able to read it, and storing the blob again replaces it.
+                // Leave it: the next start may be able to read it, and storing the blob again
+                // replaces it.
                 tracing::error!(blob = %id, %error, "cannot read a blob; ignoring it");
                 bytes.remove(id);
                 continue;
@@ -154,7 +156,8 @@ fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Ent
     Ok(found.into_iter().collect())
 }
 
-/// Reads a blob's entry. Returns `None` if it is invalid, or the data file is missing or has the wrong length.
+/// Reads a blob's entry. Returns `None` if it is invalid, or the data file is missing or has the
+/// wrong length.
 fn read(disk: &dyn Disk, layout: &Layout, id: &BlobId) -> io::Result<Option<Entry>> {
     let paths = layout.blob(id);
     let file = disk.open(&paths.entry, Access::Read)?;

@@ -10,10 +10,11 @@ use allhands_common::id::JobId;
 pub enum Owner {
     /// A job: until it ends.
     Job(JobId),
-    /// The result cache. Its results can be recomputed, so a blob with no other pin is evicted when there is no other
-    /// room. Not persistent.
+    /// The result cache. Its results can be recomputed, so a blob with no other pin is evicted when
+    /// there is no other room. Not persistent.
     Cache,
-    /// A temporary pin by this process or one on the same machine, under a number that this process assigns. Not persistent.
+    /// A temporary pin by this process or one on the same machine, under a number that this process
+    /// assigns. Not persistent.
     Lease(u64),
 }
 

@@ -1,6 +1,10 @@
-//! Stores whole arrays and streams. Hashing and writing are CPU-bound, so several threads do both, chunk by chunk.
+//! Stores whole arrays and streams. Hashing and writing are CPU-bound, so several threads do both,
+//! chunk by chunk.
 //!
-//! Bytes in memory are hashed first, because the store often has them already. A stream cannot be read twice, so it is written to a temporary file while it is hashed, and renamed at the end. Each thread holds two chunks at a time, so a put takes two mebibytes of memory per thread, whatever the stream's size.
+//! Bytes in memory are hashed first, because the store often has them already. A stream cannot be
+//! read twice, so it is written to a temporary file while it is hashed, and renamed at the end.
+//! Each thread holds two chunks at a time, so a put takes two mebibytes of memory per thread,
+//! whatever the stream's size.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -69,12 +73,15 @@ impl Store {
         incoming.finish(hashed.into_iter().map(|(_, id)| id).collect())
     }
 
-    /// As [`Store::put`], for bytes in memory. They are hashed first, and chunks that are already here are not written.
+    /// As [`Store::put`], for bytes in memory. They are hashed first, and chunks that are already
+    /// here are not written.
     ///
     /// # Errors
-    /// There is no room, the disk fails, or the bytes map a file that is being written. A partial blob may be left behind.
+    /// There is no room, the disk fails, or the bytes map a file that is being written. A partial
+    /// blob may be left behind.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Blob, PutError> {
-        // Compute each checksum before the hash. If the bytes change in between, copying the chunk detects it.
+        // Compute each checksum before the hash. If the bytes change in between, copying the chunk
+        // detects it.
         let (manifest, checksums) = hash_chunks(bytes, Checksum::of)?;
         self.put_hashed(bytes, &manifest, &checksums)
     }
@@ -110,7 +117,8 @@ impl Store {
         Ok(blob)
     }
 
-    /// As [`Store::put_bytes`], for the map of a whole `file` that is no longer written. If the file is on the store's disk, it is hard-linked instead of copied.
+    /// As [`Store::put_bytes`], for the map of a whole `file` that is no longer written. If the
+    /// file is on the store's disk, it is hard-linked instead of copied.
     ///
     /// # Errors
     /// As [`Store::put_bytes`].
@@ -126,8 +134,9 @@ impl Store {
         }
     }
 
-    /// Like [`Store::put_file`], but the blob gets a serial number in place of a hash. So it can be mapped, but not verified, sent
-    /// or saved. Returns `None` if `file` is on another disk, or there is no room.
+    /// Like [`Store::put_file`], but the blob gets a serial number in place of a hash. So it can be
+    /// mapped, but not verified, sent or saved. Returns `None` if `file` is on another disk, or
+    /// there is no room.
     pub fn put_unhashed(&self, file: BorrowedFd<'_>, bytes: u64) -> Option<Blob> {
         let number = |_| {
             let number = self.shared.next_incoming.fetch_add(1, Ordering::Relaxed).to_le_bytes();
@@ -156,7 +165,8 @@ fn no_space(error: ReserveError) -> PutError {
     }
 }
 
-/// Computes the manifest of `bytes`. Also calls `before_hash` on each chunk before hashing it, and returns those results.
+/// Computes the manifest of `bytes`. Also calls `before_hash` on each chunk before hashing it, and
+/// returns those results.
 pub(super) fn hash_chunks<T: Clone + Send>(
     bytes: &[u8],
     before_hash: fn(&[u8]) -> T,
@@ -179,8 +189,8 @@ pub(super) fn hash_chunks<T: Clone + Send>(
     Ok((manifest, made))
 }
 
-/// Copies chunk `index` of `bytes`, if there is one. Checks that the copy is what was hashed, since another process may
-/// share the memory.
+/// Copies chunk `index` of `bytes`, if there is one. Checks that the copy is what was hashed, since
+/// another process may share the memory.
 fn copy_chunk<'c>(
     bytes: &[u8],
     index: u32,
@@ -215,8 +225,8 @@ struct StreamCursor<R> {
     ended: bool,
 }
 
-/// Reads the next two chunks and allocates their space, one thread at a time. The second may be empty. Returns the
-/// first one's index, or `None` at the end.
+/// Reads the next two chunks and allocates their space, one thread at a time. The second may be
+/// empty. Returns the first one's index, or `None` at the end.
 fn read_next_pair(
     cursor: &Mutex<StreamCursor<impl Read>>,
     incoming: &IncomingFile<'_>,
@@ -346,7 +356,8 @@ impl<'s> IncomingFile<'s> {
         }
     }
 
-    /// Renames the file to its blob's path. Returns the blob, and false if another thread added it first.
+    /// Renames the file to its blob's path. Returns the blob, and false if another thread added it
+    /// first.
     fn publish(&self, id: BlobId, manifest: Manifest) -> Result<(Blob, bool), PutError> {
         let store = self.store;
         let mut index = store.lock();

@@ -1,4 +1,5 @@
-//! Reserves space for blobs, and evicts other blobs if necessary. A full quota or disk is detected at reservation, never during a later write.
+//! Reserves space for blobs, and evicts other blobs if necessary. A full quota or disk is detected
+//! at reservation, never during a later write.
 
 use std::io;
 use std::ops::Range;
@@ -16,21 +17,24 @@ use super::index::{Index, Victim, disk_bytes};
 use super::layout::Paths;
 use super::{Blob, RemovedBlob, Store, entry};
 
-/// Longest wait for room that others are using. Without a limit, two callers that each use what the other needs would
-/// deadlock.
+/// Longest wait for room that others are using. Without a limit, two callers that each use what the
+/// other needs would deadlock.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Longest wait on a full disk. A removed blob takes space until it is unmapped, and the holders of maps are notified.
+/// Longest wait on a full disk. A removed blob takes space until it is unmapped, and the holders of
+/// maps are notified.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The pause between tries on a full disk. It is long because each try briefly takes all remaining space.
+/// The pause between tries on a full disk. It is long because each try briefly takes all remaining
+/// space.
 const DISK_PAUSE: Duration = Duration::from_millis(500);
 
 /// The first and the longest pause between tries.
 const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 impl Store {
-    /// Returns a handle on the manifest's blob, with space for all of it. Concurrent callers get the same blob.
+    /// Returns a handle on the manifest's blob, with space for all of it. Concurrent callers get
+    /// the same blob.
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.
@@ -41,8 +45,8 @@ impl Store {
         })
     }
 
-    /// Returns a *partial handle* on the manifest's blob, with space for the chunks that cover the bytes `range`. A
-    /// partial handle protects only the chunks that are [in use](super::InUse).
+    /// Returns a *partial handle* on the manifest's blob, with space for the chunks that cover the
+    /// bytes `range`. A partial handle protects only the chunks that are [in use](super::InUse).
     ///
     /// # Errors
     /// As [`Store::reserve`].
@@ -76,7 +80,8 @@ impl Store {
         }
     }
 
-    /// Creates the files of a new blob. Makes room for them and for `chunks`, but does not allocate the chunks.
+    /// Creates the files of a new blob. Makes room for them and for `chunks`, but does not allocate
+    /// the chunks.
     fn create_blob(
         &self,
         manifest: &Manifest,
@@ -114,7 +119,8 @@ impl Store {
         }
     }
 
-    /// Calls `take`, which needs room for `bytes`. Retries for a limited time while others use that room.
+    /// Calls `take`, which needs room for `bytes`. Retries for a limited time while others use that
+    /// room.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn retry_while_full<T>(
         &self,
@@ -138,7 +144,8 @@ impl Store {
             if is_short && bytes <= full.quota_bytes && self.shared.full_callbacks.release() {
                 continue;
             }
-            // Not under the index's lock: the callback has its own locks, under which it may use the store.
+            // Not under the index's lock: the callback has its own locks, under which it may use
+            // the store.
             let helps = could_fit || self.shared.full_callbacks.may_wait();
             if start.elapsed() > ROOM_WAIT_MAX || !helps {
                 return Err(ReserveError::Full(full));
@@ -149,7 +156,8 @@ impl Store {
         }
     }
 
-    /// On a disk that has been full since `start`, notifies the holders of maps and pauses. Returns whether to try again.
+    /// On a disk that has been full since `start`, notifies the holders of maps and pauses. Returns
+    /// whether to try again.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn wait_for_disk_space(&self, start: Instant) -> bool {
         let may =
@@ -187,8 +195,8 @@ impl Store {
             .inspect_err(|_| self.shrink_usage(body, bytes))
     }
 
-    /// Calls `take`, which allocates disk space. While others have filled the disk, evicts even within the quota and
-    /// retries.
+    /// Calls `take`, which allocates disk space. While others have filled the disk, evicts even
+    /// within the quota and retries.
     fn retry_with_eviction<T>(
         &self,
         id: BlobId,
@@ -251,8 +259,8 @@ impl Store {
         _ = self.shared.disk.remove(&paths.bytes);
     }
 
-    /// Evicts until `needed_bytes` fit into the quota, and returns the locked index. The index is unlocked while space
-    /// is freed.
+    /// Evicts until `needed_bytes` fit into the quota, and returns the locked index. The index is
+    /// unlocked while space is freed.
     pub(super) fn make_room_and_lock(
         &self,
         needed_bytes: u64,

@@ -1,4 +1,5 @@
-//! Copies of arrays as plain files, to be used in place. Unlike a blob, a copy need not be hashed for tasks on this machine.
+//! Copies of arrays as plain files, to be used in place. Unlike a blob, a copy need not be hashed
+//! for tasks on this machine.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,14 +21,16 @@ use crate::{map, threads};
 /// The number of bytes that a thread copies at a time: a multiple of the huge page size.
 const PIECE_BYTES: usize = 8 << 20;
 
-/// Most copies that a process may have at once. Each holds a file descriptor, and most descriptors must be left to the program. `select()` accepts only the first 1,024.
+/// Most copies that a process may have at once. Each holds a file descriptor, and most descriptors
+/// must be left to the program. `select()` accepts only the first 1,024.
 fn open_max() -> usize {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(1024) as usize / 4
 }
 
 static OPEN_COPIES: AtomicUsize = AtomicUsize::new(0);
 
-/// A directory of copies. It is removed when this value and all its copies are dropped, or when the process ends.
+/// A directory of copies. It is removed when this value and all its copies are dropped, or when the
+/// process ends.
 #[derive(Debug)]
 pub struct Copies {
     directory: Arc<Directory>,
@@ -38,7 +41,8 @@ impl Copies {
     /// A new directory in `parent`.
     ///
     /// # Errors
-    /// It cannot be made. Or `parent` is on a network file system, where a file's time may change after it was written.
+    /// It cannot be made. Or `parent` is on a network file system, where a file's time may change
+    /// after it was written.
     pub fn within(parent: &Path) -> io::Result<Self> {
         if file_system::is_shared(parent) {
             return Err(io::ErrorKind::Unsupported.into());
@@ -75,7 +79,8 @@ fn write(file: &File, bytes: &[u8]) -> io::Result<()> {
     threads::run(bytes.len().div_ceil(PIECE_BYTES), || {
         while let Some((number, piece)) = next() {
             let offset = (number * PIECE_BYTES) as u64;
-            // `pwrite` is faster, but the kernel lets only one thread at a time write to a file. The other threads copy through memory maps.
+            // `pwrite` is faster, but the kernel lets only one thread at a time write to a file.
+            // The other threads copy through memory maps.
             let turn = writing.try_lock();
             if turn.is_ok() || !map::write_through_map(file.as_fd(), offset, piece) {
                 file.write_all_at(piece, offset)?;

@@ -1,4 +1,5 @@
-//! Tests files used in place: their identity, the detection of changes, and the caching of their hashes.
+//! Tests files used in place: their identity, the detection of changes, and the caching of their
+//! hashes.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -92,7 +93,8 @@ fn file_replaced_by_a_rename_counts_as_changed_even_with_the_same_content() {
     std::thread::sleep(Duration::from_nanos(SETTLE_TIME_NS as u64));
     fs::rename(&other, &path).unwrap();
     assert_ne!(FileInPlace::open(&path).unwrap().identity(), opened.identity());
-    // To take its name away has changed what was opened, though not its bytes: that is no reason to believe it.
+    // To take its name away has changed what was opened, though not its bytes: that is no reason to
+    // believe it.
     assert!(matches!(opened.check(), Err(InPlaceError::Changed { .. })));
 }
 

@@ -1,7 +1,8 @@
-//! Copies of the programs that a user has uploaded last. A rebuild replaces the executable, and the next upload needs it as
-//! the base of its [compression](super::compression).
+//! Copies of the programs that a user has uploaded last. A rebuild replaces the executable, and the
+//! next upload needs it as the base of its [compression](super::compression).
 //!
-//! The copies need not be intact or survive a crash: a damaged copy only makes an upload take longer.
+//! The copies need not be intact or survive a crash: a damaged copy only makes an upload take
+//! longer.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -16,7 +17,8 @@ use super::{each_chunk, list, path};
 /// Enough for a few programs, each with its debug and its release build.
 const KEPT_MAX: usize = 8;
 
-/// The limit on the disk space of all kept builds. The newest build is kept even if it exceeds this.
+/// The limit on the disk space of all kept builds. The newest build is kept even if it exceeds
+/// this.
 const KEPT_BYTES_MAX: u64 = 1 << 30;
 
 /// A directory of earlier builds.
@@ -24,7 +26,8 @@ const KEPT_BYTES_MAX: u64 = 1 << 30;
 pub struct Builds(pub PathBuf);
 
 impl Builds {
-    /// Lists the builds, ordered by how close their size is to `bytes`. File names would not help: a file may be renamed, and debug and release builds share a name.
+    /// Lists the builds, ordered by how close their size is to `bytes`. File names would not help:
+    /// a file may be renamed, and debug and release builds share a name.
     pub fn similar_to(&self, bytes: u64) -> Vec<ProgramId> {
         let mut all = list(&self.0).unwrap_or_default();
         all.sort_by_key(|(_, other)| other.abs_diff(bytes));
@@ -39,7 +42,8 @@ impl Builds {
         File::open(path(&self.0, id))
     }
 
-    /// Keeps a copy of a program, unless it fits in one chunk, and removes the oldest copies. Blocks.
+    /// Keeps a copy of a program, unless it fits in one chunk, and removes the oldest copies.
+    /// Blocks.
     ///
     /// # Errors
     /// The directory cannot be written.

@@ -1,8 +1,10 @@
-//! Compresses the chunks of a program with zstd, each as its difference from an earlier build, the *base*.
+//! Compresses the chunks of a program with zstd, each as its difference from an earlier build, the
+//! *base*.
 //!
-//! A small change moves most code, and so changes addresses in nearly every chunk. But zstd finds the pieces between them in
-//! the base, as `zstd --patch-from` does. Each chunk is compressed alone, against the part of the base that it can have come
-//! from. So chunks travel in any order, and memory does not grow with the program.
+//! A small change moves most code, and so changes addresses in nearly every chunk. But zstd finds
+//! the pieces between them in the base, as `zstd --patch-from` does. Each chunk is compressed
+//! alone, against the part of the base that it can have come from. So chunks travel in any order,
+//! and memory does not grow with the program.
 
 use std::fs::File;
 use std::io;
@@ -17,10 +19,12 @@ use super::{offset_of, read_chunk, read_up_to};
 /// zstd's default. It keeps a line of some hundred Mbit/s busy on one core.
 const LEVEL: i32 = 3;
 
-/// How far code may have moved, in addition to the size difference between the program and the base.
+/// How far code may have moved, in addition to the size difference between the program and the
+/// base.
 const MARGIN_BYTES: u64 = 1 << 20;
 
-/// The limit on how much the size difference widens the searched part of the base. The time per chunk is proportional to that part.
+/// The limit on how much the size difference widens the searched part of the base. The time per
+/// chunk is proportional to that part.
 const SHIFT_BYTES_MAX: u64 = 12 << 20;
 
 /// zstd's window has to span the searched part of the base, and the chunk.
@@ -37,7 +41,8 @@ pub fn compress(program: &File, chunk: u32, base: Option<&File>) -> io::Result<B
     let mut context = CCtx::create();
     context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(zstd_error)?;
     if let Some(log) = searched.len().checked_ilog2() {
-        // The default tables of this level index too little of the base, so enlarge them. zstd's long-distance matching would give output that is a sixth larger.
+        // The default tables of this level index too little of the base, so enlarge them. zstd's
+        // long-distance matching would give output that is a sixth larger.
         let log = log.clamp(18, 23) - 1;
         let wide = [
             CParameter::WindowLog(WINDOW_LOG),
@@ -54,7 +59,8 @@ pub fn compress(program: &File, chunk: u32, base: Option<&File>) -> io::Result<B
     Ok(compressed.into())
 }
 
-/// Undoes [`compress`] for a chunk of a program of `program_bytes`. The caller has to verify the result.
+/// Undoes [`compress`] for a chunk of a program of `program_bytes`. The caller has to verify the
+/// result.
 pub(super) fn decompress(
     compressed: &[u8],
     chunk: u32,
@@ -79,7 +85,8 @@ fn read_base_window(base: Option<&File>, chunk: u32, program_bytes: u64) -> io::
     Ok(bytes)
 }
 
-/// Where in the base a chunk can have come from. Both sides compute this, so it is part of the protocol.
+/// Where in the base a chunk can have come from. Both sides compute this, so it is part of the
+/// protocol.
 fn base_window(chunk: u32, program_bytes: u64, base_bytes: u64) -> Range<u64> {
     let grown = program_bytes.saturating_sub(base_bytes).min(SHIFT_BYTES_MAX);
     let shrunk = base_bytes.saturating_sub(program_bytes).min(SHIFT_BYTES_MAX);

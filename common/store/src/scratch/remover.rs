@@ -4,15 +4,18 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Waits for its standard input to close, which happens when the parent ends. Ignores signals sent to the whole program.
+/// Waits for its standard input to close, which happens when the parent ends. Ignores signals sent
+/// to the whole program.
 const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; exec rm -rf -- "$1""#;
 
-/// A shell that waits for this process to end. Dropping this kills the shell, without removing anything.
+/// A shell that waits for this process to end. Dropping this kills the shell, without removing
+/// anything.
 #[derive(Debug)]
 pub(super) struct Remover(Child);
 
 impl Remover {
-    /// Returns `None` if there is no shell. The next program that starts here then removes the directory.
+    /// Returns `None` if there is no shell. The next program that starts here then removes the
+    /// directory.
     pub(super) fn start(directory: &Path) -> Option<Self> {
         let directory = std::path::absolute(directory).ok()?;
         let mut shell = Command::new("sh");

@@ -1,4 +1,6 @@
-//! Finds the shared libraries that a file needs. For this executable, the dynamic loader lists them, because they are loaded. Most files of a Python environment are not loaded, so for them this module follows the search order in ld.so(8).
+//! Finds the shared libraries that a file needs. For this executable, the dynamic loader lists
+//! them, because they are loaded. Most files of a Python environment are not loaded, so for them
+//! this module follows the search order in ld.so(8).
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -44,7 +46,8 @@ pub(super) struct Loader {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LibraryLocation {
     pub(super) path: PathBuf,
-    /// Whether the path was given relative to `$ORIGIN`, so that it also resolves in a copy of the tree.
+    /// Whether the path was given relative to `$ORIGIN`, so that it also resolves in a copy of the
+    /// tree.
     pub(super) is_relative: bool,
 }
 
@@ -68,7 +71,8 @@ impl Loader {
         self.interpreter_rpath = rpath_for_dependencies(path, needs, &[]);
     }
 
-    /// Sorts resolved directories into the loader's search order. Directories that only an individual file refers to come first.
+    /// Sorts resolved directories into the loader's search order. Directories that only an
+    /// individual file refers to come first.
     pub(super) fn sort(&self, directories: &mut [OsString]) {
         let all = || {
             self.interpreter_rpath.iter().chain(&self.library_path).chain(&self.system_directories)
@@ -79,7 +83,8 @@ impl Loader {
         directories.sort_by_cached_key(|directory| all().position(|one| is(one, directory)));
     }
 
-    /// Finds the libraries of the file at `path`. `rpath` comes from [`rpath_for_dependencies`]. A library that is not found is skipped: its package may load it first, or never need it.
+    /// Finds the libraries of the file at `path`. `rpath` comes from [`rpath_for_dependencies`]. A
+    /// library that is not found is skipped: its package may load it first, or never need it.
     pub(super) fn find(
         &self,
         path: &Path,
@@ -104,7 +109,8 @@ impl Loader {
     }
 }
 
-/// The `RPATH` that the file at `path` passes on to its libraries: its own entries, followed by the `inherited` ones.
+/// The `RPATH` that the file at `path` passes on to its libraries: its own entries, followed by the
+/// `inherited` ones.
 pub(super) fn rpath_for_dependencies(
     path: &Path,
     needs: &Dependencies,
@@ -137,7 +143,8 @@ fn expand_origin(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
     names.iter().filter_map(expand).collect()
 }
 
-/// Returns the `loaded` libraries that `executable` needs, directly or indirectly, and that must be sent to workers. The others were preloaded by the machine, or opened later.
+/// Returns the `loaded` libraries that `executable` needs, directly or indirectly, and that must be
+/// sent to workers. The others were preloaded by the machine, or opened later.
 pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
     // Every Rust program needs `libgcc_s`, and every machine has it.
     let must_send = |name: &String| !is_host_library(name) && !name.starts_with("libgcc_s.");
@@ -176,7 +183,8 @@ pub(super) fn needs_of(path: &Path) -> Option<Dependencies> {
 mod tests {
     use super::*;
 
-    /// As in ld.so(8): `RPATH`, then `LD_LIBRARY_PATH`, then `RUNPATH`, which turns `RPATH` off and is not inherited.
+    /// As in ld.so(8): `RPATH`, then `LD_LIBRARY_PATH`, then `RUNPATH`, which turns `RPATH` off and
+    /// is not inherited.
     #[test]
     fn library_is_searched_in_the_order_of_the_loader() {
         let all = tempfile::tempdir().unwrap();

@@ -6,8 +6,8 @@
 //! blob     = one of these in blocks, each: length u32 LE | stored length u32 LE | stored bytes
 //! ```
 //!
-//! A block is compressed with LZ4, which keeps up with most networks. One that does not shrink is stored as it is, and then
-//! both lengths are equal.
+//! A block is compressed with LZ4, which keeps up with most networks. One that does not shrink is
+//! stored as it is, and then both lengths are equal.
 
 use std::collections::VecDeque;
 use std::fs::{File, FileTimes, Permissions};
@@ -27,7 +27,8 @@ use crate::blobs::{Claim, round_to_blocks};
 
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// The size of the largest file that may change between the scan and packing. Each packing thread holds one such file in memory.
+/// The size of the largest file that may change between the scan and packing. Each packing thread
+/// holds one such file in memory.
 const MUTABLE_FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The longest listing, or list of a pack's files.
@@ -36,7 +37,8 @@ const HEAD_BYTES_MAX: u64 = 256 << 20;
 /// The name of the file list in an unpacked pack. Each file is named by its position in that list.
 const INDEX: &str = "index";
 
-/// Returns a reader of a pack's blob. Reading fails if a file without `may_change` has changed since the scan. Blocks.
+/// Returns a reader of a pack's blob. Reading fails if a file without `may_change` has changed
+/// since the scan. Blocks.
 ///
 /// # Errors
 /// A file cannot be read.
@@ -71,7 +73,8 @@ pub fn decode_listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
     read_head(&mut BlockReader::new(blob, decompress))
 }
 
-/// Writes the files of a pack, read-only, into an empty `directory`. First calls `claim` to reserve the disk space that they need.
+/// Writes the files of a pack, read-only, into an empty `directory`. First calls `claim` to reserve
+/// the disk space that they need.
 pub(super) fn unpack(
     blob: &[u8],
     pack: ListedPack,
@@ -83,8 +86,8 @@ pub(super) fn unpack(
     let room = claim(
         files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.bytes))),
     )?;
-    // Python trusts bytecode if the time and length of its source are equal. So each version of a module gets a time of its own,
-    // between 1980 and 2014.
+    // Python trusts bytecode if the time and length of its source are equal. So each version of a
+    // module gets a time of its own, between 1980 and 2014.
     let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;
     for (number, packed) in files.iter().enumerate() {
         let since_1970 = match packed.path.as_encoded_bytes().ends_with(b".py") {

@@ -1,4 +1,5 @@
-//! Walks the files of a [`Selection`], and groups them into packs. It reads files only to find their libraries or to recognise secrets.
+//! Walks the files of a [`Selection`], and groups them into packs. It reads files only to find
+//! their libraries or to recognise secrets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -19,7 +20,8 @@ use super::{Kind, ListedPack, Listing, Selection, digest, error_context, secrets
 use crate::blobs::round_to_blocks;
 use crate::scratch;
 
-/// The size limit of a pack, which lets packing, sending and unpacking overlap. A larger file gets a pack of its own.
+/// The size limit of a pack, which lets packing, sending and unpacking overlap. A larger file gets
+/// a pack of its own.
 const PACK_BYTES: u64 = 8 << 20;
 
 /// Most files of a tree. More are a mistake, such as a link to the root directory.
@@ -39,10 +41,12 @@ pub struct Scan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Entry {
     pub(super) file: PackedFile,
-    /// The file's ctime. Users cannot set the ctime or the inode, so one of them differs after any change.
+    /// The file's ctime. Users cannot set the ctime or the inode, so one of them differs after any
+    /// change.
     changed: (i64, i64),
     inode: u64,
-    /// Whether a later version of the file is acceptable. This is true in editable packages, which the program may not even use.
+    /// Whether a later version of the file is acceptable. This is true in editable packages, which
+    /// the program may not even use.
     pub(super) may_change: bool,
 }
 
@@ -68,18 +72,21 @@ impl Entry {
         }
     }
 
-    /// Whether the file still is this version. Its ctime does not count: uv changes that by linking it into another venv.
+    /// Whether the file still is this version. Its ctime does not count: uv changes that by linking
+    /// it into another venv.
     pub(super) fn is_unchanged(&self, stat: &Metadata) -> bool {
         Self { changed: self.changed, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
             == *self
     }
 
-    /// Whether a pack ends after this file. The boundary depends only on the file's path and size, so a new file does not shift all later packs.
+    /// Whether a pack ends after this file. The boundary depends only on the file's path and size,
+    /// so a new file does not shift all later packs.
     fn ends_pack(&self) -> bool {
         XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES / 2) < self.file.bytes
     }
 
-    /// The time during which another write could still leave the file's timestamps unchanged. Some file systems count whole seconds.
+    /// The time during which another write could still leave the file's timestamps unchanged. Some
+    /// file systems count whole seconds.
     fn time_until_settled(&self, now: Duration) -> Duration {
         let tick = Duration::from_millis(if self.changed.1 == 0 { 1020 } else { 20 });
         let changed = Duration::new(self.changed.0.max(0) as u64, self.changed.1 as u32);
@@ -97,7 +104,8 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
     let walk = Walk::run(selection)?;
     let unsettled = walk.groups.values().flatten().map(|entry| entry.time_until_settled(now)).max();
     if let Some(time) = unsettled.filter(|time| !time.is_zero()) {
-        // Wait until any further write would change the timestamps, so that they identify the contents that are read later.
+        // Wait until any further write would change the timestamps, so that they identify the
+        // contents that are read later.
         #[expect(clippy::disallowed_methods, reason = "it waits for the file system's clock")]
         std::thread::sleep(time);
     }
@@ -127,7 +135,8 @@ struct Walk {
     /// Files, by the package or root that they belong to.
     groups: BTreeMap<PathBuf, Vec<Entry>>,
     files: usize,
-    /// Files whose library dependencies are not yet resolved, each with the `RPATH` that it inherits.
+    /// Files whose library dependencies are not yet resolved, each with the `RPATH` that it
+    /// inherits.
     pending_binaries: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
     directories: BTreeSet<OsString>,
     links: BTreeMap<OsString, OsString>,
@@ -158,7 +167,8 @@ impl Walk {
         Ok(walk)
     }
 
-    /// A digest of the files and links so far. It is taken before the system's libraries are added, since each machine updates those independently.
+    /// A digest of the files and links so far. It is taken before the system's libraries are added,
+    /// since each machine updates those independently.
     fn digest(&self) -> [u8; 16] {
         let of_group =
             |entries: &Vec<Entry>| digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>());
@@ -177,7 +187,8 @@ impl Walk {
         path.ancestors().any(|directory| self.roots.contains_key(directory))
     }
 
-    /// Resolves a path, and notes the links and directories on its way, so that it resolves alike in the tree.
+    /// Resolves a path, and notes the links and directories on its way, so that it resolves alike
+    /// in the tree.
     fn resolve(&mut self, path: &Path) -> io::Result<PathBuf> {
         let mut done = PathBuf::from("/");
         let mut rest = path.to_owned();
@@ -264,7 +275,8 @@ impl Walk {
         Ok(())
     }
 
-    /// Whether a directory entry is left out of the tree. `is_top` says that its directory is a root.
+    /// Whether a directory entry is left out of the tree. `is_top` says that its directory is a
+    /// root.
     fn is_excluded(&self, name: &OsStr, kind: Kind, is_top: bool) -> bool {
         let name = &*name.to_string_lossy();
         let is_library = kind == Kind::StandardLibrary;
@@ -307,7 +319,8 @@ impl Walk {
         Ok(())
     }
 
-    /// Adds the libraries that the files need, and those that these need. The first root is the interpreter.
+    /// Adds the libraries that the files need, and those that these need. The first root is the
+    /// interpreter.
     fn add_libraries(&mut self, mut loader: Loader) -> io::Result<()> {
         let mut is_first = true;
         let mut heirs = BTreeSet::new();
@@ -341,7 +354,8 @@ impl Walk {
         }
     }
 
-    /// Adds a library's directory to the listing's search path, unless the loader finds it through `$ORIGIN`.
+    /// Adds a library's directory to the listing's search path, unless the loader finds it through
+    /// `$ORIGIN`.
     fn add_library_directory(&mut self, found: &LibraryLocation) -> io::Result<()> {
         let directory = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
         if !found.is_relative && !self.listing.libraries.contains(&directory) {

@@ -1,4 +1,5 @@
-//! Recognises files that may hold secrets. They are not sent to workers unless the program names them explicitly.
+//! Recognises files that may hold secrets. They are not sent to workers unless the program names
+//! them explicitly.
 
 use std::fs::File;
 use std::io::Read;
@@ -33,7 +34,8 @@ pub(super) fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
 }
 
-/// Whether one of the user's own files looks like a secret. Installed packages are not checked, because they have such files as public test data.
+/// Whether one of the user's own files looks like a secret. Installed packages are not checked,
+/// because they have such files as public test data.
 pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let name = [".bak", ".old", "~"].iter().fold(&*name, |name, end| name.trim_end_matches(end));

@@ -7,7 +7,10 @@
 //! DIR/bytecode/USER/    what tasks have compiled, by the original paths of the sources
 //! ```
 //!
-//! Nothing is synced, and a task that runs as the worker's user could make a file writable. So an item is compared with its seal before it is reused, and is replaced if it differs. Items count against the quota of the chunk store. Unused ones are evicted when the store needs the space, least recently used first.
+//! Nothing is synced, and a task that runs as the worker's user could make a file writable. So an
+//! item is compared with its seal before it is reused, and is replaced if it differs. Items count
+//! against the quota of the chunk store. Unused ones are evicted when the store needs the space,
+//! least recently used first.
 
 mod assemble;
 
@@ -79,7 +82,8 @@ impl Item {
 }
 
 impl Shelf {
-    /// Loads the items in `directory`, and removes those that are incomplete or do not fit the quota of `store`. Blocks.
+    /// Loads the items in `directory`, and removes those that are incomplete or do not fit the
+    /// quota of `store`. Blocks.
     ///
     /// # Errors
     /// The directory cannot be made or read.
@@ -118,7 +122,8 @@ impl Shelf {
         Ok(shelf)
     }
 
-    /// Returns the item with this key, if it exists and is intact. Blocks while it checks each of the item's files.
+    /// Returns the item with this key, if it exists and is intact. Blocks while it checks each of
+    /// the item's files.
     pub fn get(&self, key: &Key) -> Option<Arc<Item>> {
         let item = self.lock().get(key)?;
         if digest(&item.root()).is_ok_and(|digest| digest == item.seal.digest) {
@@ -132,7 +137,8 @@ impl Shelf {
         None
     }
 
-    /// Unpacks a blob using the quota in `room`. Claims more from `store` if a file has grown. Blocks.
+    /// Unpacks a blob using the quota in `room`. Claims more from `store` if a file has grown.
+    /// Blocks.
     ///
     /// # Errors
     /// The blob is damaged, or cannot be written.
@@ -153,7 +159,8 @@ impl Shelf {
         })
     }
 
-    /// Links the packs of a listing into a tree. `user` is set if tasks run as a different user than this process. Blocks.
+    /// Links the packs of a listing into a tree. `user` is set if tasks run as a different user
+    /// than this process. Blocks.
     ///
     /// # Errors
     /// A path is invalid or cannot be made, or `store` has no room.
@@ -171,7 +178,8 @@ impl Shelf {
             if listing.selection.library_path.is_some() {
                 assemble::share_bytecode(directory, &self.directory.join("bytecode"), user)?;
             }
-            // Grant access through the group. As the owner, the user could replace the seal and pass the tree off as another user's.
+            // Grant access through the group. As the owner, the user could replace the seal and
+            // pass the tree off as another user's.
             if let Some((_, group)) = user {
                 chown(directory, None, Some(group))
                     .map_err(error_context("give away", directory))?;
@@ -213,7 +221,8 @@ impl Shelf {
         }))
     }
 
-    /// Removes the least recently used idle item for which `is_evictable` holds. Returns whether there was one.
+    /// Removes the least recently used idle item for which `is_evictable` holds. Returns whether
+    /// there was one.
     fn evict(&self, is_evictable: impl Fn(&Item) -> bool) -> bool {
         let mut state = self.lock();
         let oldest = state.idle().find(|(_, item)| is_evictable(item)).map(|(used, _)| used);
@@ -289,7 +298,8 @@ fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
         .map_err(error_context("make", path))
 }
 
-/// Makes directories writable so that they can be emptied. Root does not need this, and skips it because a task could replace a directory with a symbolic link.
+/// Makes directories writable so that they can be emptied. Root does not need this, and skips it
+/// because a task could replace a directory with a symbolic link.
 fn make_writable(directory: &Path) {
     if !rustix::process::geteuid().is_root() {
         _ = fs::set_permissions(directory, Permissions::from_mode(0o755));

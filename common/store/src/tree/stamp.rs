@@ -1,4 +1,5 @@
-//! A *stamp* is the value of the environment variable that names a tree. It also identifies the tree's roots, so a worker can tell at once whether it sees the same files as the program.
+//! A *stamp* is the value of the environment variable that names a tree. It also identifies the
+//! tree's roots, so a worker can tell at once whether it sees the same files as the program.
 //!
 //! ```text
 //! TREE BOOT           the tree's id, and the boot id of the program's machine
@@ -17,7 +18,8 @@ use rustix::fs::Access;
 
 use super::Selection;
 
-/// Most roots in a stamp, since a stamp is sent with each batch. For a tree with more roots, the worker compares the listing instead.
+/// Most roots in a stamp, since a stamp is sent with each batch. For a tree with more roots, the
+/// worker compares the listing instead.
 const ROOTS_MAX: usize = 64;
 
 /// A user and a group.
@@ -39,8 +41,9 @@ pub fn tree_id(stamp: &str) -> Option<TreeId> {
     stamp.split_once(' ')?.0.parse().ok()
 }
 
-/// Whether the roots here are those of the program, on the same machine or on a network file system, and `user` may read
-/// them. Equal inodes alone prove nothing: a disk may be the clone of another. Blocks.
+/// Whether the roots here are those of the program, on the same machine or on a network file
+/// system, and `user` may read them. Equal inodes alone prove nothing: a disk may be the clone of
+/// another. Blocks.
 pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
     let Some((head, roots)) = stamp.split_once('\n') else { return false };
     let boot = head.split_once(' ').map_or("", |(_, boot)| boot);

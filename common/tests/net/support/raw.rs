@@ -1,4 +1,5 @@
-//! Raw QUIC peers that ignore our protocol: they show no certificate, speak another protocol or send arbitrary bytes.
+//! Raw QUIC peers that ignore our protocol: they show no certificate, speak another protocol or
+//! send arbitrary bytes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -57,7 +58,8 @@ impl RawClient {
         Self { alpn: ALPN.to_vec(), config: builder(files).with_no_client_auth() }
     }
 
-    /// Connects to a coordinator of `authority`'s cluster. The endpoint lives as long as the connection.
+    /// Connects to a coordinator of `authority`'s cluster. The endpoint lives as long as the
+    /// connection.
     pub(crate) async fn connect(
         &self,
         address: SocketAddr,

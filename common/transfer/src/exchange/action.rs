@@ -30,7 +30,8 @@ pub enum Action {
     Unfollow { peer: Peer, blob: BlobId },
     /// `peer` is silent: close the link on which it is asked.
     Disconnect { peer: Peer },
-    /// `peer` sent wrong bytes; it is not asked for this blob again. For the log and for the leader.
+    /// `peer` sent wrong bytes; it is not asked for this blob again. For the log and for the
+    /// leader.
     ReportCorruption { peer: Peer, blob: BlobId },
     /// A want has been met, or has failed.
     Finish { want: WantId, result: Result<(), WantFailure> },

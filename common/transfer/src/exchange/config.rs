@@ -5,22 +5,27 @@ use std::time::Duration;
 /// Limits and timeouts. Tests override the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// A seed unique to this node. It decides where in a blob the node starts, so that nodes ask the source for different
-    /// parts.
+    /// A seed unique to this node. It decides where in a blob the node starts, so that nodes ask
+    /// the source for different parts.
     pub seed: u64,
-    /// The most chunks requested from one peer and not yet stored. Eight keep a connection busy while chunks are sent, verified
-    /// and written; more would only queue at the peer.
+    /// The most chunks requested from one peer and not yet stored. Eight keep a connection busy
+    /// while chunks are sent, verified and written; more would only queue at the peer.
     pub peer_chunks_max: u32,
     /// The same limit over all peers. It bounds a node's memory for incoming chunks: 64 MiB.
     pub total_chunks_max: u32,
-    /// A peer with outstanding requests is disconnected after being silent for this long. QUIC detects a dead peer in 1.5 s; this is for a live one that does not respond. Longer than `park_timeout`.
+    /// A peer with outstanding requests is disconnected after being silent for this long. QUIC
+    /// detects a dead peer in 1.5 s; this is for a live one that does not respond. Longer than
+    /// `park_timeout`.
     pub silence_timeout: Duration,
-    /// A request is moved to another peer after this long, counted from the request or its peer's last response, whichever is
-    /// later. It is moved after `peer_chunks_max` times this in any case.
+    /// A request is moved to another peer after this long, counted from the request or its peer's
+    /// last response, whichever is later. It is moved after `peer_chunks_max` times this in any
+    /// case.
     pub response_timeout: Duration,
-    /// How long a chunk may have no known holder before it counts as lost: adverts and redirects may be in flight.
+    /// How long a chunk may have no known holder before it counts as lost: adverts and redirects
+    /// may be in flight.
     pub grace: Duration,
-    /// The first delay before retrying a chunk that all holders failed to deliver. Doubles with each round.
+    /// The first delay before retrying a chunk that all holders failed to deliver. Doubles with
+    /// each round.
     pub backoff: Duration,
     /// How many rounds all holders may fail before a chunk counts as lost.
     pub rounds_max: u32,
@@ -28,12 +33,14 @@ pub struct Config {
     pub redials_max: u32,
     /// How many redirects a request follows before the last holder must serve it.
     pub hops_max: u32,
-    /// How often a peer that is not a source may respond that it is busy or still fetching the chunk (each time after `park_timeout`) before another peer is tried.
+    /// How often a peer that is not a source may respond that it is busy or still fetching the
+    /// chunk (each time after `park_timeout`) before another peer is tried.
     pub busy_retries_max: u32,
     /// The most holders that a node tracks for one blob.
     pub holders_max: usize,
 
-    /// A request for a chunk that was served within this time is redirected to its recipient. Zero disables redirects.
+    /// A request for a chunk that was served within this time is redirected to its recipient. Zero
+    /// disables redirects.
     pub redirect_window: Duration,
     /// How long a request may wait for a chunk that this node is still fetching.
     pub park_timeout: Duration,
@@ -41,7 +48,8 @@ pub struct Config {
     pub requester_sends_max: u32,
     /// The same limit over all requesters: 64 MiB.
     pub total_sends_max: u32,
-    /// The most queued or parked requests of one requester. Several times what a well-behaved requester sends.
+    /// The most queued or parked requests of one requester. Several times what a well-behaved
+    /// requester sends.
     pub requester_waiting_max: usize,
     /// How long newly arrived chunks are collected before followers are told.
     pub advert_delay: Duration,

@@ -1,6 +1,10 @@
 //! The fetching half of the exchange.
 //!
-//! *Sources* are the holders that the leader named as having the whole blob. Every other holder is a *secondary*: a node that is fetching the blob too, or has fetched it. A chunk that a secondary has is requested from a source only if the secondary failed, so a source sends about one copy, however many nodes want it. Each node starts at a different offset, so nodes get different chunks from the source and the rest from each other.
+//! *Sources* are the holders that the leader named as having the whole blob. Every other holder is
+//! a *secondary*: a node that is fetching the blob too, or has fetched it. A chunk that a secondary
+//! has is requested from a source only if the secondary failed, so a source sends about one copy,
+//! however many nodes want it. Each node starts at a different offset, so nodes get different
+//! chunks from the source and the rest from each other.
 
 mod blob;
 mod choose;
@@ -28,14 +32,16 @@ pub struct WantSpec {
     pub bytes: Option<Range<u64>>,
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Peer, bool)>,
-    /// What the store already has, if it has the manifest. In that case room for the rest is reserved.
+    /// What the store already has, if it has the manifest. In that case room for the rest is
+    /// reserved.
     pub local: Option<LocalChunks>,
     /// When the want times out.
     pub deadline: Instant,
-    /// Whether the want replaces a damaged chunk. Requests for that chunk are not parked, because it may have to come from their senders.
+    /// Whether the want replaces a damaged chunk. Requests for that chunk are not parked, because
+    /// it may have to come from their senders.
     pub repair: bool,
-    /// The named holders may be fetching the blob themselves. Chunks are then requested from front to back, as they arrive
-    /// there, and from no other node.
+    /// The named holders may be fetching the blob themselves. Chunks are then requested from front
+    /// to back, as they arrive there, and from no other node.
     pub is_pipelined: bool,
 }
 
@@ -105,7 +111,8 @@ impl PeerLoad {
 
 #[derive(Debug, Default)]
 pub(super) struct Fetcher {
-    /// Blobs, least recently requested first, so that a small blob does not wait for the end of a large one.
+    /// Blobs, least recently requested first, so that a small blob does not wait for the end of a
+    /// large one.
     order: BTreeMap<u64, BlobId>,
     blobs: BTreeMap<BlobId, BlobFetch>,
     requests: BTreeMap<FetchRequestId, InFlight>,
@@ -124,7 +131,8 @@ impl Fetcher {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_missing(chunk))
     }
 
-    /// Whether a request may be parked until this chunk arrives. False while a disk write hangs, since the request would wait for ever.
+    /// Whether a request may be parked until this chunk arrives. False while a disk write hangs,
+    /// since the request would wait for ever.
     pub(super) fn may_park_for(
         &self,
         config: &Config,

@@ -25,7 +25,8 @@ impl Exchange {
         Self { config, fetcher: Fetcher::new(), server: Server::new() }
     }
 
-    /// Handles an event. `now` never goes backwards. Actions are appended to `out` and must be carried out in that order.
+    /// Handles an event. `now` never goes backwards. Actions are appended to `out` and must be
+    /// carried out in that order.
     pub fn handle(&mut self, now: Instant, event: Event, out: &mut Vec<Action>) {
         let config = &self.config;
         let fetcher = &mut self.fetcher;

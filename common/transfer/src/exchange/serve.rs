@@ -1,6 +1,9 @@
 //! The serving half of the exchange.
 //!
-//! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones, forming a binary tree (see `redirects`). So a chunk that all nodes want leaves this node about once a second. A request for a chunk that this node is still fetching is *parked* until the chunk arrives.
+//! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones,
+//! forming a binary tree (see `redirects`). So a chunk that all nodes want leaves this node about
+//! once a second. A request for a chunk that this node is still fetching is *parked* until the
+//! chunk arrives.
 
 mod adverts;
 mod redirects;
@@ -189,7 +192,8 @@ impl Server {
         }
     }
 
-    /// Handles a newly stored chunk: queues the requests parked for it, and schedules an advert to followers.
+    /// Handles a newly stored chunk: queues the requests parked for it, and schedules an advert to
+    /// followers.
     pub(super) fn on_chunk_stored(
         &mut self,
         config: &Config,
@@ -244,7 +248,8 @@ impl Server {
         self.adverts.advertise_present(now + config.advert_delay, peer, blob, chunks);
     }
 
-    /// Starts as many sends as the limits allow, round robin, and emits the adverts and refusals that are due.
+    /// Starts as many sends as the limits allow, round robin, and emits the adverts and refusals
+    /// that are due.
     pub(super) fn pump(
         &mut self,
         config: &Config,
@@ -279,7 +284,9 @@ impl Server {
         self.wake_at = parked.chain(self.adverts.due()).min();
     }
 
-    /// Refuses requests that were parked for too long, because the requester would take further silence for a failure. If the chunk is still being fetched, the response is `Busy`, and the requester tries again.
+    /// Refuses requests that were parked for too long, because the requester would take further
+    /// silence for a failure. If the chunk is still being fetched, the response is `Busy`, and the
+    /// requester tries again.
     fn unpark_overdue(
         &mut self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! Tests stores of one machine that lend each other files, including a store whose process is stopped.
+//! Tests stores of one machine that lend each other files, including a store whose process is
+//! stopped.
 
 use std::os::unix::fs::FileExt as _;
 

@@ -1,4 +1,5 @@
-//! The link on which this node sends requests to one holder. A task of its own dials, writes and reads it.
+//! The link on which this node sends requests to one holder. A task of its own dials, writes and
+//! reads it.
 
 use std::time::Duration;
 
@@ -22,12 +23,12 @@ use crate::exchange::{Event, Peer};
 /// How long connecting to one address may take. A live node takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow peer does not count as
-/// silent.
+/// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow
+/// peer does not count as silent.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The capacity of a link's request queue. The exchange bounds chunk requests; follows and cancels come on top. The link is
-/// closed if the queue fills up.
+/// The capacity of a link's request queue. The exchange bounds chunk requests; follows and cancels
+/// come on top. The link is closed if the queue fills up.
 pub(super) const QUEUED_REQUESTS_MAX: usize = 1024;
 
 /// A holder, and how to reach it.

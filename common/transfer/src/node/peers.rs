@@ -1,6 +1,10 @@
 //! Maps the nodes that this node has heard of to the [`Peer`] numbers that the exchange uses.
 //!
-//! A worker or coordinator keeps its number for the life of this process, so there are as many as the cluster ever had machines. Once [`KNOWN_PEERS_MAX`] are known, introductions by peers are ignored, because a peer can invent names freely. Clients cannot be dialled and may share a name. Each is tracked by its connection and forgotten with it, and a client's name stands for all clients of that name.
+//! A worker or coordinator keeps its number for the life of this process, so there are as many as
+//! the cluster ever had machines. Once [`KNOWN_PEERS_MAX`] are known, introductions by peers are
+//! ignored, because a peer can invent names freely. Clients cannot be dialled and may share a name.
+//! Each is tracked by its connection and forgotten with it, and a client's name stands for all
+//! clients of that name.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +26,8 @@ struct PeerEntry {
     connection: Option<Connection>,
 }
 
-/// Whether `node` is a client of this name. Admins count as clients, because the node that names one may not know its role.
+/// Whether `node` is a client of this name. Admins count as clients, because the node that names
+/// one may not know its role.
 pub(super) fn is_client(node: &Node, name: &str) -> bool {
     matches!(node.role, Role::Client | Role::Admin) && node.name == name
 }
@@ -35,7 +40,8 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Like [`Self::resolve_holder`] for a holder that a peer has named. Subject to [`KNOWN_PEERS_MAX`].
+    /// Like [`Self::resolve_holder`] for a holder that a peer has named. Subject to
+    /// [`KNOWN_PEERS_MAX`].
     pub(super) fn resolve_introduced(&mut self, holder: Holder) -> Vec<Peer> {
         if self.entries.len() >= KNOWN_PEERS_MAX && !self.by_node.contains_key(&holder.node) {
             return Vec::new();
@@ -140,7 +146,8 @@ impl Peers {
         self.entries.get(&peer).map(|entry| &entry.node)
     }
 
-    /// Describes `peer` as a holder, even without addresses, for passing back to [`Self::resolve_holder`].
+    /// Describes `peer` as a holder, even without addresses, for passing back to
+    /// [`Self::resolve_holder`].
     pub(super) fn as_holder(&self, peer: Peer) -> Option<Holder> {
         let entry = self.entries.get(&peer)?;
         Some(Holder { node: entry.node.clone(), addresses: entry.addresses.clone() })

@@ -1,4 +1,5 @@
-//! This node's outstanding requests: what each must deliver, and the manifest pages received so far.
+//! This node's outstanding requests: what each must deliver, and the manifest pages received so
+//! far.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,7 +8,8 @@ use bytes::Bytes;
 
 use crate::exchange::{FetchRequestId, Peer};
 
-/// The most cancelled requests whose answer is still accepted: twice the limit of requests in flight.
+/// The most cancelled requests whose answer is still accepted: twice the limit of requests in
+/// flight.
 const CANCELLED_MAX: usize = 128;
 
 /// One request.

@@ -1,7 +1,8 @@
 //! Refetches a chunk that was found damaged while serving it.
 //!
-//! The requester will soon get the chunk from another holder, so this node requests it from the requester. In case that fails, the
-//! damage is also reported: the report's reader may know other holders ([`Transfer::fetch`](super::Transfer)).
+//! The requester will soon get the chunk from another holder, so this node requests it from the
+//! requester. In case that fails, the damage is also reported: the report's reader may know other
+//! holders ([`Transfer::fetch`](super::Transfer)).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The links on which other nodes send requests to this one. One task per connection accepts, reads and writes them.
+//! The links on which other nodes send requests to this one. One task per connection accepts, reads
+//! and writes them.
 
 use allhands_common::chain::chain;
 use allhands_common::net::access::Purpose;
@@ -15,8 +16,8 @@ use super::shell::Input;
 use super::traffic::TrafficCounter;
 use crate::exchange::{Event, Peer, Ticket};
 
-/// The capacity of a link's response queue. The exchange bounds chunks; adverts, redirects and refusals come on top. A requester
-/// that lets the queue fill up is dropped.
+/// The capacity of a link's response queue. The exchange bounds chunks; adverts, redirects and
+/// refusals come on top. A requester that lets the queue fill up is dropped.
 pub(super) const RESPONSES_MAX: usize = 1024;
 
 /// The most links per connection: one, and its replacement.
@@ -131,7 +132,8 @@ async fn read(
     let name = responses.downgrade();
     let mut first = Some(responses);
     while let Some(message) = receiver.recv_message().await? {
-        // The loop drops the sender if the requester does not read its responses, or has opened another link.
+        // The loop drops the sender if the requester does not read its responses, or has opened
+        // another link.
         let Some(responses) = first.take().or_else(|| name.upgrade()) else { break };
         if inputs.send(Input::RequestReceived { peer, message, responses }).await.is_err() {
             break;

@@ -78,7 +78,8 @@ pub(super) enum Input {
     ExchangeEvent(Event),
 }
 
-/// The link on which a request arrived. A requester may reconnect during a read, and reuse request ids on its new link.
+/// The link on which a request arrived. A requester may reconnect during a read, and reuse request
+/// ids on its new link.
 type ReplyLink = mpsc::WeakSender<OutgoingResponse>;
 
 /// An open link to a holder.

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use allhands_common::wire::data::DataResponse;
 
-/// A node's blob traffic since its start. Headers, requests and transport overhead are not counted; duplicate and discarded
-/// chunks are.
+/// A node's blob traffic since its start. Headers, requests and transport overhead are not counted;
+/// duplicate and discarded chunks are.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Bytes of chunks and manifests that were sent.

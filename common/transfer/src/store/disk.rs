@@ -1,5 +1,5 @@
-//! Implements [`ChunkStore`] for this machine's on-disk [`Store`]. Reading or writing a chunk does not prevent the eviction of
-//! others.
+//! Implements [`ChunkStore`] for this machine's on-disk [`Store`]. Reading or writing a chunk does
+//! not prevent the eviction of others.
 
 use std::error::Error;
 use std::ops::Range;
@@ -11,7 +11,8 @@ use allhands_store::blobs::{Blob, GatherError, ReadError, Store, VerifiedChunk, 
 
 use super::{BlobGuard, ChunkLookup, ChunkStore, StoreError};
 
-/// The message of write errors. The caller adds the blob's id, and the error's source gives the cause.
+/// The message of write errors. The caller adds the blob's id, and the error's source gives the
+/// cause.
 const NOT_STORED: &str = "cannot store the data";
 
 impl ChunkStore for Store {

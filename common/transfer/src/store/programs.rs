@@ -1,7 +1,7 @@
 //! A directory of programs as a [`ChunkStore`], in front of the store for data.
 //!
-//! A program's chunks go straight into its file and are served from there. So a program is on the disk once, and takes no room
-//! from data.
+//! A program's chunks go straight into its file and are served from there. So a program is on the
+//! disk once, and takes no room from data.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -19,7 +19,8 @@ use tokio::sync::watch;
 
 use super::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 
-/// A chunk store that holds the chunks of programs, and delegates all other blobs to the data store.
+/// A chunk store that holds the chunks of programs, and delegates all other blobs to the data
+/// store.
 pub struct ProgramOverlay {
     directory: Option<PathBuf>,
     arriving: watch::Sender<BTreeMap<BlobId, Arc<Assembly>>>,
@@ -46,7 +47,8 @@ impl ProgramOverlay {
         AssemblyGuard { store: Arc::clone(self), blob }
     }
 
-    /// Waits until `blob` is no longer being assembled as a program, so that its fetched chunks go to the data store. A program's file may be used as data too.
+    /// Waits until `blob` is no longer being assembled as a program, so that its fetched chunks go
+    /// to the data store. A program's file may be used as data too.
     pub async fn wait_until_not_assembling(&self, blob: BlobId) {
         // This cannot fail: `self` holds the sender.
         _ = self.arriving.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;

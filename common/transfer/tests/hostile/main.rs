@@ -1,4 +1,5 @@
-//! Tests peers that send arbitrary data on a chunk link. The node must not panic or allocate what the peer dictates. It closes the connection with a reason, and other peers are unaffected.
+//! Tests peers that send arbitrary data on a chunk link. The node must not panic or allocate what
+//! the peer dictates. It closes the connection with a reason, and other peers are unaffected.
 //!
 //! This is a separate test executable, so that its memory use can be measured.
 

@@ -28,8 +28,9 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 
-/// What this process may ever have resident: code, the blobs of honest nodes, and threads and buffers for each core,
-/// of which there may be many; and not a quarter of what hostile ones announce.
+/// What this process may ever have resident: code, the blobs of honest nodes, and threads and
+/// buffers for each core, of which there may be many; and not a quarter of what hostile ones
+/// announce.
 pub(crate) const PEAK_BYTES_MAX: u64 = 1 << 30;
 
 /// The most that this process ever had resident, in bytes.
@@ -176,7 +177,8 @@ pub(crate) async fn raw_hello(connection: &Connection) -> (quinn::SendStream, qu
     (send, receive)
 }
 
-/// Accepts the first link of every connection, responds with `bytes`, and reports how the first connection ended.
+/// Accepts the first link of every connection, responds with `bytes`, and reports how the first
+/// connection ended.
 pub(crate) async fn respond_to_with(endpoint: Endpoint, bytes: Vec<u8>) -> Cause {
     let connection = endpoint.accept().await.unwrap().establish().await.unwrap();
     let (mut send, _receive) = connection.quinn().accept_bi().await.unwrap();

@@ -95,7 +95,8 @@ async fn nodes_that_fetch_the_same_blob_pass_chunks_to_each_other() {
         assert!(*store.bytes(blob.blob) == *content);
         assert_eq!(store.writes.load(Ordering::SeqCst), 32, "each chunk came once");
     }
-    // The simulator says how few; here the machine may stall for longer than a redirect is remembered.
+    // The simulator says how few; here the machine may stall for longer than a redirect is
+    // remembered.
     let passed_on: usize = stores.iter().map(|store| store.reads.load(Ordering::SeqCst)).sum();
     assert!(passed_on > 0, "nobody passed anything on");
 }
@@ -303,8 +304,8 @@ async fn client_serves_blobs_over_the_connection_that_it_opened() {
     assert!(*sink.bytes(blob.blob) == *content);
 }
 
-/// The worker is told of the client before that has dialled, and the client's connection breaks and comes
-/// again: the fetch goes on each time.
+/// The worker is told of the client before that has dialled, and the client's connection breaks and
+/// comes again: the fetch goes on each time.
 #[tokio::test(flavor = "multi_thread")]
 async fn fetch_waits_for_a_client_that_connects_late() {
     let cluster = Cluster::new();

@@ -1,8 +1,8 @@
 //! Broadcasts, slices and faults in simulated time, over the exchanges that the shell drives too.
 //!
-//! A case is its seed: it decides bandwidths, latencies and faults. A failure prints it;
-//! `SEED=n cargo test -p allhands-transfer --test nodes sim:: -- --include-ignored` runs that one alone. The gate draws the same few
-//! seeds each time; `just transfer` draws hundreds of others.
+//! A case is its seed: it decides bandwidths, latencies and faults. A failure prints it; `SEED=n
+//! cargo test -p allhands-transfer --test nodes sim:: -- --include-ignored` runs that one alone.
+//! The gate draws the same few seeds each time; `just transfer` draws hundreds of others.
 
 #![expect(clippy::print_stdout, reason = "figures are one of its products")]
 
@@ -113,7 +113,8 @@ proptest! {
         assert_all_done(&world, &[]);
         for worker in (1..=WORKERS).filter(|worker| *worker != 5) {
             let received = ratio(world.received(worker));
-            // Only the requests that were outstanding when the first corrupt chunk arrived are wasted.
+            // Only the requests that were outstanding when the first corrupt chunk arrived are
+            // wasted.
             let wasted = f64::from(Config::default().peer_chunks_max) / f64::from(CHUNKS);
             prop_assert!(received <= 1.02 + wasted, "{worker}: {received:.3}, seed {seed}");
             prop_assert!(world.reports(worker).iter().all(|peer| *peer == 5));
@@ -191,7 +192,8 @@ proptest! {
     }
 }
 
-/// There a chunk takes longer from the source to the first who pass it on than others wait for it at once.
+/// There a chunk takes longer from the source to the first who pass it on than others wait for it
+/// at once.
 #[test]
 #[ignore = "slow"]
 fn original_source_sends_a_broadcast_blob_only_about_once_even_over_slow_links() {
@@ -201,8 +203,8 @@ fn original_source_sends_a_broadcast_blob_only_about_once_even_over_slow_links()
     }
 }
 
-/// Two that want the same chunk of one node share a request, and two that want it of one source share its
-/// copy.
+/// Two that want the same chunk of one node share a request, and two that want it of one source
+/// share its copy.
 #[test]
 fn overlapping_fetches_on_one_node_download_each_chunk_once() {
     let faults = Faults::default();
@@ -258,8 +260,8 @@ fn fetch_fails_if_its_source_never_answers() {
     assert!(matches!(world.results(1), [Err(WantFailure::Lost { .. })]), "{:?}", world.results(1));
 }
 
-/// The sanity check: a pipelined broadcast takes about as long as one copy, a naive one as many as there are
-/// workers.
+/// The sanity check: a pipelined broadcast takes about as long as one copy, a naive one as many as
+/// there are workers.
 #[test]
 #[ignore = "slow"]
 fn pipelined_broadcast_is_much_faster_than_a_single_source() {

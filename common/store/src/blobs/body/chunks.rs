@@ -53,8 +53,8 @@ impl ChunkState {
     }
 }
 
-/// The states of all chunks of a blob. Counts those that are here, because completeness is tested after each write and
-/// a blob may have a million chunks.
+/// The states of all chunks of a blob. Counts those that are here, because completeness is tested
+/// after each write and a blob may have a million chunks.
 #[derive(Debug, Clone)]
 pub(super) struct ChunkStates {
     states: Vec<ChunkState>,

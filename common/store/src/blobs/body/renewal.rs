@@ -1,6 +1,8 @@
-//! Replaces a file that has a damaged chunk. The old file may be mapped, so it is never overwritten.
+//! Replaces a file that has a damaged chunk. The old file may be mapped, so it is never
+//! overwritten.
 //!
-//! Copying a large blob takes a while. Meanwhile intact chunks are read from the old file, and queries do not wait.
+//! Copying a large blob takes a while. Meanwhile intact chunks are read from the old file, and
+//! queries do not wait.
 
 use std::io;
 use std::path::Path;
@@ -13,8 +15,8 @@ use super::{Body, ChunkState, State};
 use crate::buffer::Buffer;
 
 impl Body {
-    /// Copies the intact chunks into a new file, which replaces the old one. The quota does not count both files,
-    /// because this is rare and brief.
+    /// Copies the intact chunks into a new file, which replaces the old one. The quota does not
+    /// count both files, because this is rare and brief.
     pub(super) fn renew<'a>(
         &'a self,
         mut state: MutexGuard<'a, State>,

@@ -1,7 +1,7 @@
 //! A blob's disk space, which is allocated only for wanted chunks.
 //!
-//! The file has its full length from the start, with holes for the other chunks. So a slice of an array takes only its
-//! own size.
+//! The file has its full length from the start, with holes for the other chunks. So a slice of an
+//! array takes only its own size.
 
 use std::io;
 use std::ops::Range;
@@ -51,7 +51,8 @@ impl Body {
         }
     }
 
-    /// Returns the chunks in the range that have no space allocated. Called for each chunk that is written. Waits for chunks that are being freed.
+    /// Returns the chunks in the range that have no space allocated. Called for each chunk that is
+    /// written. Waits for chunks that are being freed.
     pub(in super::super) fn unallocated(&self, chunks: Range<u32>) -> Vec<Range<u32>> {
         let at = chunks.start as usize..chunks.end as usize;
         let mut state = self.lock();
@@ -82,8 +83,8 @@ impl Body {
                 let taken = bytes.try_for_each(|bytes| file.allocate(bytes));
                 taken.inspect_err(|_| self.free_in(&*file, unallocated))?;
             }
-            // The file was sealed, and then a crash lost some claims. These chunks will go into a new file, which has
-            // space.
+            // The file was sealed, and then a crash lost some claims. These chunks will go into a
+            // new file, which has space.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             Err(error) => return Err(error),
         }
@@ -147,7 +148,8 @@ impl Body {
         Ok(runs(idle, true))
     }
 
-    /// Evicts the idle chunks; [`Self::free_evicted`] then frees their space. Returns `None` if there are none.
+    /// Evicts the idle chunks; [`Self::free_evicted`] then frees their space. Returns `None` if
+    /// there are none.
     pub(in super::super) fn evict_idle(&self) -> io::Result<Option<EvictedChunks>> {
         let mut state = self.lock();
         let chunks = self.idle_chunks(&state)?;
@@ -206,7 +208,8 @@ impl Body {
     /// As [`Self::free`], on an open file, whose path may belong to another `Body` by now.
     fn free_in(&self, file: &dyn DiskFile, unallocated: &[Range<u32>]) {
         let free = || {
-            // The file is shared through a hard link. The other store may have these chunks, and have them mapped.
+            // The file is shared through a hard link. The other store may have these chunks, and
+            // have them mapped.
             if fstat(file.as_fd())?.st_nlink > 1 {
                 return Ok(());
             }

@@ -1,4 +1,6 @@
-//! Crashes the machine at each step of a workload. Whichever unsynced writes reached the disk, no wrong byte is served, durable blobs survive, and the store keeps working. If only the process crashed, all acknowledged writes survive.
+//! Crashes the machine at each step of a workload. Whichever unsynced writes reached the disk, no
+//! wrong byte is served, durable blobs survive, and the store keeps working. If only the process
+//! crashed, all acknowledged writes survive.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -266,7 +268,8 @@ fn workload(dir: &Path, contents: &Contents) -> Vec<Record> {
     quiet();
     durable(2, None);
 
-    // The disk spoils a chunk of a durable blob: the chunk is written again, and the blob made durable again.
+    // The disk spoils a chunk of a durable blob: the chunk is written again, and the blob made
+    // durable again.
     recorder.note(Record::Spoilt(0, 1));
     let bytes = Layout::new(dir).blob(&blob.id()).bytes;
     let file = disk.number(&bytes);

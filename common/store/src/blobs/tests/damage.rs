@@ -1,4 +1,5 @@
-//! A bit that flipped on disk is noticed before it is served; the chunk is written again, into a new file.
+//! A bit that flipped on disk is noticed before it is served; the chunk is written again, into a
+//! new file.
 
 use std::io::ErrorKind;
 use std::os::fd::AsFd as _;
@@ -136,7 +137,8 @@ fn bit_flip_in_blob_metadata_loses_no_other_blob_and_serves_no_wrong_byte() {
     }
 }
 
-/// A file system that keeps to the seal, also where the tests run as root: until the file is another.
+/// A file system that keeps to the seal, also where the tests run as root: until the file is
+/// another.
 #[derive(Debug, Default)]
 struct Sealed {
     renewed: AtomicBool,

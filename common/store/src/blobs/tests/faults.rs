@@ -1,4 +1,5 @@
-//! Fails the disk at each step. The failed operation returns an error and leaves nothing behind, no wrong byte is served, and a retry succeeds.
+//! Fails the disk at each step. The failed operation returns an error and leaves nothing behind, no
+//! wrong byte is served, and a retry succeeds.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
@@ -271,7 +272,8 @@ fn full_disk_is_detected_at_allocation() {
     assert_eq!(names(dir.path(), "blobs").len(), 2);
 }
 
-/// What is gone takes its space as long as somebody has it mapped: who keeps maps is told, and the next blob waits.
+/// What is gone takes its space as long as somebody has it mapped: who keeps maps is told, and the
+/// next blob waits.
 #[test]
 fn write_to_a_full_disk_succeeds_once_unmapping_deleted_files_has_freed_their_space() {
     #[derive(Debug)]

@@ -1,4 +1,5 @@
-//! Only chunks that are in use or mapped are safe from eviction. The quota bounds the disk usage, and a reservation that can fit succeeds.
+//! Only chunks that are in use or mapped are safe from eviction. The quota bounds the disk usage,
+//! and a reservation that can fit succeeds.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::OsString;
@@ -16,9 +17,11 @@ use crate::map::Map;
 
 const CHUNK_U64: u64 = CHUNK as u64;
 
-/// What the file system has given to a store's blobs at one moment. A file may have some blocks more than its bytes.
+/// What the file system has given to a store's blobs at one moment. A file may have some blocks
+/// more than its bytes.
 ///
-/// Other threads write and remove files during the scan, so it is repeated until two scans in a row agree.
+/// Other threads write and remove files during the scan, so it is repeated until two scans in a row
+/// agree.
 fn on_disk(dir: &Path) -> u64 {
     let mut before = None;
     loop {
@@ -149,12 +152,14 @@ fn eviction_spares_the_mapped_chunks_of_a_complete_blob() {
     assert!(*fetch(&store.get_part(&id(&one)).unwrap(), &one, 4..6) == one[4 * CHUNK..]);
 }
 
-/// Two arrays, each longer than the store. What all threads use together fits, so none of them is refused.
+/// Two arrays, each longer than the store. What all threads use together fits, so none of them is
+/// refused.
 #[test]
 fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
-    // Each uses three chunks at most, and as many beside a map that it keeps until it is asked for it.
+    // Each uses three chunks at most, and as many beside a map that it keeps until it is asked for
+    // it.
     let quota = THREADS as u64 * 3 * CHUNK_U64 + 64 * 1024;
     let store = Store::open(dir.path(), CLUSTER, quota).unwrap();
     let contents = [content(1, 24 * CHUNK), content(2, 24 * CHUNK)];

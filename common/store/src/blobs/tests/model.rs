@@ -1,4 +1,5 @@
-//! Compares random sequences of operations with an in-memory model of which chunks are present, who pins them, and what is evicted.
+//! Compares random sequences of operations with an in-memory model of which chunks are present, who
+//! pins them, and what is evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -147,7 +148,8 @@ impl Model {
         self.expected.iter().map(Self::taken).sum()
     }
 
-    /// Evicts as the store should, others than `but`; whether there is room then. Nothing goes in vain.
+    /// Evicts as the store should, others than `but`; whether there is room then. Nothing goes in
+    /// vain.
     fn make_room(&mut self, bytes: u64, but: usize) -> bool {
         let may_go = |which: &usize, expected: &Expected| {
             *which != but
@@ -211,7 +213,8 @@ impl Model {
         blob
     }
 
-    /// Checks the result of reading these chunks against the model, and records what the read has revealed.
+    /// Checks the result of reading these chunks against the model, and records what the read has
+    /// revealed.
     fn check_read(&mut self, which: usize, chunks: Range<u32>, result: Result<&[u8], &ReadError>) {
         let expected = self.expected.get_mut(&which).unwrap();
         let mut wanted = chunks.clone();
@@ -415,7 +418,8 @@ impl Model {
         }
     }
 
-    /// Several damaged chunks can become missing at once: those verified together, though the error names only one, and the others of a file that was renewed.
+    /// Several damaged chunks can become missing at once: those verified together, though the error
+    /// names only one, and the others of a file that was renewed.
     fn forget_spoilt(&mut self, which: usize, blob: &Blob) {
         let here: BTreeSet<u32> = blob.present().into_iter().flatten().collect();
         let expected = self.expected.get_mut(&which).unwrap();

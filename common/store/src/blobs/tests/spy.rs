@@ -1,4 +1,5 @@
-//! A wrapper around the real disk that calls a hook before each operation. The hook can make the operation fail.
+//! A wrapper around the real disk that calls a hook before each operation. The hook can make the
+//! operation fail.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -57,7 +57,8 @@ fn concurrent_put_read_and_evict_never_corrupt_data() {
             scope.spawn(move || {
                 for step in 0..25 {
                     let content = &contents[(thread + step * (thread + 1)) % contents.len()];
-                    // Others may hold so much that there is no room: that is said, and all that may happen.
+                    // Others may hold so much that there is no room: that is said, and all that may
+                    // happen.
                     let put = match step % 2 {
                         0 => store.put_bytes(content),
                         _ => store.put(&content[..]),

@@ -1,7 +1,7 @@
 //! Builds a tree of hard links to the files of its packs.
 //!
-//! A program chooses the paths, and the worker may be root. So symbolic links are made last, and nothing is written
-//! through one.
+//! A program chooses the paths, and the worker may be root. So symbolic links are made last, and
+//! nothing is written through one.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -15,7 +15,8 @@ use super::make_directory;
 use crate::tree::stamp::User;
 use crate::tree::{Listing, PathStyle, error_context, pack, under_root};
 
-/// Fills the empty directory `root` from the unpacked `packs`, and makes it read-only. Returns the number of its directories.
+/// Fills the empty directory `root` from the unpacked `packs`, and makes it read-only. Returns the
+/// number of its directories.
 pub(super) fn link(
     listing: &Listing,
     style: PathStyle,
@@ -65,7 +66,8 @@ pub(super) fn link(
             }
             _ => relocate_paths(&text, root),
         })?;
-        // The text differs between trees, so give the file a different mtime in each. Otherwise Python would reuse the wrong bytecode.
+        // The text differs between trees, so give the file a different mtime in each. Otherwise
+        // Python would reuse the wrong bytecode.
         let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(bytes(root)) >> 40);
         to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
         to.set_permissions(Permissions::from_mode(if file.is_executable { 0o555 } else { 0o444 }))?;
@@ -76,7 +78,8 @@ pub(super) fn link(
     Ok(directories.created.len() as u64)
 }
 
-/// Makes the tree in `directory` share a bytecode cache under `all` with the other trees of `user`. After an installation, only the new package is then compiled.
+/// Makes the tree in `directory` share a bytecode cache under `all` with the other trees of `user`.
+/// After an installation, only the new package is then compiled.
 pub(super) fn share_bytecode(directory: &Path, all: &Path, user: Option<User>) -> io::Result<()> {
     let shared = &all.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
     make_directory(all, 0o711)?;
@@ -138,7 +141,8 @@ fn is_script(file: &Path, place: &Path) -> bool {
         && start == *b"#!"
 }
 
-/// Prefixes the script's interpreter path with `root`, if the interpreter is beside the script in `directory`. pip puts a long interpreter path in the second line.
+/// Prefixes the script's interpreter path with `root`, if the interpreter is beside the script in
+/// `directory`. pip puts a long interpreter path in the second line.
 fn relocate_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
     let head: usize = text.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
     let directory = [bytes(directory), b"/"].concat();
@@ -148,7 +152,8 @@ fn relocate_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
     }
 }
 
-/// The text with `root` before each absolute path that the tree has. A path is a line, the rest of one after `=`, or a string of Python.
+/// The text with `root` before each absolute path that the tree has. A path is a line, the rest of
+/// one after `=`, or a string of Python.
 fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
     let is_here = |path: &[u8]| {
         let place = under_root(root, OsStr::from_bytes(path));
@@ -186,7 +191,8 @@ fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
     new
 }
 
-/// Reads a string as Python's `repr` writes it, up to its closing `quote`. Returns its value, and its length in `text`.
+/// Reads a string as Python's `repr` writes it, up to its closing `quote`. Returns its value, and
+/// its length in `text`.
 fn parse_python_string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
     let mut value = Vec::new();
     let mut rest = text.iter().copied();

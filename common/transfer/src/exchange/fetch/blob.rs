@@ -17,7 +17,8 @@ pub(super) struct Waiter {
     pub(super) deadline: Instant,
     /// Whether the store has made room for the wanted bytes.
     pub(super) reserved: bool,
-    /// The chunks that were stored while the reservation was in progress. Its result may not list them.
+    /// The chunks that were stored while the reservation was in progress. Its result may not list
+    /// them.
     pub(super) arrived: ChunkSet,
     /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,
@@ -88,7 +89,8 @@ pub(super) struct BlobFetch {
     /// The retry state of the manifest.
     pub(super) manifest: RetryState,
     pub(super) holders: BTreeMap<Peer, HolderState>,
-    /// Chunks that secondaries have, that is, holders other than sources. They are not requested from a source.
+    /// Chunks that secondaries have, that is, holders other than sources. They are not requested
+    /// from a source.
     pub(super) at_secondaries: ChunkSet,
     /// When to redial each source whose link was lost.
     pub(super) redial_at: BTreeMap<Peer, Instant>,
@@ -98,7 +100,8 @@ pub(super) struct BlobFetch {
     pub(super) past_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
-    /// Whether chunks are requested from front to back, and only from the named holders. The blob's first want decides.
+    /// Whether chunks are requested from front to back, and only from the named holders. The blob's
+    /// first want decides.
     pub(super) is_pipelined: bool,
     pub(super) in_flight: u32,
     /// Since when no holder has had the missing chunks.
@@ -138,7 +141,8 @@ impl BlobFetch {
         }
     }
 
-    /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the requester itself.
+    /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the
+    /// requester itself.
     pub(super) fn may_park_for(&self, chunk: u32) -> bool {
         let promised = |waiter: &Waiter| !waiter.repair && waiter.chunks.contains(chunk);
         self.is_missing(chunk) && (self.bytes.is_none() || self.waiters.values().any(promised))
@@ -174,7 +178,8 @@ impl BlobFetch {
         self.at_secondaries = secondaries.flat_map(|holder| holder.advertised.iter()).collect();
     }
 
-    /// Recomputes `wanted` and `unrequested`, after the manifest has arrived or the wants have changed.
+    /// Recomputes `wanted` and `unrequested`, after the manifest has arrived or the wants have
+    /// changed.
     pub(super) fn update_unrequested(&mut self, requested: &ChunkSet) {
         let wanted: ChunkSet = self.waiters.values().map(|waiter| waiter.chunks).collect();
         self.wanted = wanted;
@@ -198,14 +203,15 @@ impl BlobFetch {
         Some(ChunkRange::new(chunks.start, chunks.end))
     }
 
-    /// Whether the store's `present` set lacks a chunk in `bytes` that this fetch believes to be stored.
+    /// Whether the store's `present` set lacks a chunk in `bytes` that this fetch believes to be
+    /// stored.
     pub(super) fn contradicts(&self, bytes: Option<Range<u64>>, present: &ChunkSet) -> bool {
         let chunks = self.chunks_for(bytes).unwrap_or_default();
         self.stored.intersection(chunks).any(|run| present.gaps(run).next().is_some())
     }
 
-    /// Records that room is reserved for `want`, and that the store has `present`. Chunks that were here before may have been
-    /// evicted or damaged since.
+    /// Records that room is reserved for `want`, and that the store has `present`. Chunks that were
+    /// here before may have been evicted or damaged since.
     pub(super) fn on_reserved(&mut self, want: WantId, present: &ChunkSet) {
         let bytes = self.waiters.get(&want).map(|waiter| waiter.bytes.clone());
         let Some(chunks) = bytes.and_then(|bytes| self.chunks_for(bytes)) else { return };
@@ -217,7 +223,8 @@ impl BlobFetch {
         if let Some(waiter) = self.waiters.get_mut(&want) {
             waiter.reserved = true;
             waiter.chunks = chunks;
-            // A chunk that arrived meanwhile counts only if another want has protected it from eviction.
+            // A chunk that arrived meanwhile counts only if another want has protected it from
+            // eviction.
             let held = waiter.arrived.iter().flat_map(|run| self.wanted.intersection(run));
             for run in held.flat_map(|run| before.intersection(run)) {
                 self.stored.insert(run);
@@ -228,7 +235,8 @@ impl BlobFetch {
         }
     }
 
-    /// Chunk ranges in request order: first those of partial wants, fewest missing chunks first, then the whole blob.
+    /// Chunk ranges in request order: first those of partial wants, fewest missing chunks first,
+    /// then the whole blob.
     pub(super) fn priority_ranges(&self) -> Vec<ChunkRange> {
         let mut ranges = Vec::new();
         if self.waiters.len() > 1 {
@@ -241,7 +249,8 @@ impl BlobFetch {
         ranges.chain([ChunkRange::new(0, u32::MAX)]).collect()
     }
 
-    /// The unrequested chunks of these [ranges](Self::priority_ranges). Each range starts at the cursor and wraps around.
+    /// The unrequested chunks of these [ranges](Self::priority_ranges). Each range starts at the
+    /// cursor and wraps around.
     pub(super) fn unrequested_in<'a>(
         &'a self,
         ranges: &'a [ChunkRange],

@@ -117,7 +117,8 @@ impl Fetcher {
         }
     }
 
-    /// Requests from sources the chunks that no other holder has. Pending retries count against the limit, so a node that was redirected for many chunks fetches some of those first.
+    /// Requests from sources the chunks that no other holder has. Pending retries count against the
+    /// limit, so a node that was redirected for many chunks fetches some of those first.
     fn request_from_sources(
         &mut self,
         config: &Config,
@@ -249,7 +250,8 @@ impl Fetcher {
             || match blob.bytes {
                 None => !blob.holders.is_empty() && blob.manifest.rounds <= config.rounds_max,
                 Some(_) => {
-                    // While retries fill the limit, `request_from_sources` requests no further chunk.
+                    // While retries fill the limit, `request_from_sources` requests no further
+                    // chunk.
                     let source = blob.holders.values().any(|holder| holder.is_source)
                         && blob.retries.len() < config.total_chunks_max as usize;
                     let open = blob.unrequested.iter().any(|run| {
@@ -302,7 +304,8 @@ fn decide_retry(
     }
 }
 
-/// Starts another round after all holders failed: each may be asked again after a backoff, up to `rounds_max` times.
+/// Starts another round after all holders failed: each may be asked again after a backoff, up to
+/// `rounds_max` times.
 fn next_round(config: &Config, now: Instant, retry: &mut RetryState) {
     if retry.rounds > config.rounds_max {
         return;

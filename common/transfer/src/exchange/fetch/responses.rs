@@ -156,7 +156,8 @@ impl Fetcher {
         };
         self.record_response(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        // A source is busy because it has many requests. A secondary may itself be waiting for the chunk, even from this node, if it has lost the chunk or another holder has failed.
+        // A source is busy because it has many requests. A secondary may itself be waiting for the
+        // chunk, even from this node, if it has lost the chunk or another holder has failed.
         let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.is_source);
         let may_be_in_a_circle = retry.redirected_to == Some(peer) && !retry.tried.is_empty();
         let waits =
@@ -235,7 +236,8 @@ impl Fetcher {
             .collect();
         for peer in silent {
             out.push(Action::Disconnect { peer });
-            // The peer's disk may hang. A pipelined fetch has other holders to try, so it does not redial and risk another timeout.
+            // The peer's disk may hang. A pipelined fetch has other holders to try, so it does not
+            // redial and risk another timeout.
             for blob in self.blobs.values_mut().filter(|blob| blob.is_pipelined) {
                 blob.redials.insert(peer, config.redials_max);
             }

@@ -25,7 +25,8 @@ impl Fetcher {
         });
         let (chunks, arrived) = Default::default();
         let WantSpec { bytes, deadline, repair, .. } = wanted;
-        // The store's list of chunks may predate the latest writes. In that case the store is queried again.
+        // The store's list of chunks may predate the latest writes. In that case the store is
+        // queried again.
         let local = wanted.local.filter(|local| !blob.contradicts(bytes.clone(), &local.present));
         let reserved = local.is_some();
         let waiter =

@@ -1,6 +1,11 @@
-//! Remembers which peers got a chunk within the last second, or are about to, in order to redirect later requesters.
+//! Remembers which peers got a chunk within the last second, or are about to, in order to redirect
+//! later requesters.
 //!
-//! The requesters of a chunk are listed in order of arrival. The first is served; the k-th is redirected to the one at (k − 1) / 2. That makes a binary tree: each node forwards a chunk twice, and the last of a thousand has it after ten hops. A requester that comes back after a failure is redirected only to an earlier one, so two nodes can wait for each other only after failures.
+//! The requesters of a chunk are listed in order of arrival. The first is served; the k-th is
+//! redirected to the one at (k − 1) / 2. That makes a binary tree: each node forwards a chunk
+//! twice, and the last of a thousand has it after ten hops. A requester that comes back after a
+//! failure is redirected only to an earlier one, so two nodes can wait for each other only after
+//! failures.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +14,8 @@ use allhands_common::time::Instant;
 use super::super::Peer;
 use super::ChunkKey;
 
-/// The most chunks that are remembered: one second at 16 GiB/s. Further chunks are served without redirects.
+/// The most chunks that are remembered: one second at 16 GiB/s. Further chunks are served without
+/// redirects.
 const CHUNKS_MAX: usize = 1 << 14;
 
 /// The most requesters that are remembered for one chunk.
@@ -18,7 +24,8 @@ const REQUESTERS_MAX: usize = 1 << 10;
 #[derive(Debug, Default)]
 struct RedirectTree {
     requesters: Vec<Peer>,
-    /// Requesters with an accepted request that is not yet served. The tree does not expire while there are any.
+    /// Requesters with an accepted request that is not yet served. The tree does not expire while
+    /// there are any.
     pending: Vec<Peer>,
     expires_at: Instant,
 }

@@ -104,7 +104,8 @@ impl Shell {
                 self.respond(ticket.peer, OutgoingResponse { response, completes: None });
             }
             Action::LookUp { blob, peer } => {
-                // A peer that follows blobs faster than the store can look them up is told only of newly arriving chunks.
+                // A peer that follows blobs faster than the store can look them up is told only of
+                // newly arriving chunks.
                 let theirs =
                     self.look_ups.range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
                 if theirs.count() >= self.options.config.follows_max
@@ -159,7 +160,8 @@ impl Shell {
         }
     }
 
-    /// Queues a request on the link to `peer`, opening the link if needed. Returns `false` if `peer` is a client that is gone.
+    /// Queues a request on the link to `peer`, opening the link if needed. Returns `false` if
+    /// `peer` is a client that is gone.
     pub(super) fn send_request(&mut self, peer: Peer, message: DataRequest) -> bool {
         if !self.holder_links.contains_key(&peer) {
             let Some((node, addresses, connection)) = self.peers.route_to(peer) else {
@@ -202,7 +204,8 @@ impl Shell {
     pub(super) fn respond(&mut self, peer: Peer, outgoing: OutgoingResponse) {
         let Some(responses) = self.requesters.get(&peer) else { return };
         if responses.try_send(outgoing).is_err() {
-            // The requester does not read. Dropping its queue ends the link, and the exchange forgets it.
+            // The requester does not read. Dropping its queue ends the link, and the exchange
+            // forgets it.
             self.requesters.remove(&peer);
             let inputs = self.inputs.clone();
             let event = Event::RequesterGone { peer };

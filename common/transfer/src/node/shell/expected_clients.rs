@@ -1,5 +1,5 @@
-//! Clients that were named as holders. Clients cannot be dialled: they connect when the leader tells them who wants their blob,
-//! which may be after this node has learned of them.
+//! Clients that were named as holders. Clients cannot be dialled: they connect when the leader
+//! tells them who wants their blob, which may be after this node has learned of them.
 
 use allhands_common::net::access::Role;
 use allhands_common::wire::data::{Holder, Node};
@@ -8,7 +8,8 @@ use super::Shell;
 use crate::exchange::{Event, Peer};
 use crate::node::peers::is_client;
 
-/// The most clients that are awaited for one blob. Further ones are asked only if they are already connected.
+/// The most clients that are awaited for one blob. Further ones are asked only if they are already
+/// connected.
 const EXPECTED_MAX: usize = 16;
 
 /// The clients' names, and whether each has the whole blob.

@@ -1,6 +1,8 @@
 //! Closes idle connections between workers.
 //!
-//! Different blobs have different holders, so in time every worker would exchange keep-alives with every other. Workers can redial each other when needed. Connections with programs and relays stay open, since these may rely on a connection that they have not used yet.
+//! Different blobs have different holders, so in time every worker would exchange keep-alives with
+//! every other. Workers can redial each other when needed. Connections with programs and relays
+//! stay open, since these may rely on a connection that they have not used yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +15,12 @@ use tokio::time::Instant;
 use super::{HolderLinkError, Shell};
 use crate::exchange::Peer;
 
-/// The interval between sweeps. A connection is closed after one to two intervals without a response. By then its keep-alives have cost as much as a handshake.
+/// The interval between sweeps. A connection is closed after one to two intervals without a
+/// response. By then its keep-alives have cost as much as a handshake.
 const SWEEP_EVERY: Duration = Duration::from_millis(1500);
 
-/// How many sweeps a new connection survives unused. The first request of an overloaded dialler may be late.
+/// How many sweeps a new connection survives unused. The first request of an overloaded dialler may
+/// be late.
 const GRACE_SWEEPS: u32 = 20;
 
 /// A worker's connections with other workers.
@@ -32,7 +36,8 @@ struct PeerConnections {
     connections: Vec<Connection>,
     /// How many more sweeps the connections survive unused.
     sweeps_left: u32,
-    /// The number of frames received as of the last sweep. It reveals traffic on direct links, which this loop does not see.
+    /// The number of frames received as of the last sweep. It reveals traffic on direct links,
+    /// which this loop does not see.
     frames: u64,
 }
 

@@ -138,7 +138,8 @@ impl Shell {
                     }
                     ChunkLookup::Intact(_) | ChunkLookup::Absent => {}
                     ChunkLookup::Damaged => {
-                        // Report the damage first: if the chunk is refetched anyway, the requester is parked for it.
+                        // Report the damage first: if the chunk is refetched anyway, the requester
+                        // is parked for it.
                         self.handle_event(Event::Damaged { blob, chunk });
                         if is_asked {
                             self.handle_event(Event::Served { ticket, found: false });
@@ -319,7 +320,8 @@ impl Shell {
                 let blob = pending.blob;
                 let Some(awaited) = self.blobs.get_mut(&blob) else { return };
                 if awaited.waiters.values().all(|waiter| waiter.length != bytes) {
-                    // Either length may be wrong, so the peer stays a holder: a later waiter may agree with it.
+                    // Either length may be wrong, so the peer stays a holder: a later waiter may
+                    // agree with it.
                     if awaited.mismatched_lengths.insert(peer, bytes).is_none()
                         && let Some(node) = self.peers.node(peer).cloned()
                     {

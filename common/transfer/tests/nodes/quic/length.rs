@@ -1,4 +1,5 @@
-//! A blob's handle determines its length. Peers cannot override it, and a wrong handle gives an error.
+//! A blob's handle determines its length. Peers cannot override it, and a wrong handle gives an
+//! error.
 #![expect(clippy::unwrap_used, reason = "a test that cannot make its manifest fails")]
 
 use std::sync::Arc;

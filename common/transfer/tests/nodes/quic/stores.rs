@@ -1,4 +1,5 @@
-//! Tests transfers with stores on real disks: corruption, a full store, a killed process, and chunks that other blobs already contain.
+//! Tests transfers with stores on real disks: corruption, a full store, a killed process, and
+//! chunks that other blobs already contain.
 #![expect(clippy::unwrap_used, reason = "a test that cannot start its processes fails")]
 
 use std::error::Error as _;
@@ -21,8 +22,8 @@ use super::support::*;
 
 const MIB: usize = 1 << 20;
 
-/// One of two holders has a flipped bit. Nobody gets it, everybody gets the right chunk from the other, and
-/// the holder has it again at the end, without anybody's doing.
+/// One of two holders has a flipped bit. Nobody gets it, everybody gets the right chunk from the
+/// other, and the holder has it again at the end, without anybody's doing.
 #[tokio::test(flavor = "multi_thread")]
 async fn chunk_corrupted_on_disk_is_never_served_and_is_repaired_from_a_peer() {
     let cluster = Cluster::new();
@@ -112,9 +113,8 @@ async fn every_fetch_of_a_blob_gets_the_error_when_the_store_is_full() {
     to.fetch(small, &holders).await.unwrap();
 }
 
-/// What is being fetched is not evicted by what is fetched beside it, and what was fetched not before its
-/// handle is dropped.
-/// The second fetch waits 30 s for room before it fails.
+/// What is being fetched is not evicted by what is fetched beside it, and what was fetched not
+/// before its handle is dropped. The second fetch waits 30 s for room before it fails.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn fetched_blob_is_not_evicted_until_its_handle_is_dropped() {
@@ -158,8 +158,9 @@ async fn chunks_present_in_another_blob_are_not_transferred() {
 /// Where the tests that run this program again put what it is to do.
 const RECEIVE: &str = "ALLHANDS_TEST_RECEIVE";
 
-/// The receiver as a process: `directory address blob length`, of the cluster whose authority is in the directory.
-/// Says `open` when it has the store, and `done` at the end; goes on until its input ends.
+/// The receiver as a process: `directory address blob length`, of the cluster whose authority is in
+/// the directory. Says `open` when it has the store, and `done` at the end; goes on until its input
+/// ends.
 #[test]
 fn helper_process_for_the_killed_receiver_test() {
     let Ok(words) = std::env::var(RECEIVE) else { return };

@@ -1,4 +1,5 @@
-//! Nodes of one cluster on loopback, each with a store in a temporary directory that can be told to misbehave.
+//! Nodes of one cluster on loopback, each with a store in a temporary directory that can be told to
+//! misbehave.
 #![expect(clippy::unwrap_used, reason = "a test that cannot set up its cluster fails")]
 #![expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 

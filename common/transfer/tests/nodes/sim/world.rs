@@ -1,8 +1,8 @@
 //! Nodes, links between them, and time.
 //!
-//! Each node has one line up and one down, first come first served; each pair has a latency. What is said
-//! costs the latency, a chunk the lines too. A node that dies is noticed 1.5 s later by those who deal with
-//! it, as QUIC would.
+//! Each node has one line up and one down, first come first served; each pair has a latency. What
+//! is said costs the latency, a chunk the lines too. A node that dies is noticed 1.5 s later by
+//! those who deal with it, as QUIC would.
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::ops::Range;
