@@ -1,8 +1,8 @@
-//! Decides whether this coordinator may take part in the log. A cluster is founded only once, and a coordinator that has lost
-//! its data must not vote.
+//! Decides whether this coordinator may take part in the log. A cluster is founded only once, and a
+//! coordinator that has lost its data must not vote.
 //!
-//! A coordinator with an empty log is either new or has lost its directory. It asks all the others, and refuses raft calls
-//! until it knows which:
+//! A coordinator with an empty log is either new or has lost its directory. It asks all the others,
+//! and refuses raft calls until it knows which:
 //!
 //! | the others | this coordinator |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | have a leader | copies the leader's log, and votes once it has all of it |
 //! | do not all answer, or have no leader | waits |
 //!
-//! `docs/decisions/0019-a-lost-directory.md` explains why this cannot lose an entry or decide twice.
-//! `0021-members-come-and-go.md` defines "all the others" after the membership has changed.
+//! `docs/decisions/0019-a-lost-directory.md` explains why this cannot lose an entry or decide
+//! twice. `0021-members-come-and-go.md` defines "all the others" after the membership has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +36,8 @@ use crate::raft::types::{Member, NodeId};
 /// Pause between two rounds of requests, and between two checks of the copy's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Pause between two rounds while waiting for an operator. Longer, because each round makes the leader ask a majority.
+/// Pause between two rounds while waiting for an operator. Longer, because each round makes the
+/// leader ask a majority.
 const NOT_ADDED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How far this coordinator is admitted to the log.
@@ -92,7 +93,8 @@ enum Step {
 /// The log status of each other coordinator; `None` if it does not answer.
 type PeerStatuses = BTreeMap<NodeId, Option<PeerLogStatus>>;
 
-/// Decides the next step. `members` comes from the best-informed coordinator, and is `None` if none has reported any.
+/// Decides the next step. `members` comes from the best-informed coordinator, and is `None` if none
+/// has reported any.
 fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) -> Step {
     let heard = |id: &NodeId| statuses.get(id).copied().flatten();
     let Some(members) = members else {
@@ -109,7 +111,8 @@ fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) ->
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
     let wait = Step::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
-    // A silent coordinator may have received a vote that this one has forgotten. A learner has never voted.
+    // A silent coordinator may have received a vote that this one has forgotten. A learner has
+    // never voted.
     if here.is_voter && heard.len() < others.len() {
         return wait;
     }
@@ -197,7 +200,8 @@ impl AdmissionTask {
                 }
             }
         }
-        // This also marks a log that was already complete, because the first release wrote no marker file.
+        // This also marks a log that was already complete, because the first release wrote no
+        // marker file.
         self.directory.set_log_status(LogStatus::Complete)?;
         progress.send_replace(Admission::Admitted);
         Ok(())
@@ -226,7 +230,8 @@ impl AdmissionTask {
         members.filter(|members| !members.all.is_empty())
     }
 
-    /// Waits until the entries up to `to` are applied. Returns `false` if a new leader comes first, whose log may lack some.
+    /// Waits until the entries up to `to` are applied. Returns `false` if a new leader comes first,
+    /// whose log may lack some.
     async fn wait_until_copied(&self, term: u64, to: u64) -> Result<bool, StoppedError> {
         loop {
             let leader = *self.node.leader().borrow();
@@ -255,7 +260,8 @@ mod tests {
         Some(PeerLogStatus { is_new: false, term, leader_last_index })
     }
 
-    /// The step of coordinator 3, given the statuses of the others from id 1 on. An asterisk in `members` marks a voter.
+    /// The step of coordinator 3, given the statuses of the others from id 1 on. An asterisk in
+    /// `members` marks a voter.
     fn step_of_3(statuses: &[Option<PeerLogStatus>], members: &str) -> Step {
         let ids = [1, 2, 4, 5];
         let statuses = ids.into_iter().zip(statuses.iter().copied()).collect();

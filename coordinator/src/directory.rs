@@ -1,5 +1,6 @@
-//! Checks that a coordinator starts with the directory that it used last. Only that one holds the votes and entries that it has
-//! acknowledged. With an empty directory or an older copy, it could vote twice or forget entries.
+//! Checks that a coordinator starts with the directory that it used last. Only that one holds the
+//! votes and entries that it has acknowledged. With an empty directory or an older copy, it could
+//! vote twice or forget entries.
 //!
 //! ```text
 //! DIR/incarnation    16 random digits, made with the directory, and the `LogStatus`
@@ -81,7 +82,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Opens `dir` if the marker file in the directory `identity` names it, or if there is no marker file. `is_lost` also allows an empty `dir`.
+    /// Opens `dir` if the marker file in the directory `identity` names it, or if there is no
+    /// marker file. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
         let path = dir.join(INCARNATION_FILE);
         let marker_path = identity.join(MARKER_FILE);
@@ -124,7 +126,8 @@ impl Directory {
         self.log_status
     }
 
-    /// Records the log's new status, and marks this directory as the last one. Call it before acknowledging anything.
+    /// Records the log's new status, and marks this directory as the last one. Call it before
+    /// acknowledging anything.
     pub(crate) fn set_log_status(&mut self, log: LogStatus) -> io::Result<()> {
         self.log_status = log;
         self.save()?;
@@ -148,7 +151,9 @@ impl Directory {
     }
 }
 
-/// Lets `dir` found a cluster only if it is this coordinator's first directory. This is for machines that keep nothing but `dir`, not even the marker file. The callback `first` receives the directory's incarnation, and returns the first incarnation that it has ever received.
+/// Lets `dir` found a cluster only if it is this coordinator's first directory. This is for
+/// machines that keep nothing but `dir`, not even the marker file. The callback `first` receives
+/// the directory's incarnation, and returns the first incarnation that it has ever received.
 ///
 /// # Errors
 /// `dir` cannot be used, or it is unused and `first` fails.

@@ -1,7 +1,9 @@
-//! Spaces out the handshakes of workers and programs, so that a thousand simultaneous dials do not starve the existing connections.
+//! Spaces out the handshakes of workers and programs, so that a thousand simultaneous dials do not
+//! starve the existing connections.
 //!
-//! Each pause counts from the real start of the handshake before, so an overloaded coordinator starts fewer. On a fixed schedule
-//! it would start them all, finish each after its peer has given up, and stay overloaded by their next dials.
+//! Each pause counts from the real start of the handshake before, so an overloaded coordinator
+//! starts fewer. On a fixed schedule it would start them all, finish each after its peer has given
+//! up, and stay overloaded by their next dials.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +15,13 @@ use tokio::time::{Instant, sleep_until};
 /// The least time between the starts of two handshakes: about twice what one costs.
 const INTERVAL: Duration = Duration::from_millis(1);
 
-/// A connection that has waited longer for its handshake is refused, which costs one packet. The peer itself gives up after 1.5 s.
+/// A connection that has waited longer for its handshake is refused, which costs one packet. The
+/// peer itself gives up after 1.5 s.
 const WAIT_MAX: Duration = Duration::from_millis(750);
 
-/// The limit on connections that wait for their handshake or are in it. Further ones are refused and dial again. The rest of the endpoint's limit is left to other coordinators, which have three connections each.
+/// The limit on connections that wait for their handshake or are in it. Further ones are refused
+/// and dial again. The rest of the endpoint's limit is left to other coordinators, which have three
+/// connections each.
 const PENDING_CONNECTIONS_MAX: usize = HANDSHAKES_MAX - 32;
 
 #[derive(Debug)]

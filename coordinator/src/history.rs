@@ -1,5 +1,5 @@
-//! Replicates the history by copying whatever the other coordinators' files have beyond the local ones. This is the only
-//! mechanism, also for a coordinator that is new or was away.
+//! Replicates the history by copying whatever the other coordinators' files have beyond the local
+//! ones. This is the only mechanism, also for a coordinator that is new or was away.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,12 @@
 //! The coordinator: one member of the replicated log, and, while it leads, the scheduler.
 //!
-//! The core loop, which serves clients and workers, is in the crate `allhands-server`; an embedded cluster needs only that. This crate makes several machines one cluster. [`raft`] keeps the log. `peers` calls other coordinators, and `peer_service` answers their calls. `admission` decides who may vote, and `members` changes the membership. `recovery` founds a cluster again from one coordinator's data. `protocol` keeps entries that an older release cannot read out of the log. `history` copies the others' records of past jobs. `handshake_pacer` and `threads` keep the load of many connections away from Raft.
+//! The core loop, which serves clients and workers, is in the crate `allhands-server`; an embedded
+//! cluster needs only that. This crate makes several machines one cluster. [`raft`] keeps the log.
+//! `peers` calls other coordinators, and `peer_service` answers their calls. `admission` decides
+//! who may vote, and `members` changes the membership. `recovery` founds a cluster again from one
+//! coordinator's data. `protocol` keeps entries that an older release cannot read out of the log.
+//! `history` copies the others' records of past jobs. `handshake_pacer` and `threads` keep the load
+//! of many connections away from Raft.
 
 mod admission;
 pub mod config;

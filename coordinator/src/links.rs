@@ -1,4 +1,5 @@
-//! Accepts connections, and routes each link to the core loop or to the service for other coordinators, or refuses it.
+//! Accepts connections, and routes each link to the core loop or to the service for other
+//! coordinators, or refuses it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -114,7 +115,8 @@ impl Acceptor {
         }
     }
 
-    /// Does the handshake when it is the connection's turn, and then serves the connection until it ends.
+    /// Does the handshake when it is the connection's turn, and then serves the connection until it
+    /// ends.
     async fn handshake_and_serve(self, arriving: PendingConnection, turn: Option<Turn>) {
         if let Some(turn) = &turn
             && !turn.wait().await

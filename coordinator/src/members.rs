@@ -1,7 +1,8 @@
 //! Adds, removes and replaces coordinators, one change at a time, while the cluster runs.
 //!
-//! The leader takes one step per request, based only on the membership in its log. So it does not matter who led before, or
-//! whether the operator repeats an order. After each step the cluster tolerates the loss of one coordinator, if it did before.
+//! The leader takes one step per request, based only on the membership in its log. So it does not
+//! matter who led before, or whether the operator repeats an order. After each step the cluster
+//! tolerates the loss of one coordinator, if it did before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,13 +27,15 @@ use crate::raft::types::{Member, Membership, NodeId};
 /// Timeout of a step: shorter than the operator's wait for a response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long to wait for followers to respond. A new leader has had no response yet, and a busy one gets them late.
+/// How long to wait for followers to respond. A new leader has had no response yet, and a busy one
+/// gets them late.
 const FOLLOWER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two checks of which followers have responded.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Entries that a newcomer may lack when it becomes a voter. Under load it always lacks the last ones.
+/// Entries that a newcomer may lack when it becomes a voter. Under load it always lacks the last
+/// ones.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a change.
@@ -231,7 +234,8 @@ impl MembershipChanger {
         }
     }
 
-    /// The coordinators that have responded recently, and this one. A newcomer counts only if it has the log.
+    /// The coordinators that have responded recently, and this one. A newcomer counts only if it
+    /// has the log.
     async fn reachable(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
         let is_heard =
@@ -299,7 +303,8 @@ impl MembershipChanger {
         change: &MemberChange,
         membership: &Membership,
     ) -> Result<AdminResponse, MembershipError> {
-        // The membership is from the end of the log. Until it is committed, another leader may truncate it.
+        // The membership is from the end of the log. Until it is committed, another leader may
+        // truncate it.
         let at_end = self.node.effective_members().await.map_err(|_| MembershipError::Unknown)?;
         if *self.node.members().borrow() != at_end {
             return Err(MembershipError::Busy);

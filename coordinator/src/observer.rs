@@ -1,4 +1,5 @@
-//! Handles requests about this coordinator and the cluster, from commands and from the dashboard in this process.
+//! Handles requests about this coordinator and the cluster, from commands and from the dashboard in
+//! this process.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -197,9 +198,11 @@ impl Observer {
         Some(if is_seen { AdminResponse::Batches(vec![batch]) } else { response })
     }
 
-    /// A page of a job's history. For a job that `requester` may not see it is empty, as for one that does not exist.
+    /// A page of a job's history. For a job that `requester` may not see it is empty, as for one
+    /// that does not exist.
     async fn excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<Excerpt> {
-        // The history learns a job's owner only when the job ends. The live job is checked first, so that a job that ends meanwhile is found in the history.
+        // The history learns a job's owner only when the job ends. The live job is checked first,
+        // so that a job that ends meanwhile is found in the history.
         let is_seen_live = match requester {
             Requester::Operator(_) => true,
             Requester::Owner(_) => {

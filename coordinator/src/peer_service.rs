@@ -1,4 +1,5 @@
-//! Answers the requests of other coordinators: raft calls, pieces of programs, cached results and history.
+//! Answers the requests of other coordinators: raft calls, pieces of programs, cached results and
+//! history.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Calls to other coordinators over QUIC. Each peer has three connections, so that bulk data never delays a heartbeat. A link
-//! carries one call at a time, so a connection has as many links as calls in flight.
+//! Calls to other coordinators over QUIC. Each peer has three connections, so that bulk data never
+//! delays a heartbeat. A link carries one call at a time, so a connection has as many links as
+//! calls in flight.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -148,7 +149,8 @@ pub(crate) struct QuicPeers {
     endpoint: Endpoint,
     /// Where this process listens, and dials from.
     listen: IpAddr,
-    /// Addresses given at start. They take precedence, because they are newer than those recorded when the cluster was founded.
+    /// Addresses given at start. They take precedence, because they are newer than those recorded
+    /// when the cluster was founded.
     configured: BTreeMap<NodeId, HostPort>,
     /// Addresses learned from the log.
     learned: Mutex<BTreeMap<NodeId, HostPort>>,
@@ -157,7 +159,8 @@ pub(crate) struct QuicPeers {
     connections: Arc<Connections>,
     /// The protocol version of the latest link to each peer.
     protocols: Arc<Mutex<BTreeMap<NodeId, u16>>>,
-    /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own warnings are filtered out.
+    /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own
+    /// warnings are filtered out.
     silence: Mutex<SilenceTracker>,
 }
 
@@ -220,8 +223,9 @@ impl QuicPeers {
         self.configured.get(&node).cloned().or_else(learned)
     }
 
-    /// Whether a newcomer with this source port may be a coordinator, which dials from the port that it listens on. Others dial
-    /// from any port. It is a hint before the handshake, and grants no access.
+    /// Whether a newcomer with this source port may be a coordinator, which dials from the port
+    /// that it listens on. Others dial from any port. It is a hint before the handshake, and grants
+    /// no access.
     pub(crate) fn is_coordinator_port(&self, port: u16) -> bool {
         let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut places = self.configured.values().chain(learned.values());
@@ -236,7 +240,8 @@ impl QuicPeers {
         _ = self.removed.subscribe().wait_for(|removed| *removed).await;
     }
 
-    /// The newest protocol that this coordinator and `node` share; `None` if they have had no link yet.
+    /// The newest protocol that this coordinator and `node` share; `None` if they have had no link
+    /// yet.
     pub(crate) fn protocol(&self, node: NodeId) -> Option<u16> {
         self.protocols.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
     }
@@ -286,7 +291,8 @@ impl QuicPeers {
         (peer_connection.connection.clone(), peer_connection.idle.pop())
     }
 
-    /// Dials in a task that outlives the call: name resolution or a distant peer may take longer than a heartbeat's timeout.
+    /// Dials in a task that outlives the call: name resolution or a distant peer may take longer
+    /// than a heartbeat's timeout.
     fn dial(&self, node: NodeId) -> PeerConnection {
         let endpoint = self.endpoint.clone();
         let place = self.place(node);
@@ -446,7 +452,8 @@ impl QuicPeers {
         match tokio::time::timeout(ttl, &mut exchange).await {
             Ok(result) => result,
             Err(_) => {
-                // Let the late response free the link. With a distant peer, a heartbeat has no time to open a new one.
+                // Let the late response free the link. With a distant peer, a heartbeat has no time
+                // to open a new one.
                 tokio::spawn(tokio::time::timeout(LATE_RESPONSE_TIMEOUT, exchange));
                 Err(no_response(format!("no reply within {} ms", ttl.as_millis())))
             }

@@ -1,4 +1,5 @@
-//! Raises the log's protocol to the newest that all coordinators speak, once all of them have been reached.
+//! Raises the log's protocol to the newest that all coordinators speak, once all of them have been
+//! reached.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,10 @@
-//! The replicated log: openraft with our log store, snapshots and network. It knows nothing of commands; an entry is
-//! opaque bytes ([`types::Proposal`]).
+//! The replicated log: openraft with our log store, snapshots and network. It knows nothing of
+//! commands; an entry is opaque bytes ([`types::Proposal`]).
 //!
-//! The rest of the coordinator uses it through [`node::Node`]. The core loop proposes through the node and is driven by it
-//! ([`allhands_server::log::CoreRequest`]). The links call [`node::Node::serve`] and implement [`transport::PeerTransport`].
-//! The data directory survives a crash: identity, `log/`, `snapshots/`, and the segment files next to them.
+//! The rest of the coordinator uses it through [`node::Node`]. The core loop proposes through the
+//! node and is driven by it ([`allhands_server::log::CoreRequest`]). The links call
+//! [`node::Node::serve`] and implement [`transport::PeerTransport`]. The data directory survives a
+//! crash: identity, `log/`, `snapshots/`, and the segment files next to them.
 
 mod byte_reader;
 mod compaction;

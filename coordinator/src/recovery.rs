@@ -1,7 +1,8 @@
 //! Recovers a cluster from one coordinator's data, when a majority is permanently lost.
 //!
-//! Two entries are appended to its log, as if by an elected leader. One revokes the other coordinators, and one makes this one
-//! the only voter. It then leads as soon as it starts, and refuses any old coordinator that returns.
+//! Two entries are appended to its log, as if by an elected leader. One revokes the other
+//! coordinators, and one makes this one the only voter. It then leads as soon as it starts, and
+//! refuses any old coordinator that returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,7 +28,8 @@ use crate::raft::types::{
     members_of,
 };
 
-/// How far the term is advanced: more than the other coordinators can have reached since. The new leader must not reuse the term of a lost one, which workers and programs may still know.
+/// How far the term is advanced: more than the other coordinators can have reached since. The new
+/// leader must not reuse the term of a lost one, which workers and programs may still know.
 const TERM_INCREMENT: u64 = 1 << 20;
 
 /// Why the recovery of a cluster failed.

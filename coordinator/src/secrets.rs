@@ -1,4 +1,5 @@
-//! Temporary secrets that identify a person: tickets of login links, and browser cookies. Only this process knows them.
+//! Temporary secrets that identify a person: tickets of login links, and browser cookies. Only this
+//! process knows them.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,7 +1,8 @@
 //! Decides when to log that another coordinator does not respond.
 //!
-//! Heartbeats are sent ten times a second, with a timeout of 180 ms. On a busy machine one is late now and then, and while a
-//! cluster starts some coordinator is always missing. Neither counts as silence.
+//! Heartbeats are sent ten times a second, with a timeout of 180 ms. On a busy machine one is late
+//! now and then, and while a cluster starts some coordinator is always missing. Neither counts as
+//! silence.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +12,8 @@ use allhands_common::net::log_throttle::LogThrottle;
 use crate::raft::transport::TrafficClass;
 use crate::raft::types::NodeId;
 
-/// A coordinator counts as silent after this long without a response. That is longer than an election, but soon enough for an operator who checks the log.
+/// A coordinator counts as silent after this long without a response. That is longer than an
+/// election, but soon enough for an operator who checks the log.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A silent coordinator counts as back after this long without a failed call.
@@ -22,8 +24,8 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(2);
 pub(crate) struct SilenceTracker {
     /// The first of the current run of failed calls, for each traffic class.
     failing_since: BTreeMap<(NodeId, TrafficClass), Instant>,
-    /// Coordinators reported as silent, with the time of their last failed call. One report covers all traffic classes, although their
-    /// errors differ.
+    /// Coordinators reported as silent, with the time of their last failed call. One report covers
+    /// all traffic classes, although their errors differ.
     reported: BTreeMap<NodeId, (LogThrottle, Instant)>,
 }
 

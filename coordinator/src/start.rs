@@ -159,7 +159,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         compaction: Compaction::default(),
         may_campaign: directory.log_status() != directory::LogStatus::Copying,
     };
-    // The log is restored through the loop, so the loop starts first and gets the log when it is up.
+    // The log is restored through the loop, so the loop starts first and gets the log when it is
+    // up.
     let (up, is_up) = tokio::sync::oneshot::channel();
     let ids = nodes.iter().copied().map(CoordinatorId).collect();
     let history = History::open(config.dir.join("history"), config.id, config.history)
@@ -242,8 +243,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     })
 }
 
-/// The address at which others reach this machine: the listening address, until its own member name resolves. A name server may
-/// learn of a machine only after its start.
+/// The address at which others reach this machine: the listening address, until its own member name
+/// resolves. A name server may learn of a machine only after its start.
 async fn advertised_ip(config: &Config) -> watch::Receiver<IpAddr> {
     let listen = config.listen.ip();
     let (tell, told) = watch::channel(listen);
@@ -333,8 +334,8 @@ impl Coordinator {
         error
     }
 
-    /// Stops it. Everything that it acknowledged is on disk already. A leader hands over first, so programs wait only for a
-    /// moment, not for an election.
+    /// Stops it. Everything that it acknowledged is on disk already. A leader hands over first, so
+    /// programs wait only for a moment, not for an election.
     pub async fn stop(self) {
         if timeout(HAND_OVER_TIMEOUT, self.node.hand_over()).await.is_err() {
             tracing::warn!(
@@ -349,7 +350,8 @@ impl Coordinator {
         }
         // This flushes the history, which responds only after it has handled all earlier requests.
         _ = timeout(HAND_OVER_TIMEOUT, self.observer.history.list()).await;
-        // A failure loses nothing, because the log has the segments too. Syncing saves work at the next start.
+        // A failure loses nothing, because the log has the segments too. Syncing saves work at the
+        // next start.
         _ = spawn_blocking(move || self.segments.sync()).await;
     }
 }

@@ -1,6 +1,10 @@
 //! Decides which of a coordinator's two threads serves a connection.
 //!
-//! Raft and the core loop share the first thread, because a call passes between them many times. A thread runs its tasks in turn, and each step of a heartbeat waits for a whole round. So only a few connections are served there, which spares a small cluster the hops between threads. The second thread does the handshakes, encryption and decoding of all other connections, and serves the pages.
+//! Raft and the core loop share the first thread, because a call passes between them many times. A
+//! thread runs its tasks in turn, and each step of a heartbeat waits for a whole round. So only a
+//! few connections are served there, which spares a small cluster the hops between threads. The
+//! second thread does the handshakes, encryption and decoding of all other connections, and serves
+//! the pages.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +12,8 @@ use std::sync::Arc;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 
-/// Most connections of workers, programs and commands on the first thread. A busy one takes up to 1 ms of each round, and a heartbeat times out after 180 ms.
+/// Most connections of workers, programs and commands on the first thread. A busy one takes up to
+/// 1 ms of each round, and a heartbeat times out after 180 ms.
 const FIRST_THREAD_CONNECTIONS_MAX: usize = 8;
 
 /// Owns the second thread, which ends on drop.
@@ -36,8 +41,8 @@ impl Threads {
         ))
     }
 
-    /// Runs a connection from its handshake on. QUIC drives a connection on the thread that has accepted it. Must be called on
-    /// the first thread.
+    /// Runs a connection from its handshake on. QUIC drives a connection on the thread that has
+    /// accepted it. Must be called on the first thread.
     pub(crate) fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         match Arc::clone(&self.first_thread_permits).try_acquire_owned() {
             Ok(permit) => tokio::spawn(async move {
@@ -66,7 +71,8 @@ mod tests {
 
     use super::*;
 
-    /// Opens a connection. Returns whether it runs on this thread, and a receiver whose drop ends it.
+    /// Opens a connection. Returns whether it runs on this thread, and a receiver whose drop ends
+    /// it.
     async fn connect(threads: &Threads) -> (bool, oneshot::Receiver<()>) {
         let (tell, told) = oneshot::channel();
         let (mut open, close) = oneshot::channel();

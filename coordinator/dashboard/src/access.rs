@@ -1,7 +1,8 @@
 //! Access control: who may view pages, and who may cancel.
 //!
-//! On a loopback address, everybody may view everything unless `--http-login` is set, but cancelling needs a login. Any other
-//! address needs TLS and a login: a link from `allhands dashboard`, or a certificate of the cluster.
+//! On a loopback address, everybody may view everything unless `--http-login` is set, but
+//! cancelling needs a login. Any other address needs TLS and a login: a link from
+//! `allhands dashboard`, or a certificate of the cluster.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -96,7 +97,8 @@ pub(crate) async fn log_in(
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
 }
 
-/// Sets headers that let the browser run and load only this site's own resources, in case a text is ever not escaped.
+/// Sets headers that let the browser run and load only this site's own resources, in case a text is
+/// ever not escaped.
 pub(crate) async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str =
         "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
@@ -112,7 +114,8 @@ pub(crate) async fn add_security_headers(mut response: Response) -> Response {
     response
 }
 
-/// The cookie's name, with `=`. It includes the port, because browsers share cookies between the ports of a host.
+/// The cookie's name, with `=`. It includes the port, because browsers share cookies between the
+/// ports of a host.
 fn cookie_prefix(site: &Site) -> String {
     format!("allhands-{}=", site.address.port())
 }

@@ -1,5 +1,6 @@
-//! The event stream that all tabs of a browser share. Once a second it reports the applied log index, and whether a leader is
-//! heard. Pages use it to decide when to reload. A stream causes no work for the leader.
+//! The event stream that all tabs of a browser share. Once a second it reports the applied log
+//! index, and whether a leader is heard. Pages use it to decide when to reload. A stream causes no
+//! work for the leader.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::site::Site;
 
 const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Events per connection. The browser then reconnects, which checks its access again and updates the other coordinators' URLs.
+/// Events per connection. The browser then reconnects, which checks its access again and updates
+/// the other coordinators' URLs.
 const EVENTS_MAX: u32 = 60;
 
 pub(crate) async fn stream(
@@ -31,7 +33,8 @@ pub(crate) async fn stream(
             sleep(EVENT_INTERVAL * number.min(1)).await;
             let (applied, trouble) = match site.observer() {
                 Some(observer) => (observer.raft_status().applied, observer.health().await.err()),
-                // Without a cluster there is no log index to signal a new program, so use the time, which always changes.
+                // Without a cluster there is no log index to signal a new program, so use the time,
+                // which always changes.
                 None => (allhands_history::now_ms(), None),
             };
             let data = json!({ "applied": applied, "trouble": trouble, "others": others });

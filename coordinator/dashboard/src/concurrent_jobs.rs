@@ -1,4 +1,5 @@
-//! Loads the jobs that ran at the same time as a given job, to show when they occupied the slots that it waited for.
+//! Loads the jobs that ran at the same time as a given job, to show when they occupied the slots
+//! that it waited for.
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
@@ -14,7 +15,8 @@ const FINISHED_MAX: usize = 1000;
 /// Limit on the running jobs that are read. Each is a request to the leader.
 const RUNNING_MAX: usize = 16;
 
-/// Limit on the details that are read for all these jobs together: a quarter of the most that one job may have.
+/// Limit on the details that are read for all these jobs together: a quarter of the most that one
+/// job may have.
 const BYTES_MAX: u64 = 8 << 20;
 
 /// The summary of each concurrent job, and the location of its attempts if they are to be read.

@@ -61,7 +61,8 @@ impl IntoResponse for Page {
                 }
             }
         };
-        // Names, arguments and errors come from users. A Unicode direction mark in one of them would reorder the surrounding text.
+        // Names, arguments and errors come from users. A Unicode direction mark in one of them
+        // would reorder the surrounding text.
         Html(escaped(&page.into_string(), is_direction_mark).into_owned()).into_response()
     }
 }
@@ -123,7 +124,8 @@ pub(crate) fn tasks_unit(total: Option<u64>) -> &'static str {
     if total == Some(1) { "task" } else { "tasks" }
 }
 
-/// A [`table`] whose rows wrap on a phone. It has no headings there, so a cell says what it counts in `data-unit`.
+/// A [`table`] whose rows wrap on a phone. It has no headings there, so a cell says what it counts
+/// in `data-unit`.
 pub(crate) fn wrapping_table(headings: &[&str], rows: Markup) -> Markup {
     html! { div.wrapping { (table(headings, rows)) } }
 }

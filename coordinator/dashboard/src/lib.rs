@@ -1,7 +1,9 @@
-//! The pages that every coordinator serves: jobs as they run and afterwards, workers, data, coordinators.
+//! The pages that every coordinator serves: jobs as they run and afterwards, workers, data,
+//! coordinators.
 //!
-//! All HTML and SVG is rendered here by `maud`, which escapes all input. One short script (`assets/page.js`) reloads a page
-//! when the stream of `changes` says so. A page's whole view state is in its URL.
+//! All HTML and SVG is rendered here by `maud`, which escapes all input. One short script
+//! (`assets/page.js`) reloads a page when the stream of `changes` says so. A page's whole view
+//! state is in its URL.
 //!
 //! | | |
 //! |---|---|
@@ -90,7 +92,9 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
     match listener::serve(listener, tls, router(site).merge(open), Limits::DEFAULT).await {}
 }
 
-/// Serves the dashboard for a user's local programs, on loopback, until the process ends. `announce` receives the login link. A login is required so that other users of the machine cannot view the pages.
+/// Serves the dashboard for a user's local programs, on loopback, until the process ends.
+/// `announce` receives the login link. A login is required so that other users of the machine
+/// cannot view the pages.
 ///
 /// # Errors
 /// There is no port, or no random bytes.

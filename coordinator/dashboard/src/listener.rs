@@ -1,4 +1,5 @@
-//! The port: plain HTTP and TLS, told apart by the first byte, so that Prometheus can use plain HTTP where pages need TLS.
+//! The port: plain HTTP and TLS, told apart by the first byte, so that Prometheus can use plain
+//! HTTP where pages need TLS.
 //!
 //! Anybody may connect without a login, so connections are limited in number and in time.
 
@@ -25,22 +26,27 @@ use tokio_util::either::Either;
 /// The first byte of a TLS handshake. No method of HTTP begins with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// Limit on the head of a request. A browser sends the cookies of all ports of a host, up to 4 KiB each.
+/// Limit on the head of a request. A browser sends the cookies of all ports of a host, up to 4 KiB
+/// each.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Limits on the number and duration of connections.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
-    /// Open connections. A further one closes the oldest: making it wait would let idle peers keep `/healthz` from answering.
+    /// Open connections. A further one closes the oldest: making it wait would let idle peers keep
+    /// `/healthz` from answering.
     connections_max: usize,
-    /// The time limit for the first byte and the TLS handshake, and then for the head of each request. No route reads a body.
+    /// The time limit for the first byte and the TLS handshake, and then for the head of each
+    /// request. No route reads a body.
     request_timeout: Duration,
-    /// After this time a connection accepts no further request. Its last response may then take the same time again.
+    /// After this time a connection accepts no further request. Its last response may then take the
+    /// same time again.
     lifetime: Duration,
 }
 
 impl Limits {
-    /// A browser opens six connections, and a process may have only 1,024 files. Ten minutes carry a trace of 75 MB at 1 Mbit/s.
+    /// A browser opens six connections, and a process may have only 1,024 files. Ten minutes carry
+    /// a trace of 75 MB at 1 Mbit/s.
     pub(crate) const DEFAULT: Self = Self {
         connections_max: 256,
         request_timeout: Duration::from_secs(10),

@@ -119,8 +119,8 @@ impl Site {
         }
     }
 
-    /// Copies the leader's newest history. Call it after asking the leader, so that the history has what the leader has
-    /// dropped.
+    /// Copies the leader's newest history. Call it after asking the leader, so that the history has
+    /// what the leader has dropped.
     pub(crate) async fn catch_up(&self) {
         match &self.source {
             Source::Cluster(observer, _) => {
@@ -130,7 +130,8 @@ impl Site {
         }
     }
 
-    /// Loads a run and calls `make` on it, on a blocking thread, so that the core loop is not delayed.
+    /// Loads a run and calls `make` on it, on a blocking thread, so that the core loop is not
+    /// delayed.
     pub(crate) async fn with_run<T: Send + 'static>(
         &self,
         viewer: Viewer,

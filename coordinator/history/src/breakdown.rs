@@ -1,7 +1,7 @@
 //! Explains a job's duration by attributing each moment of each slot of the cluster to one cause.
 //!
-//! A slot that has a task counts for what that task does. An idle slot counts for the first reason that holds at that moment, in the
-//! order of [`Cause`].
+//! A slot that has a task counts for what that task does. An idle slot counts for the first reason
+//! that holds at that moment, in the order of [`Cause`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +16,8 @@ use crate::phase::{Bar, Phase};
 use crate::run::Run;
 use crate::tracks::Tracks;
 
-/// Attempts count as short if their mean run time is below this, since handing them to a worker then takes a significant share.
+/// Attempts count as short if their mean run time is below this, since handing them to a worker
+/// then takes a significant share.
 const SHORT_ATTEMPT_US: u64 = 10_000;
 
 /// What slots did, or why they were idle.
@@ -87,7 +88,8 @@ pub fn breakdown(
                     cause => cause,
                 });
             }
-            // Tasks were ready, so the job would have used the slots that these causes kept from it.
+            // Tasks were ready, so the job would have used the slots that these causes kept from
+            // it.
             if let Cause::Handover | Cause::Queue = reason {
                 for cause in [Cause::OtherJobs, Cause::Starting] {
                     let kept = now.get(&cause).map_or(0, |count| idle.min(*count).max(0));
@@ -123,7 +125,8 @@ fn mean_attempt_us(run: &Run) -> Option<u64> {
     u64::checked_div(us, attempts)
 }
 
-/// For each slot, the interval from its worker's first assignment until the slot started a task. For a slot that never ran a task, it ends when the last other slot of that worker started.
+/// For each slot, the interval from its worker's first assignment until the slot started a task.
+/// For a slot that never ran a task, it ends when the last other slot of that worker started.
 fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64>)> {
     let mut given = BTreeMap::<WorkerId, u64>::new();
     for stretch in run.spans.iter().map(|span| &span.stretch) {
@@ -147,7 +150,8 @@ fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64
     each.collect()
 }
 
-/// The intervals during which each cause holds. A cause that occupies slots has one interval per slot.
+/// The intervals during which each cause holds. A cause that occupies slots has one interval per
+/// slot.
 fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
     let mut all: Vec<(Cause, Range<u64>)> = Vec::new();
     for bar in tracks.waits.values().flatten() {

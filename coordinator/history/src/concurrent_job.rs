@@ -32,7 +32,8 @@ impl ConcurrentJob {
         Self { name: Some(name(&other.summary)), busy }
     }
 
-    /// Estimates the usage of a job whose record is too large to read. Such a job is assumed to use every slot.
+    /// Estimates the usage of a job whose record is too large to read. Such a job is assumed to use
+    /// every slot.
     pub fn estimated(other: &Summary, run: &Run) -> Self {
         let end = other
             .ended_ms

@@ -31,7 +31,8 @@ pub fn count(number: u64) -> String {
     }
 }
 
-/// Strips the module path from a function or a call. A method keeps its type, and a closure its function.
+/// Strips the module path from a function or a call. A method keeps its type, and a closure its
+/// function.
 pub fn short_name(name: &str) -> &str {
     let is_module =
         |text: &str| text.chars().all(|c| c.is_lowercase() || c.is_numeric() || c == '_');

@@ -1,5 +1,5 @@
-//! The handle on a coordinator's history. One thread owns the journal and serves requests in order, so a reader sees everything
-//! that was added before its request.
+//! The handle on a coordinator's history. One thread owns the journal and serves requests in order,
+//! so a reader sees everything that was added before its request.
 
 use std::io;
 use std::path::PathBuf;
@@ -113,7 +113,9 @@ impl History {
         .await
     }
 
-    /// Finds a batch and its job by a prefix of the batch's id. The index knows only the batch of each job's first error. For other batches, jobs are read from disk, newest first, for a few seconds.
+    /// Finds a batch and its job by a prefix of the batch's id. The index knows only the batch of
+    /// each job's first error. For other batches, jobs are read from disk, newest first, for a few
+    /// seconds.
     pub async fn find<const N: usize>(&self, prefix: [u8; N]) -> Option<(JobId, BatchId)> {
         let has_error = move |job: &Summary| {
             job.first_error.iter().any(|one| one.task.batch.0.starts_with(&prefix))
@@ -133,7 +135,8 @@ impl History {
         None
     }
 
-    /// Reads what programs without a cluster have added to the files. Returns those that still run, with their sockets.
+    /// Reads what programs without a cluster have added to the files. Returns those that still run,
+    /// with their sockets.
     pub(crate) async fn follow_programs(&self) -> Vec<(JobId, PathBuf)> {
         self.with_journal(Journal::follow_programs).await
     }
@@ -143,7 +146,8 @@ impl History {
         self.with_journal(|journal| journal.list()).await
     }
 
-    /// The first of another coordinator's files that is longer than the local copy, and the offset to copy from.
+    /// The first of another coordinator's files that is longer than the local copy, and the offset
+    /// to copy from.
     pub async fn next_to_copy(&self, theirs: Vec<FileInfo>) -> Option<(FileInfo, u64)> {
         self.with_journal(|journal| {
             theirs.into_iter().find_map(|one| Some((one, journal.copy_offset(one)?)))
@@ -184,7 +188,8 @@ impl History {
     }
 }
 
-/// The locations of a job's frames. Its methods read the disk, and skip frames that were removed meanwhile.
+/// The locations of a job's frames. Its methods read the disk, and skip frames that were removed
+/// meanwhile.
 #[derive(Debug, Default)]
 pub struct StoredJob {
     summary: Option<Extent>,

@@ -1,9 +1,11 @@
 //! The files of the history, and an index of them in memory.
 //!
-//! A file is a sequence of [frames](allhands_store::frames). One process writes it and the other coordinators copy it, so the shorter of
-//! two copies is a prefix of the longer. Files are removed whole, least recently written first.
+//! A file is a sequence of [frames](allhands_store::frames). One process writes it and the other
+//! coordinators copy it, so the shorter of two copies is a prefix of the longer. Files are removed
+//! whole, least recently written first.
 //!
-//! Nothing is synced. After a crash a file counts up to its first damaged frame, and the rest is copied from the others.
+//! Nothing is synced. After a crash a file counts up to its first damaged frame, and the rest is
+//! copied from the others.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -99,7 +101,8 @@ struct Job {
 }
 
 impl Job {
-    /// Updates the brief summary from a frame. The summary and the report have different writers, so they come in any order.
+    /// Updates the brief summary from a frame. The summary and the report have different writers,
+    /// so they come in any order.
     fn apply_frame(&mut self, frame: &Frame<'_>) {
         match frame.kind {
             SUMMARY => self.brief = codec::decode(frame.payload).ok(),
@@ -284,7 +287,8 @@ impl Journal {
         self.files.values().rev().copied().collect()
     }
 
-    /// The offset from which to copy another coordinator's file; `None` if it has nothing new, or is not wanted.
+    /// The offset from which to copy another coordinator's file; `None` if it has nothing new, or
+    /// is not wanted.
     pub(crate) fn copy_offset(&self, theirs: FileInfo) -> Option<u64> {
         let here = self.files.get(&theirs.file).map_or(0, |entry| entry.bytes);
         let is_wanted =
@@ -298,8 +302,8 @@ impl Journal {
         Some(Extent { path: self.path(file), offset, bytes })
     }
 
-    /// Appends the complete frames in `bytes`, copied from `offset` of another coordinator's file, unless they are here
-    /// already.
+    /// Appends the complete frames in `bytes`, copied from `offset` of another coordinator's file,
+    /// unless they are here already.
     pub(crate) fn extend(&mut self, theirs: FileInfo, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.copy_offset(theirs) == Some(offset) {
             let whole = Frame::read_all(bytes).map(|frame| frame.bytes()).sum();

@@ -1,6 +1,8 @@
-//! Responds to admin requests about the programs that this user has run without a cluster, as a cluster would.
+//! Responds to admin requests about the programs that this user has run without a cluster, as a
+//! cluster would.
 //!
-//! Each program has a history file, which `client/session/src/embedded/history.rs` writes. A program that still runs is queried over its socket.
+//! Each program has a history file, which `client/session/src/embedded/history.rs` writes. A
+//! program that still runs is queried over its socket.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -132,7 +134,8 @@ impl LocalPrograms {
     }
 }
 
-/// Sends a request to the program of `job`, and replaces the program's internal job id in the response with `job`.
+/// Sends a request to the program of `job`, and replaces the program's internal job id in the
+/// response with `job`.
 async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminResponse> {
     let mut bytes = Vec::new();
     codec::encode(request, &mut bytes).ok()?;

@@ -1,9 +1,11 @@
-//! How far a job is, and how its program has ended, in the words that the command and the dashboard share.
+//! How far a job is, and how its program has ended, in the words that the command and the dashboard
+//! share.
 
 use allhands_common::wire::history::Summary;
 use allhands_common::wire::report::Exit;
 
-/// Estimates the microseconds until a running job ends, from its pace so far. `None` if the total or the pace is unknown, or if a straggler has already run for longer than the estimate.
+/// Estimates the microseconds until a running job ends, from its pace so far. `None` if the total
+/// or the pace is unknown, or if a straggler has already run for longer than the estimate.
 pub fn remaining_us(job: &Summary, now_ms: u64) -> Option<u64> {
     let ended = job.counts.ended();
     let left = job.total()?.saturating_sub(ended);
@@ -12,7 +14,8 @@ pub fn remaining_us(job: &Summary, now_ms: u64) -> Option<u64> {
     (job.state() == "running" && ended > 0 && left > 0 && !is_implausible).then_some(us as u64)
 }
 
-/// Describes how a job's program failed or disconnected, possibly in several lines. `None` if it did neither.
+/// Describes how a job's program failed or disconnected, possibly in several lines. `None` if it
+/// did neither.
 pub fn exit_text(job: &Summary) -> Option<String> {
     Some(match job.report.exit.as_ref()? {
         Exit::Succeeded => return None,

@@ -13,7 +13,8 @@ use allhands_common::wire::record::{EndReason, Moment, Stretch};
 
 use crate::formatting::{count, duration, short_name};
 
-/// One job. All its moments are microseconds since it began, unless it is [in cluster time](Self::in_cluster_time).
+/// One job. All its moments are microseconds since it began, unless it is [in cluster
+/// time](Self::in_cluster_time).
 #[derive(Debug, Default)]
 pub struct Run {
     pub summary: Summary,
@@ -35,7 +36,8 @@ pub struct Run {
     /// Whether parts of the record are missing.
     pub is_truncated: bool,
     calls: BTreeMap<TaskId, String>,
-    /// An interval index, sorted by first task. Each entry has a span's position in `spans`, and the highest range end in its batch up to that span.
+    /// An interval index, sorted by first task. Each entry has a span's position in `spans`, and
+    /// the highest range end in its batch up to that span.
     index: Vec<(usize, u32)>,
 }
 
@@ -52,7 +54,8 @@ pub struct ErrorGroup<'a> {
     pub kind: String,
     /// The number of failed tries, including those whose errors were not recorded.
     pub count: u64,
-    /// The last recorded error of each task, in the order of the tasks' first failures. Never empty.
+    /// The last recorded error of each task, in the order of the tasks' first failures. Never
+    /// empty.
     pub errors: Vec<&'a Error>,
 }
 
@@ -123,7 +126,8 @@ impl Run {
         self.index.iter().map(|(place, _)| &self.spans[*place])
     }
 
-    /// The spans that contain a task, newest last. A span that was given back unstarted is not a try.
+    /// The spans that contain a task, newest last. A span that was given back unstarted is not a
+    /// try.
     pub fn tries(&self, task: TaskId) -> Vec<&Span> {
         let end = self.index.partition_point(|(at, _)| self.spans[*at].stretch.first() <= task);
         let before = self.index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
@@ -269,7 +273,8 @@ impl Run {
         Some(lines)
     }
 
-    /// Replaces the execution ids among a call's arguments with function names, which mean more to users.
+    /// Replaces the execution ids among a call's arguments with function names, which mean more to
+    /// users.
     fn with_function_names(&self, call: &str) -> String {
         let ids = call.split("execution ").skip(1).filter_map(|rest| rest.split([',', ')']).next());
         ids.fold(call.to_owned(), |call, id| {

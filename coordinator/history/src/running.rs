@@ -12,13 +12,15 @@ use crate::formatting::duration;
 /// How long stacks may take to arrive.
 const STACKS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stacks arrive with workers' heartbeats, and the leader sends no notification, so they must be polled.
+/// Stacks arrive with workers' heartbeats, and the leader sends no notification, so they must be
+/// polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The text shown in place of a stack that has not arrived.
 pub const NO_STACK: &str = "no stack trace: the task may have just started, be blocking the signal that requests the trace, or use an older allhands";
 
-/// Requests the stacks of a job's running tasks, and waits for them. `ask` sends a request to the leader.
+/// Requests the stacks of a job's running tasks, and waits for them. `ask` sends a request to the
+/// leader.
 ///
 /// # Errors
 /// Those of `ask`.

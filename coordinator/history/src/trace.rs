@@ -1,6 +1,8 @@
-//! A run as a trace for Perfetto: a track for each slot, a slice for each bar, and an arrow from each task to those that it has called.
+//! A run as a trace for Perfetto: a track for each slot, a slice for each bar, and an arrow from
+//! each task to those that it has called.
 //!
-//! The messages are the few fields of Perfetto's `trace.proto` that are needed, with their numbers there.
+//! The messages are the few fields of Perfetto's `trace.proto` that are needed, with their numbers
+//! there.
 
 use std::collections::BTreeMap;
 

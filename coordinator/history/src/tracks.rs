@@ -1,4 +1,5 @@
-//! What each slot of each worker did. Workers do not report in which slot a task ran, so this module assigns tasks to tracks.
+//! What each slot of each worker did. Workers do not report in which slot a task ran, so this
+//! module assigns tasks to tracks.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use allhands_common::wire::record::EndReason;
 use crate::phase::{Bar, Phase, bars};
 use crate::run::Run;
 
-/// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less ran one after the other.
+/// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less
+/// ran one after the other.
 const REPORT_DELAY_US: u64 = (HEARTBEAT_MS + RANGE_MS) * 1000;
 
 /// Limit on the tracks of one worker, which may run more threads than it has slots.
@@ -67,7 +69,8 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
         let start = bar.during.start;
         let stretch = &bar.span.stretch;
         for _ in 0..(bar.span.slots as usize).clamp(1, slots) {
-            // Choose the track that is free first. Among free tracks, prefer the one that this span used last.
+            // Choose the track that is free first. Among free tracks, prefer the one that this span
+            // used last.
             let choices = tracks.iter().enumerate().map(|(place, track)| {
                 let is_own = track.last().is_some_and(|last| std::ptr::eq(last.span, bar.span));
                 (track.last().map_or(0, |last| last.during.end).max(start), !is_own, place)

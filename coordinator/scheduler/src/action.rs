@@ -26,8 +26,8 @@ pub enum Requester {
 pub enum Action {
     /// Append this command to the log. It counts only once it comes back as an effect.
     Propose(Command),
-    /// Send these orders to a worker, as one message. The shell adds the bytes: a `Run`'s argument segments
-    /// (`Batch::arguments_of`, sliced to the range) and a `Batch`'s context.
+    /// Send these orders to a worker, as one message. The shell adds the bytes: a `Run`'s argument
+    /// segments (`Batch::arguments_of`, sliced to the range) and a `Batch`'s context.
     Order {
         worker: WorkerId,
         /// Sequence number of the message within the worker's registration.
@@ -43,15 +43,16 @@ pub enum Action {
         /// Each holder, and whether it has the whole blob.
         holders: Vec<(Holder, bool)>,
     },
-    /// Tell a worker that a blob will never arrive, because its source file has changed (`ToWorker::SourceChanged`).
+    /// Tell a worker that a blob will never arrive, because its source file has changed
+    /// (`ToWorker::SourceChanged`).
     SourceChanged {
         worker: WorkerId,
         blob: BlobId,
         /// The file that was changed.
         path: String,
     },
-    /// Relay a blob, chunk by chunk, to a requester that cannot reach its holders, and name the relay to the requester
-    /// (`ToWorker::Holders`, `ToClient::Holders`).
+    /// Relay a blob, chunk by chunk, to a requester that cannot reach its holders, and name the
+    /// relay to the requester (`ToWorker::Holders`, `ToClient::Holders`).
     Relay {
         to: Requester,
         blob: BlobRef,
@@ -62,21 +63,27 @@ pub enum Action {
     },
     /// Send a message to a client.
     SendToClient { session: SessionId, message: ToClient },
-    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads the bytes. It fills in a `Run`'s `input_outcomes` and an `Order::AwaitedOutcome` in the same way.
+    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads
+    /// the bytes. It fills in a `Run`'s `input_outcomes` and an `Order::AwaitedOutcome` in the same
+    /// way.
     SendAwaited { session: SessionId, awaited: Vec<Awaited> },
-    /// Look these tasks up in the result cache; their keys are stored beside their arguments. Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
+    /// Look these tasks up in the result cache; their keys are stored beside their arguments.
+    /// Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
     LookUp { batch: BatchId, range: TaskRange },
-    /// End tasks with the outcome of another task that has the same cache key ([`Command::CacheHit`]). If that outcome cannot be shared, respond with `Event::NotShared`.
+    /// End tasks with the outcome of another task that has the same cache key
+    /// ([`Command::CacheHit`]). If that outcome cannot be shared, respond with `Event::NotShared`.
     ShareOutcome {
         /// The task that has ended.
         source: TaskId,
         /// The tasks that get its outcome.
         recipients: Vec<TaskId>,
     },
-    /// End a task with its first argument as its value ([`CacheStep`](allhands_common::options::CacheStep)).
+    /// End a task with its first argument as its value
+    /// ([`CacheStep`](allhands_common::options::CacheStep)).
     Echo {
         task: TaskId,
-        /// Whether the value goes into the cache. If so, the shell proposes a [`Command::Finish`] instead of a [`Command::CacheHit`].
+        /// Whether the value goes into the cache. If so, the shell proposes a [`Command::Finish`]
+        /// instead of a [`Command::CacheHit`].
         is_cached: bool,
     },
     /// Send outcomes to a client: the shell reads and slices the bytes.
@@ -92,7 +99,8 @@ pub enum Action {
     },
     /// Ask a replica for resident values (`ToWorker::WantValues`).
     WantValues { worker: WorkerId, ids: Vec<ValueId> },
-    /// Send a reader the value that is stored in `segment`, or the response that it is lost (`ToReader::Value`).
+    /// Send a reader the value that is stored in `segment`, or the response that it is lost
+    /// (`ToReader::Value`).
     SendValue { to: Requester, id: ValueId, segment: Option<SegmentId> },
     /// Tell a drained worker that it may exit (`ToWorker::MayLeave`).
     MayLeave { worker: WorkerId },

@@ -40,7 +40,8 @@ pub enum Command {
         /// The name in the client's certificate.
         owner: String,
     },
-    /// Closes the session of a client that has left, or whose lease ran out. Its batches are cancelled and forgotten.
+    /// Closes the session of a client that has left, or whose lease ran out. Its batches are
+    /// cancelled and forgotten.
     CloseSession { session: SessionId },
     /// A client opens a job.
     OpenJob {
@@ -61,7 +62,8 @@ pub enum Command {
         batch: BatchId,
         /// The batch's number within the session. Deduplicates the command.
         sequence: u32,
-        /// The `sequence` of the call's first batch, usually this one. Batches of one call share its `n_jobs`.
+        /// The `sequence` of the call's first batch, usually this one. Batches of one call share
+        /// its `n_jobs`.
         call: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
@@ -117,10 +119,11 @@ pub enum Command {
         dependencies: Vec<Dependency>,
         /// Approximate run time per task, in microseconds.
         task_us: u32,
-        /// Wall-clock time in milliseconds, set by the shell. The age of cached results counts from it.
+        /// Wall-clock time in milliseconds, set by the shell. The age of cached results counts from
+        /// it.
         at_ms: u64,
-        /// Whether the leader knew that the worker held this attempt. If not, the outcomes count for these
-        /// tasks but are not cached.
+        /// Whether the leader knew that the worker held this attempt. If not, the outcomes count
+        /// for these tasks but are not cached.
         is_held: bool,
     },
     /// The leader ends tasks without a value.
@@ -175,7 +178,8 @@ pub enum Command {
     },
     /// Removes a detached job whose retention has passed, if no client is attached.
     ExpireJob { job: JobId },
-    /// Removes results from the cache. Clearing it also keeps out matching results that are being computed.
+    /// Removes results from the cache. Clearing it also keeps out matching results that are being
+    /// computed.
     ReduceCache {
         /// Whose results. `None` means everybody's, which an operator may ask for.
         owner: Option<String>,
@@ -186,7 +190,8 @@ pub enum Command {
         /// Identifies the request to the leader that proposed it.
         request_id: u64,
     },
-    /// Ends tasks without running them, with outcomes from the cache or from a task with the same key.
+    /// Ends tasks without running them, with outcomes from the cache or from a task with the same
+    /// key.
     CacheHit {
         batch: BatchId,
         range: TaskRange,
@@ -210,7 +215,8 @@ pub enum Command {
     Trust(TrustChange),
     /// All coordinators now speak this protocol version.
     RaiseProtocol { protocol: u16 },
-    /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970. For display only.
+    /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970.
+    /// For display only.
     Clock { clock_ms: u64 },
     /// Stores a resident value that has lost a replica, or that a reader cannot reach.
     StoreValue(Value),
@@ -229,7 +235,8 @@ pub enum RerunReason {
     WorkerLost,
     /// It was one of several that were running when their executor died.
     SuspectedOfCrash,
-    /// It came back unstarted: it was given out as a task that must not run twice, or some of its data is being recomputed.
+    /// It came back unstarted: it was given out as a task that must not run twice, or some of its
+    /// data is being recomputed.
     ReturnedUnstarted,
     /// It ran a round and has no result yet.
     NextRound,

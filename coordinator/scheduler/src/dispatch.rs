@@ -1,12 +1,15 @@
-//! The leader's soft state: which worker runs which tasks, which tasks wait, and which messages are due.
+//! The leader's soft state: which worker runs which tasks, which tasks wait, and which messages are
+//! due.
 //!
-//! Nothing here is replicated. A new leader calls [`Dispatcher::resume`] once the first entry of its own term is applied,
-//! and rebuilds the rest from the workers' registrations and inventories.
+//! Nothing here is replicated. A new leader calls [`Dispatcher::resume`] once the first entry of
+//! its own term is applied, and rebuilds the rest from the workers' registrations and inventories.
 //!
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
-//! Each part is a type with private fields. A step that involves several parts runs on one of the [`handlers`]. The dispatcher itself routes events, runs the steps that involve nearly all parts, and responds to operators.
+//! Each part is a type with private fields. A step that involves several parts runs on one of the
+//! [`handlers`]. The dispatcher itself routes events, runs the steps that involve nearly all parts,
+//! and responds to operators.
 //!
 //! | what is decided | where |
 //! |---|---|
@@ -76,7 +79,8 @@ pub struct Config {
     /// The leader.
     pub leader: CoordinatorId,
     pub term: Term,
-    /// Number of the first attempt. Must be above those that an earlier dispatcher of the same term used.
+    /// Number of the first attempt. Must be above those that an earlier dispatcher of the same term
+    /// used.
     pub first_attempt: u64,
     /// How long a worker may be silent.
     pub worker_timeout: Duration,
@@ -88,7 +92,8 @@ pub struct Config {
     pub unplaceable_grace: Duration,
     /// A batch gets no new attempts while its client has more bytes of unread results than this.
     pub unread_bytes_max: u64,
-    /// Roughly the most ranges that run at once. In a cluster with n times this many slots, n slots of a worker share each range.
+    /// Roughly the most ranges that run at once. In a cluster with n times this many slots, n slots
+    /// of a worker share each range.
     pub ranges_max: u32,
 }
 
@@ -181,8 +186,8 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Handles the events of one step, and appends the resulting actions to `out` in order. Events come together because
-    /// work is assigned and messages are built once per step.
+    /// Handles the events of one step, and appends the resulting actions to `out` in order. Events
+    /// come together because work is assigned and messages are built once per step.
     pub fn handle(
         &mut self,
         now: Instant,

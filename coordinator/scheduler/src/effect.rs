@@ -1,4 +1,5 @@
-//! Effects: what applying an entry changed. Every replica computes them and carries out those on storage, such as `StoreSegment` and `DeleteSegment`. The others inform the leader's dispatcher.
+//! Effects: what applying an entry changed. Every replica computes them and carries out those on
+//! storage, such as `StoreSegment` and `DeleteSegment`. The others inform the leader's dispatcher.
 
 use crate::state::ValueLocation;
 
@@ -74,9 +75,11 @@ pub enum Effect {
     Appended { batch: BatchId, range: TaskRange },
     /// A batch has all its tasks.
     Sealed { batch: BatchId },
-    /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The client can go on.
+    /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The
+    /// client can go on.
     Repeated { batch: BatchId },
-    /// These tasks have ended for good, in any way. The accepted part of `range` is in the batch's outcome segments.
+    /// These tasks have ended for good, in any way. The accepted part of `range` is in the batch's
+    /// outcome segments.
     Ended { batch: BatchId, range: TaskRange },
     /// Tasks that attempts may hold were cancelled.
     TasksCancelled { batch: BatchId, range: TaskRange },
@@ -104,7 +107,8 @@ pub enum Effect {
         /// Whether this command created the batch.
         new: bool,
     },
-    /// A task's call holds handles on arrays. Their holders must keep them until [`Effect::CallsEnded`].
+    /// A task's call holds handles on arrays. Their holders must keep them until
+    /// [`Effect::CallsEnded`].
     CalledWithArrays {
         /// The session that holds the arrays put by the job's program. `None` for a detached job.
         holder: Option<SessionId>,
@@ -140,7 +144,8 @@ pub enum Effect {
         /// The affected blobs. The state has their current status.
         blobs: Vec<BlobId>,
     },
-    /// Like `JobBlobs`, but requested by the job's client, which wants to know when workers keep the blobs.
+    /// Like `JobBlobs`, but requested by the job's client, which wants to know when workers keep
+    /// the blobs.
     Persisted { session: SessionId, job: JobId, blobs: Vec<BlobId> },
     /// A batch has left the state.
     BatchForgotten {
@@ -166,6 +171,7 @@ pub enum Effect {
     },
     /// A task has ended with a resident value.
     Resident(Resident),
-    /// A large value is no longer needed at this place: it has no user left, or the coordinators have stored it.
+    /// A large value is no longer needed at this place: it has no user left, or the coordinators
+    /// have stored it.
     ValueRemoved { task: TaskId, place: ValueLocation },
 }

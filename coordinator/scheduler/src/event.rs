@@ -20,7 +20,8 @@ pub enum Event {
     Tick,
     /// An entry was applied to the state, with these consequences.
     Applied(Vec<Effect>),
-    /// A message from a client. It is an `Attach`, or its connection has sent one to this leader before.
+    /// A message from a client. It is an `Attach`, or its connection has sent one to this leader
+    /// before.
     Client {
         session: SessionId,
         /// The name in the client's certificate.
@@ -30,7 +31,8 @@ pub enum Event {
     /// The cache has answered an `Action::LookUp`, or the first part of it.
     CacheResponse {
         batch: BatchId,
-        /// The tasks answered: a prefix of those asked about. The shell looks up the rest without another action.
+        /// The tasks answered: a prefix of those asked about. The shell looks up the rest without
+        /// another action.
         range: TaskRange,
         /// Their keys, for those that have one.
         keys: Vec<Option<CacheKey>>,
@@ -47,12 +49,14 @@ pub enum Event {
     /// These tasks cannot take the outcome that an `Action::ShareOutcome` offered them.
     NotShared {
         tasks: Vec<TaskId>,
-        /// Whether the outcome concerned only that task, as a cancellation does. Otherwise its result is not shareable.
+        /// Whether the outcome concerned only that task, as a cancellation does. Otherwise its
+        /// result is not shareable.
         is_task_specific: bool,
     },
     /// A client's connection broke. Its lease runs on.
     ClientDisconnected { session: SessionId },
-    /// A message from a worker. It is a `Register`, or its connection has sent one to this leader before.
+    /// A message from a worker. It is a `Register`, or its connection has sent one to this leader
+    /// before.
     Worker { worker: WorkerId, message: FromWorker },
     /// A worker's connection broke. It counts as lost when it does not come back in time.
     WorkerDisconnected { worker: WorkerId },

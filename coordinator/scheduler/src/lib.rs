@@ -1,11 +1,13 @@
 //! What a coordinator decides: two deterministic state machines without I/O.
 //!
-//! * [`State`] is the replicated state: every replica applies every log entry to it and gets the same result.
-//! * [`Dispatcher`] is what only the leader needs: which worker holds what, who waits for what. It is
-//!   lost with its leader on purpose and rebuilt from the state and the workers' inventories.
+//! * [`State`] is the replicated state: every replica applies every log entry to it and gets the
+//!   same result.
+//! * [`Dispatcher`] is what only the leader needs: which worker holds what, who waits for what. It
+//!   is lost with its leader on purpose and rebuilt from the state and the workers' inventories.
 //!
-//! Events go in, actions come out, time is an argument. There is no clock, socket, thread, randomness or logging here, and
-//! `no_std` enforces that. The shell in `allhands-server` and the simulator drive the same code.
+//! Events go in, actions come out, time is an argument. There is no clock, socket, thread,
+//! randomness or logging here, and `no_std` enforces that. The shell in `allhands-server` and the
+//! simulator drive the same code.
 //!
 //! Calls run to completion; time never goes backwards between calls; every action must be carried
 //! out in the order given, or the link that it was for must be declared broken.

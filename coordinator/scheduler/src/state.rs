@@ -1,7 +1,7 @@
 //! The replicated state: a pure function of the log.
 //!
-//! `apply` never fails and never reads a clock. An entry that makes no sense (a long-forgotten batch, a task's second outcome)
-//! changes nothing, on every replica alike.
+//! `apply` never fails and never reads a clock. An entry that makes no sense (a long-forgotten
+//! batch, a task's second outcome) changes nothing, on every replica alike.
 
 mod apply;
 mod arrays;
@@ -98,7 +98,8 @@ pub struct State {
     pub protocol: u16,
     /// Task counts per job, for the history.
     summaries: Summaries,
-    /// The large values of executions, or `None` while the protocol is too old for them. A snapshot stores them after the other fields.
+    /// The large values of executions, or `None` while the protocol is too old for them. A snapshot
+    /// stores them after the other fields.
     #[serde(skip)]
     values: Option<ValueTable>,
     /// Batches that may have become removable. Checked at the end of each command.
@@ -134,7 +135,8 @@ pub struct Job {
     pub program: Program,
     /// The last few specifications, so that equal ones are stored once.
     pub specs: Vec<Arc<BatchSpec>>,
-    /// For each key of equal calls: the call that stands for all. That is the first for a memo, and the newest if deferred.
+    /// For each key of equal calls: the call that stands for all. That is the first for a memo, and
+    /// the newest if deferred.
     pub equal_calls: BTreeMap<CallKey, TaskId>,
     /// Set if the job outlives its client.
     pub detached: Option<Detached>,
@@ -186,8 +188,8 @@ impl State {
         self.jobs.get(&job.or_else(|| self.ended_calls.job_of(batch))?)
     }
 
-    /// The batches of a job, in the same order on all replicas. Scans all batches: this is rarely needed, and an index would
-    /// cost every batch.
+    /// The batches of a job, in the same order on all replicas. Scans all batches: this is rarely
+    /// needed, and an index would cost every batch.
     pub fn batches_of(&self, job: JobId) -> impl Iterator<Item = (&BatchId, &Batch)> {
         self.batches.iter().filter(move |(_, batch)| batch.job == job)
     }
@@ -209,7 +211,8 @@ impl State {
         of_batches.chain(self.ended_calls.segments()).chain(values)
     }
 
-    /// A worker's display name: its name, plus its id if the name is ambiguous. Only the id if the worker has left.
+    /// A worker's display name: its name, plus its id if the name is ambiguous. Only the id if the
+    /// worker has left.
     pub fn worker_name(&self, worker: WorkerId) -> String {
         let Some(record) = self.workers.get(&worker) else { return worker.to_string() };
         let name = record.short_name();

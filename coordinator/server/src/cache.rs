@@ -5,14 +5,19 @@
 //!     ▲                                │
 //!     └──────────── answers ◄──────────┘
 //! ```
-//! The log determines which results exist: every coordinator publishes the results of applied entries to its own table, so a
-//! new leader has them too. The leader looks results up before it assigns their tasks. A service thread, started on first use,
-//! does all of this work, so the loop never waits for a disk.
+//! The log determines which results exist: every coordinator publishes the results of applied
+//! entries to its own table, so a new leader has them too. The leader looks results up before it
+//! assigns their tasks. A service thread, started on first use, does all of this work, so the loop
+//! never waits for a disk.
 //!
-//! Results published just before a crash may be lost, and are then computed again. Results published while this coordinator was
-//! away are copied from another one (`coordinator/server/src/shell/catch_up.rs`).
+//! Results published just before a crash may be lost, and are then computed again. Results
+//! published while this coordinator was away are copied from another one
+//! (`coordinator/server/src/shell/catch_up.rs`).
 //!
-//! For large results, and for arrays that a result refers to, the table stores only blob ids. Workers keep the bytes as long as the table needs them (`ServiceEvent::BlobsChanged`). An embedded cluster keeps them in files next to the table, because its worker's store ends with the program.
+//! For large results, and for arrays that a result refers to, the table stores only blob ids.
+//! Workers keep the bytes as long as the table needs them (`ServiceEvent::BlobsChanged`). An
+//! embedded cluster keeps them in files next to the table, because its worker's store ends with the
+//! program.
 
 mod blob_files;
 mod entry;
@@ -105,7 +110,8 @@ impl std::fmt::Debug for LocalStore {
     }
 }
 
-/// The owner of results. It is part of every key in the table, so owners cannot find each other's results.
+/// The owner of results. It is part of every key in the table, so owners cannot find each other's
+/// results.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Owner([u8; 8]);
 
@@ -127,14 +133,16 @@ impl Owner {
 /// Tolerated clock skew between machines, or after a clock correction, in milliseconds.
 const SKEW_MS: u64 = 10_000;
 
-/// Wall-clock time in milliseconds. Results outlive the cluster, so they cannot use the cluster's time.
+/// Wall-clock time in milliseconds. Results outlive the cluster, so they cannot use the cluster's
+/// time.
 #[expect(clippy::disallowed_methods, reason = "nothing else outlives a restart")]
 pub(crate) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whether a result is within `max_age_ms`. A result from the future is not: a clock was set back, so its age is unknown.
+/// Whether a result is within `max_age_ms`. A result from the future is not: a clock was set back,
+/// so its age is unknown.
 fn is_young_enough(caching: &Caching, head: &Head, now_ms: u64) -> bool {
     let is_known = head.at_ms <= now_ms.saturating_add(SKEW_MS);
     let age = now_ms.saturating_sub(head.at_ms);
@@ -163,7 +171,8 @@ pub(crate) enum Request {
         caching: Caching,
         now_ms: u64,
     },
-    /// Send a client the cached results of tasks that it has submitted, without waiting for the commit.
+    /// Send a client the cached results of tasks that it has submitted, without waiting for the
+    /// commit.
     Peek {
         batch: BatchId,
         range: TaskRange,
@@ -192,13 +201,15 @@ pub(crate) enum Request {
         at_ms: u64,
         task_us: u32,
     },
-    /// Remove these keys, and reject the results of calls whose arguments precede `argument_segment`. Replaces a dropped `Publish`.
+    /// Remove these keys, and reject the results of calls whose arguments precede
+    /// `argument_segment`. Replaces a dropped `Publish`.
     Invalidate {
         keys: Vec<CacheKey>,
         argument_segment: SegmentId,
         pending_refresh: Option<Arc<PendingRefresh>>,
     },
-    /// Remove results until the rest fits `limits`, and report how many were removed. Calls made after this request have their arguments in segment `since` or later.
+    /// Remove results until the rest fits `limits`, and report how many were removed. Calls made
+    /// after this request have their arguments in segment `since` or later.
     Reduce {
         owner: Option<String>,
         selection: CacheSelection,
@@ -207,7 +218,8 @@ pub(crate) enum Request {
         since: SegmentId,
         responder: Option<Responder>,
     },
-    /// Let the executors of an embedded cluster [spool](allhands_store::spool) the results of a named run's batch.
+    /// Let the executors of an embedded cluster [spool](allhands_store::spool) the results of a
+    /// named run's batch.
     BeginSpool { batch: BatchId, owner: String, caching: Caching },
     /// Write the results, and remove the batch's spool.
     EndSpool { batch: BatchId },
@@ -217,11 +229,13 @@ pub(crate) enum Request {
     Statistics { owner: Option<String>, now_ms: u64, responder: Responder },
     /// Report which keys have results.
     Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, responder: Responder },
-    /// Report what remains to be copied from other coordinators. If entries were `missed`, clear the table first.
+    /// Report what remains to be copied from other coordinators. If entries were `missed`, clear
+    /// the table first.
     CatchUp { missed: bool },
     /// Store a page from another coordinator.
     ImportPage(CopiedPage),
-    /// Write everything up to entry `applied`, then hand out the table for another coordinator to copy.
+    /// Write everything up to entry `applied`, then hand out the table for another coordinator to
+    /// copy.
     Export { applied: LogIndex, to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
@@ -276,10 +290,12 @@ pub(crate) struct LookupResult {
     pub(crate) held_blobs: Vec<Blob>,
 }
 
-/// Limit on unanswered lookups. At 1 MiB of hits each, up to 64 MiB of responses may wait for the loop.
+/// Limit on unanswered lookups. At 1 MiB of hits each, up to 64 MiB of responses may wait for the
+/// loop.
 const LOOKUPS_IN_FLIGHT_MAX: usize = 64;
 
-/// Limit on outcomes waiting to be published, in bytes. If the disk cannot keep up, further outcomes are not cached.
+/// Limit on outcomes waiting to be published, in bytes. If the disk cannot keep up, further
+/// outcomes are not cached.
 const UNPUBLISHED_BYTES_MAX: usize = 256 << 20;
 
 /// The loop's handle on the cache.
@@ -304,7 +320,8 @@ pub(crate) struct Cache {
     pub(crate) pending_reductions: BTreeMap<u64, Responder>,
     /// Number of `ReduceCache` entries that this coordinator has proposed.
     pub(crate) reductions_proposed: u64,
-    /// Calls of the current step whose clients will probably get cache hits before the commit, by batch and first task.
+    /// Calls of the current step whose clients will probably get cache hits before the commit, by
+    /// batch and first task.
     pub(crate) expected_hits: BTreeSet<(BatchId, u32)>,
 }
 
@@ -327,7 +344,8 @@ impl Cache {
         }
     }
 
-    /// Queues a range for lookup. `first` puts it at the front, which is for the rest of a partly answered lookup.
+    /// Queues a range for lookup. `first` puts it at the front, which is for the rest of a partly
+    /// answered lookup.
     pub(crate) fn queue_lookup(&mut self, batch: BatchId, range: TaskRange, first: bool) {
         match first {
             true => self.queued_lookups.push_front((batch, range)),
@@ -353,7 +371,8 @@ impl Cache {
         self.service.is_some() || self.config.directory.exists()
     }
 
-    /// Holds the blobs that these outcomes need in the embedded worker's store, which might otherwise drop them.
+    /// Holds the blobs that these outcomes need in the embedded worker's store, which might
+    /// otherwise drop them.
     pub(crate) fn hold_blobs(&self, outcomes: &Rows) -> Vec<Blob> {
         let Some(local_store) = &self.config.local_store else { return Vec::new() };
         let Rows { segment, rows, .. } = outcomes;
@@ -373,8 +392,8 @@ impl Cache {
         store.map(hold).unwrap_or_default()
     }
 
-    /// Marks the keys of these calls as being refreshed, if older results may exist. The embedded program does not read those
-    /// until the new ones are written.
+    /// Marks the keys of these calls as being refreshed, if older results may exist. The embedded
+    /// program does not read those until the new ones are written.
     pub(crate) fn note_refresh(
         &self,
         arguments: &Rows,
@@ -401,7 +420,8 @@ impl Cache {
         self.end_spool(*batch);
     }
 
-    /// Gives a batch its spool, if it needs one. Call it before each lookup, which precedes the start of the tasks.
+    /// Gives a batch its spool, if it needs one. Call it before each lookup, which precedes the
+    /// start of the tasks.
     fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
         let is_embedded = self.config.local_store.is_some();
         if is_embedded && caching.namespace.starts_with(RUN_PREFIX) && self.spooled.insert(batch) {
@@ -409,7 +429,8 @@ impl Cache {
         }
     }
 
-    /// Removes the spool of a batch that is over. Results of its cancelled tasks must not be recovered.
+    /// Removes the spool of a batch that is over. Results of its cancelled tasks must not be
+    /// recovered.
     pub(crate) fn end_spool(&mut self, batch: BatchId) {
         if self.spooled.remove(&batch) {
             self.send(Request::EndSpool { batch });
@@ -446,7 +467,8 @@ impl Cache {
         }
     }
 
-    /// Turns a `Publish` into an `Invalidate` if too much waits to be published. The results are then not stored, and a refresh removes the old ones.
+    /// Turns a `Publish` into an `Invalidate` if too much waits to be published. The results are
+    /// then not stored, and a refresh removes the old ones.
     fn shed_if_overloaded(&self, request: Request) -> Request {
         let Request::Publish { outcomes, arguments, owner, caching, argument_segment, .. } =
             &request
@@ -499,7 +521,8 @@ pub fn has_results(directory: &Path) -> bool {
     Table::path(directory).is_dir()
 }
 
-/// Serves a request directly from the table in `directory`, for all owners. Embedded programs may use the table meanwhile.
+/// Serves a request directly from the table in `directory`, for all owners. Embedded programs may
+/// use the table meanwhile.
 ///
 /// # Errors
 /// The table cannot be opened.

@@ -1,6 +1,8 @@
 //! Bytes that stay where the log has written them.
 //!
-//! A large segment or cached result, of at least `PART_BYTES_MIN` bytes, is not written a second time. Its store keeps a hard link to the log's file, which outlasts the purge of the log (decision 37).
+//! A large segment or cached result, of at least `PART_BYTES_MIN` bytes, is not written a second
+//! time. Its store keeps a hard link to the log's file, which outlasts the purge of the log
+//! (decision 37).
 
 use std::fs::File;
 use std::io;
@@ -27,7 +29,8 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// The extent of `part`, if that is a large enough slice of `whole`, which holds the bytes of this extent.
+    /// The extent of `part`, if that is a large enough slice of `whole`, which holds the bytes of
+    /// this extent.
     pub fn part(&self, whole: &[u8], part: &[u8]) -> Option<Self> {
         let start = part.as_ptr().addr().checked_sub(whole.as_ptr().addr())?;
         let counts = part.len() >= PART_BYTES_MIN && start + part.len() <= whole.len();

@@ -1,4 +1,5 @@
-//! Connects links to the loop. Each link has its own reader and writer, so the loop never waits for a peer.
+//! Connects links to the loop. Each link has its own reader and writer, so the loop never waits for
+//! a peer.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -98,7 +99,8 @@ impl ServerHandle {
         // `None` means that the loop has dropped the link.
         let down = down.unwrap_or(LinkDown::Ended);
         match &down {
-            // A `Lost` link that cannot be retried was closed on this side. Its messages were readable.
+            // A `Lost` link that cannot be retried was closed on this side. Its messages were
+            // readable.
             LinkDown::Lost(error)
                 if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
             {
@@ -113,7 +115,8 @@ impl ServerHandle {
         forward(Event::Down(down)).await;
     }
 
-    /// Sends an administrative request to the loop and returns its response; `None` if the loop has ended.
+    /// Sends an administrative request to the loop and returns its response; `None` if the loop has
+    /// ended.
     pub async fn request(
         &self,
         requester: Requester,
@@ -134,13 +137,15 @@ impl ServerHandle {
         reply.await.ok()
     }
 
-    /// Reports that all coordinators speak `protocol`. If this one leads, it raises the log's protocol to that.
+    /// Reports that all coordinators speak `protocol`. If this one leads, it raises the log's
+    /// protocol to that.
     pub async fn raise_protocol(&self, protocol: u16) {
         // The loop may have ended.
         _ = self.link_events.send(LinkEvent::RaiseProtocol { protocol }).await;
     }
 
-    /// An encoded page of cached results after `from`, with the last entry applied before it; `None` if it cannot be read.
+    /// An encoded page of cached results after `from`, with the last entry applied before it;
+    /// `None` if it cannot be read.
     pub async fn cache_page(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
         let (to, table) = oneshot::channel();
         self.link_events.send(LinkEvent::ExportCache { to }).await.ok()?;

@@ -1,4 +1,5 @@
-//! Serves clients and workers. One loop owns the replicated state, the dispatcher and the links of all connected peers.
+//! Serves clients and workers. One loop owns the replicated state, the dispatcher and the links of
+//! all connected peers.
 //!
 //! ```text
 //! clients, workers, operators ──► handle ──► core loop ─► actions ─► links
@@ -7,12 +8,12 @@
 //!                                             log (replicated, or direct)
 //! ```
 //!
-//! `shell` is the loop, and `shell/` has its parts. [`segments`] stores the bytes that the state refers to, and [`cache`] the
-//! cluster's cached results. An embedded cluster is this crate alone ([`embedded`]). A coordinator runs it on a [replicated
-//! log](log::ReplicatedLog) ([`clustered`]).
+//! `shell` is the loop, and `shell/` has its parts. [`segments`] stores the bytes that the state
+//! refers to, and [`cache`] the cluster's cached results. An embedded cluster is this crate alone
+//! ([`embedded`]). A coordinator runs it on a [replicated log](log::ReplicatedLog) ([`clustered`]).
 //!
-//! Segments and the coordinator's log are on disk, and survive a crash. Apart from the replicated state, the loop holds only
-//! soft state, which peers send again when they reconnect.
+//! Segments and the coordinator's log are on disk, and survive a crash. Apart from the replicated
+//! state, the loop holds only soft state, which peers send again when they reconnect.
 
 pub mod cache;
 mod durability;

@@ -1,6 +1,9 @@
 //! How the core loop and the replicated log drive each other.
 //!
-//! The log sends one request at a time over a bounded channel and waits for the response. So requests are in log order, and the core's state is exactly the applied log whenever it responds. A core that cannot continue (a command of a newer version, a broken invariant) drops the response's sender. The node then stops, so nothing is skipped.
+//! The log sends one request at a time over a bounded channel and waits for the response. So
+//! requests are in log order, and the core's state is exactly the applied log whenever it responds.
+//! A core that cannot continue (a command of a newer version, a broken invariant) drops the
+//! response's sender. The node then stops, so nothing is skipped.
 
 use std::error::Error;
 use std::fmt::{self, Debug};
@@ -14,7 +17,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::extent::Extent;
 
-/// A leader and its term. One term may have several leaders in succession, in the order of their ids.
+/// A leader and its term. One term may have several leaders in succession, in the order of their
+/// ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Leader {
     pub term: u64,
@@ -32,8 +36,8 @@ impl fmt::Display for Leader {
 pub struct Leadership {
     /// The fence for proposals. `None` during an election.
     pub leader: Option<Leader>,
-    /// This coordinator leads, and has heard from a quorum within an election timeout. Turns `false` while the quorum is
-    /// silent, and `true` again if it returns within the term.
+    /// This coordinator leads, and has heard from a quorum within an election timeout. Turns
+    /// `false` while the quorum is silent, and `true` again if it returns within the term.
     pub am_leader: bool,
 }
 
@@ -45,7 +49,8 @@ impl Leadership {
 /// Why a proposal was not accepted, for the log file.
 pub type ProposalError = Box<dyn Error + Send + Sync>;
 
-/// Resolves when a proposal is committed and applied, or never will be. Dropping it does not withdraw the proposal.
+/// Resolves when a proposal is committed and applied, or never will be. Dropping it does not
+/// withdraw the proposal.
 pub type CommitFuture = BoxFuture<'static, Result<(), ProposalError>>;
 
 /// What the core loop asks of the replicated log.
@@ -72,7 +77,8 @@ pub trait ReplicatedLog: Debug + Send + Sync {
 pub struct AppliedEntry {
     /// Its index in the log.
     pub index: u64,
-    /// The leader that wrote it. Once a leader's first entry is applied, all entries of earlier leaders are too.
+    /// The leader that wrote it. Once a leader's first entry is applied, all entries of earlier
+    /// leaders are too.
     pub leader: Leader,
     /// The proposed bytes; `None` for a leader's first entry and for membership changes.
     pub proposal: Option<Bytes>,
@@ -104,20 +110,23 @@ pub enum CoreRequest {
         /// Takes the image.
         reply: oneshot::Sender<SnapshotImage>,
     },
-    /// Replace the state: at start by the last snapshot, later by a leader's. All segments are in the store.
+    /// Replace the state: at start by the last snapshot, later by a leader's. All segments are in
+    /// the store.
     Install {
         /// The new state.
         image: SnapshotImage,
         /// The leader that wrote its last applied entry.
         leader: Option<Leader>,
-        /// Whether a leader sent the snapshot. If so, some entries before it were never applied here.
+        /// Whether a leader sent the snapshot. If so, some entries before it were never applied
+        /// here.
         is_from_leader: bool,
         /// Signalled when the state is replaced.
         done: oneshot::Sender<()>,
     },
 }
 
-/// Maximum bytes in one `Apply`. It bounds how much the core decodes before it handles its other events.
+/// Maximum bytes in one `Apply`. It bounds how much the core decodes before it handles its other
+/// events.
 pub const APPLY_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of entries in one `Apply`.
 pub const APPLY_ENTRIES_MAX: usize = 256;

@@ -24,7 +24,8 @@ pub trait Peers: Debug + Send + Sync {
         piece: Piece,
     ) -> PeerResponse<'_, Bytes>;
 
-    /// Fetches the cached results after a key, from the peer's [`ServerHandle::cache_page`](crate::ServerHandle::cache_page).
+    /// Fetches the cached results after a key, from the peer's
+    /// [`ServerHandle::cache_page`](crate::ServerHandle::cache_page).
     fn fetch_cache_page(
         &self,
         of: CoordinatorId,

@@ -1,13 +1,18 @@
 //! Segment files: the bytes of argument and outcome segments, append-only, beside the log.
 //!
-//! The core loop appends the segments of applied entries, reads those that it sends, and discards those that the state drops. The raft layer syncs the files before it purges the log entries that carried the segments. It also links files into snapshots, and moves live segments out of mostly dead files. An embedded cluster's store is [temporary](Segments::temporary). A coordinator's store [adopts](Segments::adopt) large segments where the log has written them.
+//! The core loop appends the segments of applied entries, reads those that it sends, and discards
+//! those that the state drops. The raft layer syncs the files before it purges the log entries that
+//! carried the segments. It also links files into snapshots, and moves live segments out of mostly
+//! dead files. An embedded cluster's store is [temporary](Segments::temporary). A coordinator's
+//! store [adopts](Segments::adopt) large segments where the log has written them.
 //!
-//! In RAM, a segment costs about 20 bytes for its location. Short segments are read from their file every time: the file's tail
-//! is in RAM, and recent pages are in the kernel's cache.
+//! In RAM, a segment costs about 20 bytes for its location. Short segments are read from their file
+//! every time: the file's tail is in RAM, and recent pages are in the kernel's cache.
 //!
-//! Synced segments survive a crash. An unsynced segment may be torn. It is then cut off, skipped, or detected on reading, and
-//! the replayed log appends it again ([`Segments::append`] checks an existing copy). Discards are not recorded: discarded
-//! segments reappear at start, until [`Segments::retain`] removes those that the snapshot does not name.
+//! Synced segments survive a crash. An unsynced segment may be torn. It is then cut off, skipped,
+//! or detected on reading, and the replayed log appends it again ([`Segments::append`] checks an
+//! existing copy). Discards are not recorded: discarded segments reappear at start, until
+//! [`Segments::retain`] removes those that the snapshot does not name.
 
 mod cache;
 mod error;
@@ -46,7 +51,8 @@ pub const CACHE_BYTES: usize = 256 << 20;
 /// The maximum size of a segment, which must fit into one entry of the log.
 pub const SEGMENT_BYTES_MAX: usize = allhands_common::limit::ENTRY_BYTES_MAX;
 
-/// The store of segments; clones share it. Calls may block on the disk, but reads do not wait for each other's I/O.
+/// The store of segments; clones share it. Calls may block on the disk, but reads do not wait for
+/// each other's I/O.
 #[derive(Debug, Clone)]
 pub struct Segments {
     shared: Arc<Shared>,
@@ -88,7 +94,8 @@ impl Segments {
         Self::open_on(Arc::new(RealDisk), dir, durability, cache_bytes, FILE_BYTES)
     }
 
-    /// A store that ends with its process. Most large segments are discarded at once, so they reach a file only when half of `ram_bytes` is in use. That saves a hash and two copies of each.
+    /// A store that ends with its process. Most large segments are discarded at once, so they reach
+    /// a file only when half of `ram_bytes` is in use. That saves a hash and two copies of each.
     pub fn temporary(
         dir: &Path,
         ram_bytes: usize,
@@ -130,7 +137,8 @@ impl Segments {
         Ok(Self { shared: Arc::new(Shared { dir, disk, durability, file_bytes, state }) })
     }
 
-    /// Stores a segment in RAM and the page cache. It is durable after [`Segments::sync`]. Idempotent.
+    /// Stores a segment in RAM and the page cache. It is durable after [`Segments::sync`].
+    /// Idempotent.
     pub fn append(&self, id: SegmentId, bytes: &Bytes) -> Result<(), AppendError> {
         let length = bytes.len();
         if length > SEGMENT_BYTES_MAX {
@@ -179,7 +187,8 @@ impl Segments {
         match written {
             Ok(()) => {
                 if Cache::is_worth_caching(length) {
-                    // `bytes` is a slice of a whole entry, so it is copied. Otherwise the cache would hold more than its budget counts.
+                    // `bytes` is a slice of a whole entry, so it is copied. Otherwise the cache
+                    // would hold more than its budget counts.
                     state.cache.insert(id, Bytes::copy_from_slice(bytes));
                 }
                 Ok(())
@@ -191,7 +200,8 @@ impl Segments {
         }
     }
 
-    /// Stores a segment without writing it, as its bytes are already at `extent`. Any other copy is discarded.
+    /// Stores a segment without writing it, as its bytes are already at `extent`. Any other copy is
+    /// discarded.
     pub fn adopt(&self, head: SegmentHead, extent: Extent) -> Result<(), AppendError> {
         let mut state =
             self.lock().filter(|state| !state.is_poisoned).ok_or(AppendError::Poisoned)?;
@@ -200,7 +210,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Keeps a stored segment in RAM, if it is large enough. `bytes` must not be a slice of a larger buffer.
+    /// Keeps a stored segment in RAM, if it is large enough. `bytes` must not be a slice of a
+    /// larger buffer.
     pub(crate) fn cache_in_ram(&self, id: SegmentId, bytes: &Bytes) {
         if Cache::is_worth_caching(bytes.len())
             && let Some(mut state) = self.lock()

@@ -1,7 +1,8 @@
-//! The core loop: it waits for an event, steps the dispatcher, and runs the actions. Nothing else changes the loop's state.
+//! The core loop: it waits for an event, steps the dispatcher, and runs the actions. Nothing else
+//! changes the loop's state.
 //!
-//! The loop owns the replicated state, so entries are applied here and nowhere else, whether they come
-//! from raft or, in the embedded cluster, straight from the proposals.
+//! The loop owns the replicated state, so entries are applied here and nowhere else, whether they
+//! come from raft or, in the embedded cluster, straight from the proposals.
 
 mod actions;
 mod admin;
@@ -62,7 +63,8 @@ pub(crate) const LINK_EVENTS_MAX: usize = 1024;
 /// Messages handled in one step. They share a log entry, and one message to each worker.
 const LINK_EVENTS_PER_STEP_MAX: usize = 256;
 
-/// After working this long, the loop yields to Raft. Links on another thread could otherwise keep it busy indefinitely.
+/// After working this long, the loop yields to Raft. Links on another thread could otherwise keep
+/// it busy indefinitely.
 const BUSY_MAX: Duration = Duration::from_millis(2);
 
 /// Capacity of the action buffer that is kept between steps.
@@ -129,7 +131,8 @@ pub(crate) struct Shell {
     /// The leader whose entries were last applied.
     applied_leader: Option<Leader>,
     in_flight: FuturesUnordered<InFlight>,
-    /// The last term in which this node led, and its next attempt number, so that no number is used twice.
+    /// The last term in which this node led, and its next attempt number, so that no number is used
+    /// twice.
     next_attempt: (Term, u64),
     /// Events collected for the current step.
     pub(crate) events: Vec<Event>,
@@ -200,7 +203,8 @@ impl Shell {
         }
     }
 
-    /// Makes this node the leader without an election. Unread results may take up to `unread_bytes_max`.
+    /// Makes this node the leader without an election. Unread results may take up to
+    /// `unread_bytes_max`.
     pub(crate) fn lead_alone(&mut self, unread_bytes_max: u64) {
         let now = self.now();
         let mut config = CoreConfig::new(self.id, Term(1));
@@ -223,8 +227,8 @@ impl Shell {
         let mut busy = Duration::ZERO;
         loop {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
-            // While too many entries are in flight, due proposals wait for a decision, not for the clock. A deadline in the
-            // past would keep this loop from sleeping.
+            // While too many entries are in flight, due proposals wait for a decision, not for the
+            // clock. A deadline in the past would keep this loop from sleeping.
             let due = self.proposals.due().filter(|_| self.can_propose());
             let deadline = deadline.into_iter().chain(due).chain(self.recording.due).min();
             let wait = deadline.map(|at| at.since(self.now()));
@@ -283,7 +287,8 @@ impl Shell {
         }
     }
 
-    /// Runs the loop of a coordinator. Serves only the log, which restores the state, until the log is `up`.
+    /// Runs the loop of a coordinator. Serves only the log, which restores the state, until the log
+    /// is `up`.
     pub(crate) async fn run_in_cluster(
         mut self,
         mut core: mpsc::Receiver<CoreRequest>,
@@ -320,8 +325,9 @@ impl Shell {
         }
     }
 
-    /// Feeds the collected events to the dispatcher, and runs its actions. Returns early if there is no event and no expired
-    /// deadline. That is half of all turns, because the log wakes the loop twice for each entry.
+    /// Feeds the collected events to the dispatcher, and runs its actions. Returns early if there
+    /// is no event and no expired deadline. That is half of all turns, because the log wakes the
+    /// loop twice for each entry.
     pub(crate) fn step(&mut self) {
         loop {
             let now = self.now();
@@ -393,8 +399,8 @@ impl Shell {
         }
     }
 
-    /// Handles a proposal's outcome. An accepted entry has already come through the log. A failure means that this node no
-    /// longer leads, and peers repeat their requests to the next leader.
+    /// Handles a proposal's outcome. An accepted entry has already come through the log. A failure
+    /// means that this node no longer leads, and peers repeat their requests to the next leader.
     fn on_proposal_result(&mut self, outcome: Result<(), ProposalError>) {
         if let Err(error) = outcome {
             tracing::debug!(%error, "cannot append to the Raft log; stepping down as leader");
@@ -421,7 +427,8 @@ impl Shell {
         }
     }
 
-    /// Tells all peers who the coordinators are. Until the log names any, those given at start remain in use.
+    /// Tells all peers who the coordinators are. Until the log names any, those given at start
+    /// remain in use.
     fn on_members_changed(&mut self, members: Members) {
         if members.all.is_empty() {
             return;
@@ -462,7 +469,8 @@ impl Shell {
         self.take_lead();
     }
 
-    /// Starts to lead once all entries of earlier leaders are applied, which the first entry of this leader's term proves.
+    /// Starts to lead once all entries of earlier leaders are applied, which the first entry of
+    /// this leader's term proves.
     fn take_lead(&mut self) {
         let Some(leader) = self.leadership.leader.filter(|_| self.leadership.am_leader) else {
             return;
@@ -470,7 +478,8 @@ impl Shell {
         if self.dispatcher.is_some() || self.applied_leader != Some(leader) {
             return;
         }
-        // A node that has lost its quorum briefly leads again in the same term. It first waits for its entries in flight, which a new dispatcher would not expect.
+        // A node that has lost its quorum briefly leads again in the same term. It first waits for
+        // its entries in flight, which a new dispatcher would not expect.
         if self.next_attempt.0 == term_of(leader) && !self.in_flight.is_empty() {
             return;
         }
@@ -509,8 +518,8 @@ impl Shell {
         self.links.disconnect_attached();
     }
 
-    /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped. The unanswered request then
-    /// stops the node.
+    /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped.
+    /// The unanswered request then stops the node.
     async fn serve_log(&mut self, request: CoreRequest) -> ControlFlow<()> {
         match request {
             CoreRequest::Apply { entries, done } => {
@@ -552,8 +561,9 @@ impl Shell {
         Ok(())
     }
 
-    /// Applies an entry to the state, and carries out its effects. After a failed write the state refers to bytes that do not
-    /// exist, so the caller must stop. `extent_of` finds a part of the entry in the log's files.
+    /// Applies an entry to the state, and carries out its effects. After a failed write the state
+    /// refers to bytes that do not exist, so the caller must stop. `extent_of` finds a part of the
+    /// entry in the log's files.
     fn apply(
         &mut self,
         index: LogIndex,
@@ -638,8 +648,9 @@ impl Shell {
 /// Low bits of a dispatcher's term that hold the leader's id.
 const LEADER_BITS: u32 = 16;
 
-/// The dispatcher's term for a leader. One raft term may have several leaders in succession (votes are ordered by term, then by
-/// coordinator). Attempt numbers, workers and clients need one leader per term. The order is that of the log.
+/// The dispatcher's term for a leader. One raft term may have several leaders in succession (votes
+/// are ordered by term, then by coordinator). Attempt numbers, workers and clients need one leader
+/// per term. The order is that of the log.
 fn term_of(leader: Leader) -> Term {
     Term(leader.term << LEADER_BITS | leader.id.0)
 }

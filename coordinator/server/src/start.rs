@@ -37,9 +37,9 @@ pub enum StartError {
     Store(#[from] AppendError),
 }
 
-/// Builds the loop of an embedded cluster: one coordinator, nothing durable, and links inside the process. The returned future
-/// is the loop, which ends by itself only on failure. `scratch` holds what does not fit into memory, and the caller removes it.
-/// The `cache` outlives the cluster.
+/// Builds the loop of an embedded cluster: one coordinator, nothing durable, and links inside the
+/// process. The returned future is the loop, which ends by itself only on failure. `scratch` holds
+/// what does not fit into memory, and the caller removes it. The `cache` outlives the cluster.
 ///
 /// # Errors
 /// When `scratch` cannot be written.
@@ -50,7 +50,8 @@ pub fn embedded(
 ) -> Result<(ServerHandle, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError>
 {
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
-    // Large results may fill the disk except for this reserve, so that segments have space on a small disk too.
+    // Large results may fill the disk except for this reserve, so that segments have space on a
+    // small disk too.
     let room = reserved_bytes(scratch).map_err(unusable)?;
     let segments = Segments::temporary(scratch, CACHE_BYTES, FILE_BYTES.min(room / 4))?;
     let programs = Programs::open(None, None).map_err(unusable)?;
@@ -90,7 +91,8 @@ pub struct ClusteredConfig {
     pub recorder: Box<dyn Recorder>,
 }
 
-/// Builds the core loop of a coordinator, and returns it as a future. Until the log arrives on `log_ready`, the loop serves only `core`, over which the log restores the state.
+/// Builds the core loop of a coordinator, and returns it as a future. Until the log arrives on
+/// `log_ready`, the loop serves only `core`, over which the log restores the state.
 ///
 /// # Errors
 /// The directory of programs cannot be read.

@@ -1,4 +1,5 @@
-//! Reads little-endian fields from a byte slice. Input that is too short or too long is an error, never a panic.
+//! Reads little-endian fields from a byte slice. Input that is too short or too long is an error,
+//! never a panic.
 //!
 //! Shared by the log's records and the snapshot files. Nothing here touches a disk.
 

@@ -1,5 +1,6 @@
-//! Keeps the log short. Takes a snapshot after a fixed amount of log, then purges the log up to the previous snapshot. Also
-//! moves live segments out of mostly dead files. Work interrupted by a crash is done after the restart.
+//! Keeps the log short. Takes a snapshot after a fixed amount of log, then purges the log up to the
+//! previous snapshot. Also moves live segments out of mostly dead files. Work interrupted by a
+//! crash is done after the restart.
 
 use std::io;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use super::types::TypeConfig;
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// How often the log's size is checked. If the log grows by 1 GiB/s, a snapshot is late by about a fifth of the interval between snapshots.
+/// How often the log's size is checked. If the log grows by 1 GiB/s, a snapshot is late by about a
+/// fifth of the interval between snapshots.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Compactor {
@@ -75,7 +77,8 @@ impl Compactor {
             *requested_snapshot = Some(applied);
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
-        // Keep the log after the previous snapshot: the two together replace a damaged newest snapshot.
+        // Keep the log after the previous snapshot: the two together replace a damaged newest
+        // snapshot.
         if let Some(upto) = self.snapshots.previous_index()
             && Some(upto) > *purged
         {

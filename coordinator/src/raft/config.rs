@@ -10,16 +10,21 @@ pub use allhands_server::Durability;
 
 /// Interval of the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 100;
-/// The heartbeat interval that openraft is configured with. It drops a response that takes more than three quarters of this, and without responses the lease ends. So this is as long as the election timeout allows, and `leadership::send_heartbeats` sends the actual heartbeats.
+/// The heartbeat interval that openraft is configured with. It drops a response that takes more
+/// than three quarters of this, and without responses the lease ends. So this is as long as the
+/// election timeout allows, and `leadership::send_heartbeats` sends the actual heartbeats.
 const OPENRAFT_HEARTBEAT_MS: u64 = 240;
-/// The minimum and maximum election timeout. The maximum is also the leader's lease. Measured failover takes 1.2 s at p99 and 1.5 s at most; doubling the timeouts would come too close to the promised 2 s.
+/// The minimum and maximum election timeout. The maximum is also the leader's lease. Measured
+/// failover takes 1.2 s at p99 and 1.5 s at most; doubling the timeouts would come too close to the
+/// promised 2 s.
 pub const ELECTION_MS: (u64, u64) = (300, 600);
-/// A leader that hears from no quorum for this long starts to probe. It must be at least twice the lease. Without probing, a partial partition or a one-way loss never heals.
+/// A leader that hears from no quorum for this long starts to probe. It must be at least twice the
+/// lease. Without probing, a partial partition or a one-way loss never heals.
 const QUORUM_LOSS_PROBE_MS: u64 = 1200;
 /// Timeout for one message of a snapshot transfer, including the receiver's disk time.
 const SNAPSHOT_MESSAGE_MS: u64 = 120_000;
-/// A snapshot is taken after this much log, in bytes or in entries. That bounds what a restart replays. The same amount of log
-/// is kept before the snapshot.
+/// A snapshot is taken after this much log, in bytes or in entries. That bounds what a restart
+/// replays. The same amount of log is kept before the snapshot.
 pub const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
 /// See [`SNAPSHOT_LOG_BYTES`].
 pub const SNAPSHOT_LOG_ENTRIES: u64 = 50_000;
@@ -37,7 +42,8 @@ pub struct Config {
     pub durability: Durability,
     /// When snapshots are taken, and how much log is kept.
     pub compaction: Compaction,
-    /// Whether the node may stand for election from the start. `false` while it is still copying the log.
+    /// Whether the node may stand for election from the start. `false` while it is still copying
+    /// the log.
     pub may_campaign: bool,
 }
 
@@ -65,10 +71,12 @@ pub(crate) fn openraft_config(config: &Config) -> openraft::Config {
         election_timeout_max: ELECTION_MS.1,
         enable_pre_vote: Some(true),
         quorum_loss_probe_interval: Some(QUORUM_LOSS_PROBE_MS),
-        // A restarted leader must be elected anew: its state may be behind what it had acknowledged.
+        // A restarted leader must be elected anew: its state may be behind what it had
+        // acknowledged.
         enable_leader_restore: Some(false),
         install_snapshot_timeout: SNAPSHOT_MESSAGE_MS,
-        // Snapshots and purges go by bytes, which openraft does not count: `compaction` triggers both.
+        // Snapshots and purges go by bytes, which openraft does not count: `compaction` triggers
+        // both.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         // Replicate from the log as long as it is there; only a purged log needs a snapshot.

@@ -1,7 +1,8 @@
-//! Ownership of the data directory: an exclusive lock, and a stamp with cluster and node that is checked at every start.
+//! Ownership of the data directory: an exclusive lock, and a stamp with cluster and node that is
+//! checked at every start.
 //!
-//! The stamp is written once, before the first vote, and synced with its directory; the lock dies with the process.
-//! Starting with another node's directory would vote twice, so it is refused.
+//! The stamp is written once, before the first vote, and synced with its directory; the lock dies
+//! with the process. Starting with another node's directory would vote twice, so it is refused.
 
 use std::fs::{self, File};
 use std::io;
@@ -54,7 +55,8 @@ pub struct DirectoryLock {
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is being started may share the descriptor.
+        // Closing the file is not enough: a child process that is being started may share the
+        // descriptor.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
@@ -101,7 +103,8 @@ impl DirectoryLock {
                 let used = fs::read_dir(dir).map_err(io)?.any(|entry| {
                     !entry.is_ok_and(|entry| {
                         let name = entry.file_name();
-                        // An interrupted write of the stamp leaves a temporary file with an extension.
+                        // An interrupted write of the stamp leaves a temporary file with an
+                        // extension.
                         name == LOCK_FILE
                             || Path::new(&name).file_stem().is_some_and(|stem| stem == STAMP_FILE)
                     })

@@ -13,7 +13,8 @@ use super::types::{NodeId, TypeConfig};
 pub(super) fn describe(fatal: &Fatal<TypeConfig>) -> String {
     match fatal {
         Fatal::StorageError(error) => {
-            // The source is private. The text reads "when Write Logs: std::io::error::Error: CAUSE".
+            // The source is private. The text reads "when Write Logs: std::io::error::Error:
+            // CAUSE".
             let text = error.to_string();
             text.split_once("::Error: ").map_or(text.as_str(), |(_, cause)| cause).to_owned()
         }
@@ -48,7 +49,8 @@ pub enum ProposeError {
         /// Who leads, if known. May be this node, under another term than the proposal's fence.
         leader: Option<NodeId>,
     },
-    /// Appended by a leader that was deposed, so it may still be committed. The requester must ask again with the same id.
+    /// Appended by a leader that was deposed, so it may still be committed. The requester must ask
+    /// again with the same id.
     #[error(
         "cannot tell whether the Raft log entry will be committed: {fence} appended it, but is no longer the leader"
     )]

@@ -1,5 +1,6 @@
-//! Publishes the current leader to the rest of the process: the core loop, which tells workers and clients, and the operator's
-//! views. Derived from openraft's metrics, and never stored. A leader keeps its lease by heartbeats.
+//! Publishes the current leader to the rest of the process: the core loop, which tells workers and
+//! clients, and the operator's views. Derived from openraft's metrics, and never stored. A leader
+//! keeps its lease by heartbeats.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ type Raft = openraft::Raft<TypeConfig, Machine>;
 /// How long the leader may accept proposals after a quorum has responded.
 const LEASE: Duration = Duration::from_millis(ELECTION_MS.1);
 
-/// How long a leader may fail to commit. A busy disk takes seconds to sync, and an election would not help then.
+/// How long a leader may fail to commit. A busy disk takes seconds to sync, and an election would
+/// not help then.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Longest pause between two checks whether openraft still runs.
@@ -32,7 +34,8 @@ fn elected_leader(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
     let is_elected = server.vote.committed && server.current_leader.is_some();
     let leader = is_elected.then(|| leader_of(server.vote.leader_id));
-    // A lone voter is its own quorum. It sends no heartbeats, so no acknowledgement would renew its lease.
+    // A lone voter is its own quorum. It sends no heartbeats, so no acknowledgement would renew its
+    // lease.
     let lease = match server.membership_config.membership().voter_ids().eq([server.id]) {
         true => LEASE,
         false => acked.map_or(Duration::ZERO, |at| LEASE.saturating_sub(at.elapsed())),
@@ -54,15 +57,17 @@ pub(crate) async fn publish_changes(raft: Raft, leadership: watch::Sender<Leader
         tokio::select! {
             changed = server.changed() => if changed.is_err() { break },
             changed = data.changed(), if awaits_quorum => if changed.is_err() { break },
-            // The end of a lease changes no metric. The core loop must hear of it at once: otherwise it takes the lead again
-            // after each refused proposal.
+            // The end of a lease changes no metric. The core loop must hear of it at once:
+            // otherwise it takes the lead again after each refused proposal.
             () = sleep(rest.map_or(POLL_INTERVAL, |rest| rest.min(POLL_INTERVAL))) => {}
         }
     }
     leadership.send_replace(Leadership::NONE);
 }
 
-/// Sends heartbeats whenever this node leads, until openraft stops. Heartbeats do not touch the disk, so they would let a leader with a hung disk keep its lease. A leader that cannot commit therefore stops sending them.
+/// Sends heartbeats whenever this node leads, until openraft stops. Heartbeats do not touch the
+/// disk, so they would let a leader with a hung disk keep its lease. A leader that cannot commit
+/// therefore stops sending them.
 pub(crate) async fn send_heartbeats(raft: Raft) {
     let mut awaited = None;
     let mut since = Instant::now();

@@ -1,12 +1,15 @@
-//! The replicated log on disk: votes, entries, the committed mark. openraft drives it through `RaftLogStorage`.
+//! The replicated log on disk: votes, entries, the committed mark. openraft drives it through
+//! `RaftLogStorage`.
 //!
-//! It is `raft-log` (a write-ahead log in 4 MiB chunks, decision 0001) behind our own record layout. Writes go in
-//! order to one writer thread, which batches them and calls back after `fdatasync`; reads come from its cache
-//! (4 MiB, or what the open chunk has) or from the chunk files.
+//! It is `raft-log` (a write-ahead log in 4 MiB chunks, decision 0001) behind our own record
+//! layout. Writes go in order to one writer thread, which batches them and calls back after
+//! `fdatasync`; reads come from its cache (4 MiB, or what the open chunk has) or from the chunk
+//! files.
 //!
-//! After a crash, every write whose callback was called is there, and a torn last record is cut off. Any other damage prevents
-//! opening, because a node that forgets committed entries can lose them for the whole cluster. A failed write or sync stops the
-//! node and is never retried (the kernel may have dropped the pages).
+//! After a crash, every write whose callback was called is there, and a torn last record is cut
+//! off. Any other damage prevents opening, because a node that forgets committed entries can lose
+//! them for the whole cluster. A failed write or sync stops the node and is never retried (the
+//! kernel may have dropped the pages).
 
 mod extents;
 mod files;
@@ -37,16 +40,19 @@ use super::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The size of a chunk file. A purge frees whole chunks, and the open chunk is held in RAM.
 const CHUNK_BYTES: usize = 4 << 20;
-/// Entries kept in RAM. Replication that lags more reads from the chunk files, which are in the kernel's cache.
+/// Entries kept in RAM. Replication that lags more reads from the chunk files, which are in the
+/// kernel's cache.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 /// The limit on the number of cached entries, since even a small entry costs a map node.
 const CACHE_ENTRIES_MAX: usize = 100_000;
-/// Bytes handed to the writer thread and not yet written: 4 entries in flight and what replication sends.
+/// Bytes handed to the writer thread and not yet written: 4 entries in flight and what replication
+/// sends.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Buffer for the sequential read at start.
 const REPLAY_BYTES: usize = 1 << 20;
-/// How long the writer waits for more writes before a sync. Enough to take what is queued, but too short to sleep, since timers
-/// would wake it some 50 µs late. With zero it would not check the queue. Batches form during the previous sync.
+/// How long the writer waits for more writes before a sync. Enough to take what is queued, but too
+/// short to sleep, since timers would wake it some 50 µs late. With zero it would not check the
+/// queue. Batches form during the previous sync.
 const BATCH_WAIT: Duration = Duration::from_nanos(50);
 
 /// Why the log in a directory cannot be used.
@@ -142,8 +148,8 @@ impl LogStore {
         flushed.await.map_err(io::Error::other)?
     }
 
-    /// The error that has ended the writer, if one has. The write that closes a chunk has no callback, so if that one fails, Raft
-    /// only learns that the writer is gone.
+    /// The error that has ended the writer, if one has. The write that closes a chunk has no
+    /// callback, so if that one fails, Raft only learns that the writer is gone.
     pub(crate) async fn writer_failure(&self) -> Option<io::Error> {
         let files = Arc::clone(&self.files);
         tokio::task::spawn_blocking(move || files.writer_failure()).await.ok()?
@@ -181,13 +187,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flush().await
     }
 
-    /// Goes to the writer with the next append, because waking it for this alone would delay the entry that is about
-    /// to be applied. Losing it only makes the next start wait for the leader.
+    /// Goes to the writer with the next append, because waking it for this alone would delay the
+    /// entry that is about to be applied. Losing it only makes the next start wait for the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.files.write(RECORD_OVERHEAD_BYTES, move |OpenLog { log, .. }| {
             let stored = log.log_state().committed().map(|id| id.0);
             let last = log.log_state().last().map(|id| id.0);
-            // After a snapshot was installed the mark may lie beyond the log; the snapshot then covers it.
+            // After a snapshot was installed the mark may lie beyond the log; the snapshot then
+            // covers it.
             let committed = committed.filter(|id| Some(*id) > stored && Some(*id) <= last);
             committed.map_or(Ok(()), |id| log.commit(RecordId(id)).map(drop))
         })
@@ -224,7 +231,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let first_gone = last.map_or(0, |id| id.index + 1);
-        // `raft-log` can only truncate at an entry that it has. Past the last one there is nothing to do.
+        // `raft-log` can only truncate at an entry that it has. Past the last one there is nothing
+        // to do.
         if self.get_log_state().await?.last_log_id.is_none_or(|last| first_gone > last.index) {
             return Ok(());
         }
@@ -236,7 +244,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flush().await
     }
 
-    /// Chunk files are unlinked only after a sync, so a purge always syncs, whatever the durability.
+    /// Chunk files are unlinked only after a sync, so a purge always syncs, whatever the
+    /// durability.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         self.files.write(RECORD_OVERHEAD_BYTES, move |OpenLog { log, sizes, .. }| {
             log.purge(RecordId(upto))?;

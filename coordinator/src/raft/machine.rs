@@ -1,8 +1,8 @@
-//! openraft's view of the replicated state: forwards what is committed to the core loop, and turns the core's images
-//! into snapshots.
+//! openraft's view of the replicated state: forwards what is committed to the core loop, and turns
+//! the core's images into snapshots.
 //!
-//! Keeps only the log position and the membership. After a restart, openraft installs the last snapshot through this adapter,
-//! and applies the committed entries after it.
+//! Keeps only the log position and the membership. After a restart, openraft installs the last
+//! snapshot through this adapter, and applies the committed entries after it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -165,7 +165,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.apply_buffer(&mut buffer).await
     }
 
-    /// Takes the image and links its segments before the next entry is applied. The builder does the rest in the background.
+    /// Takes the image and links its segments before the next entry is applied. The builder does
+    /// the rest in the background.
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta =
             SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
@@ -199,7 +200,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
         self.call_core(|done| CoreRequest::Install { image, leader, is_from_leader, done }).await?;
-        // This also runs at startup, when discarded segments reappear. Replaying the log appends the segments after the snapshot again.
+        // This also runs at startup, when discarded segments reappear. Replaying the log appends
+        // the segments after the snapshot again.
         let segments = self.segments.clone();
         blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
         self.applied = meta.last_log_id;
@@ -259,7 +261,8 @@ fn stage(
     Ok(StagedSnapshot { state: image.state.clone(), scratch, linked })
 }
 
-/// Brings a snapshot's missing segments into the store. A leader's snapshot is also synced and published as a local one.
+/// Brings a snapshot's missing segments into the store. A leader's snapshot is also synced and
+/// published as a local one.
 fn import(
     segments: &Segments,
     snapshots: &Snapshots,

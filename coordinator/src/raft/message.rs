@@ -1,7 +1,7 @@
 //! The raft messages between coordinators: one request, one reply.
 //!
-//! Requests and replies are small and go through the wire codec; the bytes of entries, snapshots and segments follow as
-//! `bulk`, in the order of their heads, and are never decoded on the way.
+//! Requests and replies are small and go through the wire codec; the bytes of entries, snapshots
+//! and segments follow as `bulk`, in the order of their heads, and are never decoded on the way.
 
 use allhands_common::id::{ClusterId, SegmentId};
 use allhands_server::segments::SegmentHead;
@@ -15,7 +15,8 @@ use super::types::{
     ENTRY_BYTES_MAX, Entry, LogId, Membership, NodeId, Payload, Proposal, TypeConfig, Vote,
 };
 
-/// The limit on a message's bulk. It fits the largest entry, snapshot part or segment, or several smaller ones.
+/// The limit on a message's bulk. It fits the largest entry, snapshot part or segment, or several
+/// smaller ones.
 pub const BULK_BYTES_MAX: usize = ENTRY_BYTES_MAX + 4096;
 /// Missing segments named in one reply; the sender asks again until there are none.
 pub const MISSING_SEGMENTS_MAX: usize = 4096;
@@ -72,7 +73,8 @@ pub enum PeerCall {
     },
 }
 
-/// A request for a vote. openraft's own type is not used, because its encoding differs from the released one.
+/// A request for a vote. openraft's own type is not used, because its encoding differs from the
+/// released one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidacy {
     pub vote: Vote,
@@ -167,7 +169,8 @@ pub enum Refusal {
     /// Bulk and heads do not fit together, or a part is out of place.
     #[error("the request is invalid: {what}")]
     Malformed { what: String },
-    /// A later pipeline or transfer has taken over, or an earlier append of the pipeline never arrived.
+    /// A later pipeline or transfer has taken over, or an earlier append of the pipeline never
+    /// arrived.
     #[error("the request was dropped: {what}")]
     Superseded { what: String },
     /// The node has stopped, or stops because of this.

@@ -1,7 +1,8 @@
 //! openraft's network over our transport: one client per peer and traffic class.
 //!
-//! Appends are pipelined, [`APPENDS_IN_FLIGHT_MAX`] at a time, numbered so that the receiver can put them in order.
-//! Nothing here survives a crash; every error ends in openraft sending again from what is known to match.
+//! Appends are pipelined, [`APPENDS_IN_FLIGHT_MAX`] at a time, numbered so that the receiver can
+//! put them in order. Nothing here survives a crash; every error ends in openraft sending again
+//! from what is known to match.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -35,12 +36,13 @@ use allhands_common::id::ClusterId;
 
 /// Appends sent and not yet answered, per peer: each at most 4 MiB, so 16 MiB per peer.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 4;
-/// Timeout of an append. After a timeout the leader sends the same entries again, so a peer that always needs longer never
-/// catches up. A dead peer is noticed much earlier, because its connection ends.
+/// Timeout of an append. After a timeout the leader sends the same entries again, so a peer that
+/// always needs longer never catches up. A dead peer is noticed much earlier, because its
+/// connection ends.
 const APPEND_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a commit notice may wait for an append to carry it. It only affects what the follower has applied, which matters
-/// when it becomes the leader. openraft would send each notice at once: half of all messages between coordinators, just when
-/// the leader has to act on the entry.
+/// How long a commit notice may wait for an append to carry it. It only affects what the follower
+/// has applied, which matters when it becomes the leader. openraft would send each notice at once:
+/// half of all messages between coordinators, just when the leader has to act on the entry.
 const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(10);
 
 /// Makes clients for peers.
@@ -60,7 +62,8 @@ pub(crate) struct SequenceNumbers {
 }
 
 impl SequenceNumbers {
-    /// Starts at a random number, to differ from other processes of this node. Their order does not matter.
+    /// Starts at a random number, to differ from other processes of this node. Their order does not
+    /// matter.
     pub(crate) fn new() -> io::Result<Self> {
         let [a, b, c, d, e, f, g, h, ..] = nonce()?;
         let boot = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
@@ -196,7 +199,8 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // openraft sends heartbeats as streams of one, beside the replication of entries to the same peer.
+        // openraft sends heartbeats as streams of one, beside the replication of entries to the
+        // same peer.
         let position = (self.class == TrafficClass::Append).then(|| PipelinePosition {
             boot: self.numbers.boot,
             pipeline: self.next_number(),
@@ -312,8 +316,8 @@ where
         }
     }
 
-    /// Whether `request` is only a commit notice. openraft accepts the response to a later request in place of its response.
-    /// Heartbeats and probes look the same, but need their own responses.
+    /// Whether `request` is only a commit notice. openraft accepts the response to a later request
+    /// in place of its response. Heartbeats and probes look the same, but need their own responses.
     fn is_commit_notice(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         self.position.is_some() && self.logs_match && request.entries.is_empty()
     }
@@ -334,7 +338,8 @@ where
         }
     }
 
-    /// The response for openraft, and the pipeline if it continues. An error or a partial success ends it.
+    /// The response for openraft, and the pipeline if it continues. An error or a partial success
+    /// ends it.
     fn on_response(mut self, response: AppendResponse) -> (AppendResponse, Option<Self>) {
         let end = self.ends.pop_front().flatten();
         match response {
@@ -343,7 +348,8 @@ where
                 let goes_on = matching == end;
                 (Ok(Ok(matching)), goes_on.then_some(self))
             }
-            // After an accepted request, a conflict can only be a response that is out of order. openraft would conclude that the follower has lost its log.
+            // After an accepted request, a conflict can only be a response that is out of order.
+            // openraft would conclude that the follower has lost its log.
             Ok(Err(AppendError::Conflict { log_id: at, .. })) if self.logs_match => {
                 let cause = format!(
                     "the follower accepted log entries, but then reported that its log differs from the leader's at entry {}",

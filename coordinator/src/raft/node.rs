@@ -1,8 +1,9 @@
 //! One member of the replicated log, as the rest of the coordinator sees it.
 //!
-//! The core loop must be running before [`Node::start`] returns: the last snapshot and the committed entries behind it
-//! are applied through it first. Everything acknowledged survives a crash of this node (with [`Durability::Disk`],
-//! of all nodes); proposals in flight have an unknown outcome.
+//! The core loop must be running before [`Node::start`] returns: the last snapshot and the
+//! committed entries behind it are applied through it first. Everything acknowledged survives a
+//! crash of this node (with [`Durability::Disk`], of all nodes); proposals in flight have an
+//! unknown outcome.
 //!
 //! [`Durability::Disk`]: super::config::Durability::Disk
 
@@ -52,10 +53,12 @@ use super::types::{
 type Raft = openraft::Raft<TypeConfig, Machine>;
 type RaftState = openraft::RaftState<TypeConfig>;
 
-/// A follower counts as silent after this long without a response. It normally responds ten times a second.
+/// A follower counts as silent after this long without a response. It normally responds ten times a
+/// second.
 pub(crate) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A leader counts as gone after this long. It sends ten heartbeats a second, and an election takes a second.
+/// A leader counts as gone after this long. It sends ten heartbeats a second, and an election takes
+/// a second.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a hand-over checks the new leader's progress.
@@ -104,7 +107,8 @@ pub struct Progress {
 }
 
 impl Node {
-    /// Locks the directory, restores the state through `core`, and starts Raft. A node with a new directory waits to be initialized, or to be added by a leader.
+    /// Locks the directory, restores the state through `core`, and starts Raft. A node with a new
+    /// directory waits to be initialized, or to be added by a leader.
     pub async fn start<T: PeerTransport>(
         config: Config,
         segments: Segments,
@@ -168,7 +172,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts an election at once if this node is the only voter, without waiting for the election timeout.
+    /// Starts an election at once if this node is the only voter, without waiting for the election
+    /// timeout.
     async fn elect_if_alone(&self) -> Result<(), StartError> {
         let failed = |fatal: Fatal<TypeConfig>| StartError::Raft { cause: describe(&fatal) };
         // Not from the metrics: they are empty until the first event.
@@ -181,8 +186,8 @@ impl Node {
         Ok(())
     }
 
-    /// Proposes an encoded entry, after all earlier proposals, if `fence` still leads. The returned future gives the outcome.
-    /// Dropping it does not withdraw the proposal.
+    /// Proposes an encoded entry, after all earlier proposals, if `fence` still leads. The returned
+    /// future gives the outcome. Dropping it does not withdraw the proposal.
     pub async fn propose(
         &self,
         entry: Bytes,
@@ -213,8 +218,8 @@ impl Node {
         })
     }
 
-    /// Waits until everything committed before the call is applied here, and returns that index. One call can serve all waiting
-    /// readers. Asks a quorum, and trusts no clock.
+    /// Waits until everything committed before the call is applied here, and returns that index.
+    /// One call can serve all waiting readers. Asks a quorum, and trusts no clock.
     pub async fn read_index(&self) -> Result<u64, ReadIndexError> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.log_id().index),
@@ -244,7 +249,8 @@ impl Node {
         *self.raft.node_id()
     }
 
-    /// The leader that this node has recently heard from, or this node itself if it leads and a majority responds.
+    /// The leader that this node has recently heard from, or this node itself if it leads and a
+    /// majority responds.
     pub async fn live_leader(&self) -> Option<NodeId> {
         let Leadership { leader, am_leader } = *self.leadership.borrow();
         let leader = leader?.id.0;
@@ -265,7 +271,8 @@ impl Node {
         self.raft.runtime_config().elect(yes);
     }
 
-    /// This node's log status, for the node `requester`, whose log is empty. A leader then resends its log to `requester` from the beginning, even if it has sent it before.
+    /// This node's log status, for the node `requester`, whose log is empty. A leader then resends
+    /// its log to `requester` from the beginning, even if it has sent it before.
     pub(crate) async fn log_status_for(
         &self,
         requester: NodeId,
@@ -274,13 +281,15 @@ impl Node {
             let last = state.log_ids.last();
             (last.map_or(0, |last| last.index), state.vote_ref().leader_id.term)
         };
-        // Entry 0 is only the initial membership. Entry 1 is from a leader that a majority has elected.
+        // Entry 0 is only the initial membership. Entry 1 is from a leader that a majority has
+        // elected.
         let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
         let mut status = PeerLogStatus { is_new: last == 0, term, leader_last_index: None };
         if !status.is_new && self.read_index().await.is_ok() {
             let allowed = self.raft.trigger().allow_next_revert(&requester, true).await;
             if allowed.map_err(stopped)?.is_ok() {
-                // Report the end of the log, not the commit index: `requester` may have acknowledged entries that are about to be committed.
+                // Report the end of the log, not the commit index: `requester` may have
+                // acknowledged entries that are about to be committed.
                 let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
                 status = PeerLogStatus { is_new: false, term, leader_last_index: Some(last) };
             }
@@ -288,7 +297,8 @@ impl Node {
         Ok(status)
     }
 
-    /// Makes the first membership of a new cluster, on one node. `Ok` also when that was done before.
+    /// Makes the first membership of a new cluster, on one node. `Ok` also when that was done
+    /// before.
     pub async fn initialize(
         &self,
         members: BTreeMap<NodeId, Member>,
@@ -304,7 +314,8 @@ impl Node {
         }
     }
 
-    /// The members according to the end of the log, which may not be committed. Available as soon as the node starts.
+    /// The members according to the end of the log, which may not be committed. Available as soon
+    /// as the node starts.
     pub async fn effective_members(&self) -> Result<Members, StoppedError> {
         let read_members = |state: &RaftState| members_of(state.membership_state.effective());
         self.raft.with_raft_state(read_members).await.map_err(stopped)
@@ -344,7 +355,8 @@ impl Node {
         self.raft.trigger().elect(true).await.map_err(stopped)
     }
 
-    /// Hands leadership to another voter, as before a planned stop. Watch [`Node::leader`] for the outcome.
+    /// Hands leadership to another voter, as before a planned stop. Watch [`Node::leader`] for the
+    /// outcome.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), StoppedError> {
         // openraft would step down on a transfer to itself.
         if to == *self.raft.node_id() {
@@ -382,7 +394,8 @@ impl Node {
         replication.into_iter().map(follower).collect()
     }
 
-    /// If this node leads, transfers leadership to another voter, and waits until that one can commit.
+    /// If this node leads, transfers leadership to another voter, and waits until that one can
+    /// commit.
     pub async fn hand_over(&self) {
         let mut leadership = self.leader();
         if !leadership.borrow().am_leader {
@@ -414,8 +427,8 @@ impl Node {
 
     /// Waits until this node stops, and says why.
     pub async fn stopped(&self) -> StoppedError {
-        // Do not watch the metrics, which would wake this task at each turn of openraft's loop. The leadership channel closes
-        // when openraft stops.
+        // Do not watch the metrics, which would wake this task at each turn of openraft's loop. The
+        // leadership channel closes when openraft stops.
         let mut leadership = self.leadership.clone();
         while leadership.changed().await.is_ok() {}
         let state = self.raft.metrics().borrow_watched().running_state.clone();
@@ -430,7 +443,8 @@ impl Node {
         StoppedError { cause }
     }
 
-    /// Serves a call of another coordinator, whose identity the link has checked against `request.from`.
+    /// Serves a call of another coordinator, whose identity the link has checked against
+    /// `request.from`.
     pub async fn serve(&self, request: PeerRequest, bulk: Bytes) -> PeerReply {
         self.server.serve(request, bulk).await
     }

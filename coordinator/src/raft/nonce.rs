@@ -1,4 +1,5 @@
-//! Random bytes that distinguish a process or a file from all others. They come from the operating system, not a clock.
+//! Random bytes that distinguish a process or a file from all others. They come from the operating
+//! system, not a clock.
 
 use std::io;
 

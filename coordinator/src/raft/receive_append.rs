@@ -1,8 +1,8 @@
 //! Puts the appends of a leader's pipeline in order, so that several can wait for the disk at once.
 //!
-//! Each pipeline has a task. It holds appends that arrive early, feeds openraft's `stream_append` in order, and hands out the
-//! answers, which come in the same order. A later pipeline of the same peer ends the previous one, and an idle one ends by
-//! itself. Nothing survives a crash.
+//! Each pipeline has a task. It holds appends that arrive early, feeds openraft's `stream_append`
+//! in order, and hands out the answers, which come in the same order. A later pipeline of the same
+//! peer ends the previous one, and an idle one ends by itself. Nothing survives a crash.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -75,7 +75,8 @@ impl Pipelines {
     ) -> Option<mpsc::Sender<PendingAppend>> {
         // One map operation under the lock: a panic cannot leave it half done.
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
-        // A late append from a dead process briefly replaces its successor's pipeline. The successor then opens a new one.
+        // A late append from a dead process briefly replaces its successor's pipeline. The
+        // successor then opens a new one.
         if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == position.boot)
         {
             if existing.pipeline == position.pipeline {
@@ -119,7 +120,8 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<PendingAppend>) {
             }
             waiting = tokio::time::timeout(IDLE_TIMEOUT, turns.recv()) => {
                 let Ok(Some(PendingAppend { number, request, response })) = waiting else { return };
-                // Refuse a duplicate append, and a faulty sender that has too many appends in flight.
+                // Refuse a duplicate append, and a faulty sender that has too many appends in
+                // flight.
                 if number < next || early.len() >= APPENDS_IN_FLIGHT_MAX {
                     drop(response.send(superseded("the request to append log entries is a duplicate, or too many are in flight")));
                     continue;

@@ -1,6 +1,8 @@
 //! The follower's side of a snapshot transfer. One at a time: a new one ends the one before.
 //!
-//! The state file goes to a scratch directory. Segments go straight into the live store, although the state does not refer to them yet. Installing checks, syncs and publishes everything before openraft is told. A crash before that loses only the transfer.
+//! The state file goes to a scratch directory. Segments go straight into the live store, although
+//! the state does not refer to them yet. Installing checks, syncs and publishes everything before
+//! openraft is told. A crash before that loses only the transfer.
 
 use std::fs::{self, File};
 use std::io;
@@ -188,7 +190,8 @@ impl Receiver {
         if current.as_ref().is_some_and(is_it) { Ok(current) } else { Err(superseded()) }
     }
 
-    /// The segment heads in the complete state file. The first call checks the file and gives it its final name.
+    /// The segment heads in the complete state file. The first call checks the file and gives it
+    /// its final name.
     async fn heads(&self, transfer: &mut Transfer) -> Result<Arc<Vec<SegmentHead>>, Refusal> {
         if let Some(heads) = &transfer.heads {
             return Ok(Arc::clone(heads));

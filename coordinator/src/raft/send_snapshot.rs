@@ -1,6 +1,7 @@
-//! The leader's side of a snapshot transfer: the state file in parts, then the segments that the follower lacks, then the order
-//! to install. Every message is small enough to be answered within its ttl. A lost message fails the transfer. openraft then
-//! starts again, and the follower lacks fewer segments.
+//! The leader's side of a snapshot transfer: the state file in parts, then the segments that the
+//! follower lacks, then the order to install. Every message is small enough to be answered within
+//! its ttl. A lost message fails the transfer. openraft then starts again, and the follower lacks
+//! fewer segments.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,7 +23,8 @@ use super::snapshot::{SnapshotFile, SnapshotHandle};
 use super::transport::{PeerTransport, TrafficClass};
 use super::types::{ENTRY_BYTES_MAX, TypeConfig, Vote};
 
-/// The most bytes of the state file, or of segments, in one message. A larger segment is sent alone.
+/// The most bytes of the state file, or of segments, in one message. A larger segment is sent
+/// alone.
 const PART_BYTES: usize = ENTRY_BYTES_MAX;
 
 type SendSnapshotError = StreamingError<TypeConfig>;
@@ -35,7 +37,8 @@ pub(crate) async fn send<T: PeerTransport>(
 ) -> Result<SnapshotResponse<TypeConfig>, SendSnapshotError> {
     let transfer = peer.next_number();
     let places = send_file(peer, transfer, snapshot, ttl).await?;
-    // Bound the rounds: a follower that keeps reporting stored segments as missing would be asked for ever.
+    // Bound the rounds: a follower that keeps reporting stored segments as missing would be asked
+    // for ever.
     let rounds_max = places.len() / message::MISSING_SEGMENTS_MAX + 2;
     for round in 1.. {
         if round > rounds_max {
@@ -165,8 +168,8 @@ fn retryable_error(cause: &str) -> SendSnapshotError {
     StreamingError::Network(NetworkError::from_string(cause))
 }
 
-/// A missing file means that two newer snapshots replaced this one: retry. Any other error is a disk failure, and stops the
-/// node.
+/// A missing file means that two newer snapshots replaced this one: retry. Any other error is a
+/// disk failure, and stops the node.
 fn read_failed(error: io::Error) -> SendSnapshotError {
     if error.kind() == io::ErrorKind::NotFound {
         return retryable_error("the snapshot was replaced while it was sent");

@@ -1,4 +1,5 @@
-//! Serves the raft calls of other coordinators. The link has authenticated the caller, and this module validates the request.
+//! Serves the raft calls of other coordinators. The link has authenticated the caller, and this
+//! module validates the request.
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
@@ -70,7 +71,8 @@ impl Server {
         }
     }
 
-    /// openraft needs to know which leader has handed over. The message does not say, so this node's current leader is assumed.
+    /// openraft needs to know which leader has handed over. The message does not say, so this
+    /// node's current leader is assumed.
     async fn vote_request(&self, candidacy: Candidacy) -> Result<VoteRequest<TypeConfig>, Refusal> {
         let mut request = VoteRequest::new(candidacy.vote, candidacy.last_log_id);
         if candidacy.is_transfer {

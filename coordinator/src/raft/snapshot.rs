@@ -6,10 +6,11 @@
 //! snapshots/building-…, snapshots/incoming-…               removed at start
 //! ```
 //!
-//! Driven by the state machine adapter (build, install, read) and by the receiver of a leader's snapshot. A snapshot is
-//! written under another name, synced, renamed, and the directory synced: after a crash it is there whole or not at
-//! all. Its segment files are linked, so the live store may discard and unlink. The last two are kept; a snapshot that
-//! fails its checksum is passed over for the one before.
+//! Driven by the state machine adapter (build, install, read) and by the receiver of a leader's
+//! snapshot. A snapshot is written under another name, synced, renamed, and the directory synced:
+//! after a crash it is there whole or not at all. Its segment files are linked, so the live store
+//! may discard and unlink. The last two are kept; a snapshot that fails its checksum is passed over
+//! for the one before.
 
 mod format;
 
@@ -30,7 +31,8 @@ use super::types::SnapshotMeta;
 const SNAPSHOTS_KEPT: usize = 2;
 const STATE_FILE: &str = "state";
 
-/// The location of a snapshot, as openraft passes it around. Its files do not change while it is one of the last two.
+/// The location of a snapshot, as openraft passes it around. Its files do not change while it is
+/// one of the last two.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotHandle {
     pub(crate) dir: PathBuf,
@@ -93,7 +95,8 @@ impl Snapshots {
                 }
                 Err(error) => {
                     tracing::error!(?handle, %error, "skipping a damaged snapshot");
-                    // Rename it, so that it does not count as a kept snapshot. The next start removes it.
+                    // Rename it, so that it does not count as a kept snapshot. The next start
+                    // removes it.
                     fs::rename(&handle.dir, root.join(format!("damaged-{sequence}")))?;
                 }
             }
@@ -111,14 +114,16 @@ impl Snapshots {
         self.lock_latest().previous_index
     }
 
-    /// An empty directory, for a snapshot that is being built or received. Not a snapshot until published.
+    /// An empty directory, for a snapshot that is being built or received. Not a snapshot until
+    /// published.
     pub(crate) fn scratch(&self, purpose: &str) -> io::Result<PathBuf> {
         let dir = self.root.join(format!("{purpose}-{:020}", self.next_number()));
         fs::create_dir(&dir)?;
         Ok(dir)
     }
 
-    /// Writes the state into `scratch`, which has the segment files already, and makes it the newest snapshot.
+    /// Writes the state into `scratch`, which has the segment files already, and makes it the
+    /// newest snapshot.
     pub(crate) fn publish(
         &self,
         scratch: &Path,
@@ -205,7 +210,8 @@ mod tests {
         snapshots.newest().and_then(|(meta, _)| Some(meta.last_log_id?.index))
     }
 
-    /// Simulates a power loss at each byte of the state file, and between any two steps of publishing.
+    /// Simulates a power loss at each byte of the state file, and between any two steps of
+    /// publishing.
     #[test]
     fn snapshot_is_atomic_under_power_loss() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! The transport that the raft layer needs between coordinators. Production uses three QUIC connections per peer. Tests call in
-//! process, with partitions. Calls may be lost, repeated or reordered.
+//! The transport that the raft layer needs between coordinators. Production uses three QUIC
+//! connections per peer. Tests call in process, with partitions. Calls may be lost, repeated or
+//! reordered.
 
 use std::future::Future;
 use std::time::Duration;

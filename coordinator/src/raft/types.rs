@@ -1,7 +1,7 @@
 //! The types that openraft is parametrised with, and this crate's aliases for them.
 //!
-//! This layer replicates opaque bytes: a [`Proposal`] is an encoded entry that only the core can read.
-//! All of them are plain data; the log store and the snapshots own their layout on disk.
+//! This layer replicates opaque bytes: a [`Proposal`] is an encoded entry that only the core can
+//! read. All of them are plain data; the log store and the snapshots own their layout on disk.
 
 use core::fmt;
 use std::collections::BTreeSet;
@@ -21,7 +21,8 @@ pub type NodeId = u64;
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 
 openraft::declare_raft_types!(
-    /// Default leader-id mode: an id is (term, node), so that two candidates of one term are ordered.
+    /// Default leader-id mode: an id is (term, node), so that two candidates of one term are
+    /// ordered.
     pub TypeConfig:
         D = Proposal,
         R = ProposalReceipt,

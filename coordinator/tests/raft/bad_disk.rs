@@ -1,4 +1,5 @@
-//! Simulates a failing disk. The log's open file is replaced by a link to a memory file, which is sealed when the disk should fail. From then on, every write to it returns an error.
+//! Simulates a failing disk. The log's open file is replaced by a link to a memory file, which is
+//! sealed when the disk should fail. From then on, every write to it returns an error.
 
 use std::fs::{self, File};
 use std::io::Write;

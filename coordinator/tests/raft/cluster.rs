@@ -1,4 +1,5 @@
-//! Tests the replicated log with lost leaders, restarts and lagging members. No assertion depends on time.
+//! Tests the replicated log with lost leaders, restarts and lagging members. No assertion depends
+//! on time.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -32,7 +33,8 @@ async fn partitioned_leader_is_replaced_and_confirms_no_proposals() {
     assert!(second > first);
     let (new, newer) = cluster.leader_of(&others).await;
     assert!(newer > fence);
-    // The new leader has no use for the old one's decisions, and says so before anything is appended.
+    // The new leader has no use for the old one's decisions, and says so before anything is
+    // appended.
     let stale = outcome(cluster.node(new), Bytes::from_static(b"stale"), fence).await;
     assert!(matches!(stale, Err(ProposeError::NotLeader { .. })), "{stale:?}");
 
@@ -231,7 +233,8 @@ async fn a_leader_whose_log_cannot_be_written_stops_and_acknowledges_nothing() {
     let last = cluster.write("four").await;
     let expected = cluster.applied(2, last).await;
     let lines: Vec<_> = expected.lines.iter().map(|(_, line)| line.as_ref()).collect();
-    // Others may have had it before its own disk failed: then its outcome was unknown, and it counts.
+    // Others may have had it before its own disk failed: then its outcome was unknown, and it
+    // counts.
     assert!(
         lines.starts_with(&[b"one", b"two"]) && lines.ends_with(&[b"three", b"four"]),
         "{lines:?}"
@@ -239,7 +242,8 @@ async fn a_leader_whose_log_cannot_be_written_stops_and_acknowledges_nothing() {
     assert_eq!(cluster.applied(1, last).await, expected);
 }
 
-/// Proposes 200 large lines at once, and returns the indices of the first and the last. Returns `None` if leadership has moved meanwhile.
+/// Proposes 200 large lines at once, and returns the indices of the first and the last. Returns
+/// `None` if leadership has moved meanwhile.
 async fn propose_many(cluster: &Cluster) -> Option<(u64, u64)> {
     let (id, fence) = cluster.leader().await;
     let mut outcomes = Vec::new();

@@ -1,4 +1,5 @@
-//! Tests the log on disk with crashes and damage. Acknowledged entries survive, a torn tail is cut off, and nothing else is lost silently.
+//! Tests the log on disk with crashes and damage. Acknowledged entries survive, a torn tail is cut
+//! off, and nothing else is lost silently.
 
 use std::fs;
 use std::path::Path;
@@ -99,7 +100,8 @@ async fn contents_of(log: &mut LogStore) -> (Option<Vote>, Vec<Entry>) {
     (log.get_log_reader().await.read_vote().await.unwrap(), entries(log).await)
 }
 
-/// The power goes at each byte that is written, by a vote, by entries, by what removes some at either end.
+/// The power goes at each byte that is written, by a vote, by entries, by what removes some at
+/// either end.
 #[tokio::test]
 async fn acknowledged_entries_survive_power_loss_at_any_point() {
     let dir = tempfile::tempdir().unwrap();
@@ -134,8 +136,8 @@ async fn acknowledged_entries_survive_power_loss_at_any_point() {
     }
 }
 
-/// A write to the log fails, once. Whether it is a write or a sync that fails, the writer of `raft-log` does the
-/// same: it says so to everybody who waits, and ends.
+/// A write to the log fails, once. Whether it is a write or a sync that fails, the writer of
+/// `raft-log` does the same: it says so to everybody who waits, and ends.
 #[tokio::test]
 async fn nothing_is_acknowledged_after_a_failed_write() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,6 @@
-//! openraft's own suite for stores (44 cases), on our log store, state machine adapter and snapshots, on a real disk.
-//! A core that remembers nothing but the last image stands in for the replicated state.
+//! openraft's own suite for stores (44 cases), on our log store, state machine adapter and
+//! snapshots, on a real disk. A core that remembers nothing but the last image stands in for the
+//! replicated state.
 
 use std::path::PathBuf;
 

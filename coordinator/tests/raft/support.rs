@@ -1,8 +1,8 @@
-//! Three coordinators' logs in one process: real stores in temporary directories, a transport that can be cut and that
-//! lets calls overtake each other, and a core that applies a tiny language.
+//! Three coordinators' logs in one process: real stores in temporary directories, a transport that
+//! can be cut and that lets calls overtake each other, and a core that applies a tiny language.
 //!
-//! `+text` stores the text as a segment under the entry's index; `-index` discards that segment; anything else is only
-//! remembered.
+//! `+text` stores the text as a segment under the entry's index; `-index` discards that segment;
+//! anything else is only remembered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -231,7 +231,8 @@ impl Cluster {
                     self.running.insert(id, Running { node, book, segments, installs });
                     return;
                 }
-                // A stopped node releases its files only when its last task has ended, and may still finish a snapshot until then.
+                // A stopped node releases its files only when its last task has ended, and may
+                // still finish a snapshot until then.
                 Err(StartError::Lock(_) | StartError::Log(_) | StartError::Snapshots(_)) => {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
@@ -308,7 +309,8 @@ impl Cluster {
         .await
     }
 
-    /// Proposes through whoever leads among `of` until it is committed, once: no other line may be the same.
+    /// Proposes through whoever leads among `of` until it is committed, once: no other line may be
+    /// the same.
     pub(crate) async fn write_to(&self, of: &[NodeId], line: impl Into<Bytes>) -> u64 {
         let line = line.into();
         hang(async {

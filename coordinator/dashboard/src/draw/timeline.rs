@@ -1,5 +1,5 @@
-//! Rows of bars over an axis of time. Bars that are too narrow to see are drawn together, so a picture has a few thousand shapes
-//! however long the run is.
+//! Rows of bars over an axis of time. Bars that are too narrow to see are drawn together, so a
+//! picture has a few thousand shapes however long the run is.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +106,8 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
 }
 
 impl Shape<'_, '_> {
-    /// The function with the most run time in this shape. `None` unless the shape shows running tasks.
+    /// The function with the most run time in this shape. `None` unless the shape shows running
+    /// tasks.
     fn function<'n>(&self, run: &'n Run) -> Option<&'n str> {
         let (most, _) = self.functions.iter().max_by_key(|(_, us)| **us)?;
         let name = run.functions.get(*most as usize).map_or("?", String::as_str);
@@ -154,7 +155,8 @@ impl Shape<'_, '_> {
     }
 }
 
-/// Merges bars into shapes. A bar joins the last shape of its phase if it overlaps that shape, or is narrow and near it.
+/// Merges bars into shapes. A bar joins the last shape of its phase if it overlaps that shape, or
+/// is narrow and near it.
 fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<Shape<'r, 'a>> {
     let mut shapes: Vec<Shape<'r, 'a>> = Vec::new();
     for bar in

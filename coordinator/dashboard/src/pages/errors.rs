@@ -16,7 +16,8 @@ const EXAMPLES: usize = 12;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
-    /// The kind of the expanded group. It is not an index, because the order of groups changes while a job runs.
+    /// The kind of the expanded group. It is not an index, because the order of groups changes
+    /// while a job runs.
     kind: Option<String>,
     page: usize,
 }

@@ -19,7 +19,8 @@ use crate::site::{Site, Viewer};
 /// Rows in the overview.
 const ROWS: usize = 12;
 
-/// Fetches the running tasks of a job, or none if the leader does not respond. The caller checks that `viewer` may see the job.
+/// Fetches the running tasks of a job, or none if the leader does not respond. The caller checks
+/// that `viewer` may see the job.
 pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTasks {
     match site.ask(viewer, AdminRequest::Tasks { job, capture_stacks: false }).await {
         Ok(AdminResponse::Tasks(running)) => running,

@@ -31,7 +31,8 @@ pub(super) async fn page(
     let task = task.parse().map_err(|_| unknown_task())?;
     let response = site.ask(&viewer, AdminRequest::Explain(task)).await;
     let page = site.with_run(viewer, job, move |run, viewer| {
-        // Use the leader's response only for a task of this job: the viewer may not be allowed to see others.
+        // Use the leader's response only for a task of this job: the viewer may not be allowed to
+        // see others.
         let recorded = run.explain(task).ok_or_else(unknown_task)?;
         let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end.is_none());
         let explanation = match response {

@@ -1,4 +1,5 @@
-//! The timeline of a job: the tracks of its workers, or the tree of its calls. A page of rows at a time.
+//! The timeline of a job: the tracks of its workers, or the tree of its calls. A page of rows at a
+//! time.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -132,7 +133,8 @@ impl<'a> Tree<'a> {
         Self { run, window, calls }
     }
 
-    /// The calls of `under`'s span, or of the program, with as many levels below them as fit on a page.
+    /// The calls of `under`'s span, or of the program, with as many levels below them as fit on a
+    /// page.
     fn visible_nodes(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
         let closed = |span, depth| Node { span, depth, is_open: false };
         let top = match under.and_then(|task| self.run.tries(task).pop()) {
@@ -165,7 +167,8 @@ impl<'a> Tree<'a> {
         theirs.flat_map(|(_, spans)| spans).copied()
     }
 
-    /// Whether a span is shown in the window. A caller stays visible after its end, because its calls may end much later.
+    /// Whether a span is shown in the window. A caller stays visible after its end, because its
+    /// calls may end much later.
     fn is_shown(&self, span: &Span) -> bool {
         let stretch = &span.stretch;
         let is_over = stretch.finished.is_some_and(|at| at.0 < self.window.start);

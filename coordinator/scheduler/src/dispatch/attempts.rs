@@ -1,4 +1,5 @@
-//! Attempts: ranges of tasks that are assigned to one worker each, from their start to the commit of their outcomes.
+//! Attempts: ranges of tasks that are assigned to one worker each, from their start to the commit
+//! of their outcomes.
 
 mod assign;
 pub(super) mod cancel;
@@ -32,7 +33,8 @@ pub(super) const UNSENT: u64 = u64::MAX;
 /// All unfinished attempts. Only this module modifies them.
 #[derive(Debug)]
 pub(super) struct Attempts {
-    /// The attempts are boxed because the oldest is removed first, which shifts the other entries of its B-tree node.
+    /// The attempts are boxed because the oldest is removed first, which shifts the other entries
+    /// of its B-tree node.
     by_id: BTreeMap<AttemptId, Box<Attempt>>,
     /// The id of the next attempt.
     next_id: AttemptId,
@@ -88,7 +90,8 @@ impl Attempts {
         self.by_id.get_mut(&id).map(|attempt| (attempt.batch, &mut attempt.move_deferred_since))
     }
 
-    /// Counts whatever was sent in a worker's earlier registration as sent in message 0 of its new one.
+    /// Counts whatever was sent in a worker's earlier registration as sent in message 0 of its new
+    /// one.
     pub(super) fn on_worker_registered(&mut self, worker: &Worker) {
         for id in &worker.attempts {
             if let Some(attempt) =
@@ -166,7 +169,8 @@ impl Attempts {
     }
 }
 
-/// Tasks assigned to a worker. Each task is in at most one of `open`, `copied`, `unreported` and `committing`. The attempt is removed when all are empty.
+/// Tasks assigned to a worker. Each task is in at most one of `open`, `copied`, `unreported` and
+/// `committing`. The attempt is removed when all are empty.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) batch: BatchId,
@@ -177,7 +181,8 @@ pub(super) struct Attempt {
     pub(super) open: RangeSet,
     /// The open tasks that have started and wait for the outcomes of other tasks.
     pub(super) blocked: RangeSet,
-    /// Tasks that still run here, but have been replaced by a speculative copy on another worker. They keep their slot.
+    /// Tasks that still run here, but have been replaced by a speculative copy on another worker.
+    /// They keep their slot.
     pub(super) copied: RangeSet,
     /// The resources that the attempt currently holds on its worker.
     pub(super) hold: ResourceHold,
@@ -185,13 +190,15 @@ pub(super) struct Attempt {
     pub(super) unreported: RangeSet,
     /// Tasks whose outcomes have arrived and are being committed.
     pub(super) committing: RangeSet,
-    /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is committed.
+    /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is
+    /// committed.
     pub(super) sent_in_message: u64,
     /// Whether the worker has reported the attempt as running.
     pub(super) running: bool,
     /// When the unanswered `Order::Retract` was sent, if there is one.
     pub(super) retract_sent_at: Option<Instant>,
-    /// Since when balancing has left the tasks here because moving their data would take longer than waiting.
+    /// Since when balancing has left the tasks here because moving their data would take longer
+    /// than waiting.
     pub(super) move_deferred_since: Option<Instant>,
     /// Whether some of its tasks were cancelled and may still be on the worker.
     pub(super) has_cancelled_tasks: bool,
@@ -203,7 +210,8 @@ pub(super) struct Attempt {
     pub(super) chained: bool,
     /// Number of threads that share its tasks.
     pub(super) threads: u16,
-    /// Number of slots that it was spread over. If that is more than 1, `need` shrinks to a slot for each task that is left.
+    /// Number of slots that it was spread over. If that is more than 1, `need` shrinks to a slot
+    /// for each task that is left.
     pub(super) width: u32,
     /// What it occupies on its worker while it runs.
     pub(super) need: Resources,
@@ -220,7 +228,8 @@ pub(super) enum ResourceHold {
     Nothing,
 }
 
-/// How long to wait for the response to an `Order::Retract`. None comes if all tasks have started, or if the order was lost.
+/// How long to wait for the response to an `Order::Retract`. None comes if all tasks have started,
+/// or if the order was lost.
 const RETRACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Attempt {
@@ -247,7 +256,8 @@ impl Attempt {
         self.open.iter().chain(self.copied.iter())
     }
 
-    /// How many long-running ranges the attempt counts as: one for each of its slots, or none if it is short.
+    /// How many long-running ranges the attempt counts as: one for each of its slots, or none if it
+    /// is short.
     pub(super) const fn long_range_count(&self) -> u32 {
         if self.is_short { 0 } else { self.width }
     }
@@ -274,8 +284,8 @@ impl Attempt {
 }
 
 impl AttemptHandler<'_> {
-    /// Updates what an attempt holds on its worker. It holds slots while some open task is not blocked, and its other
-    /// resources while any task is open.
+    /// Updates what an attempt holds on its worker. It holds slots while some open task is not
+    /// blocked, and its other resources while any task is open.
     fn update_hold(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let hold = match attempt.expected_hold() {

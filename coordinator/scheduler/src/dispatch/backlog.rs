@@ -35,7 +35,8 @@ use crate::state::{Batch, Job};
 use cap::{CallId, CappedCall};
 use queue::{QueuePosition, Queues};
 
-/// The batches that have tasks to run. Their queue entries follow their state through [`TaskHandler::requeue`].
+/// The batches that have tasks to run. Their queue entries follow their state through
+/// [`TaskHandler::requeue`].
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.
@@ -56,18 +57,21 @@ pub(super) struct Backlog {
 pub(super) struct ActiveBatch {
     /// Tasks that may be assigned now.
     pub(super) pending: RangeSet,
-    /// Unassigned tasks that use large values. They run first, so that those values can be freed before new ones are made.
+    /// Unassigned tasks that use large values. They run first, so that those values can be freed
+    /// before new ones are made.
     pub(super) consumers: RangeSet,
-    /// Since when tasks have waited for a worker with their data, although another worker could take them.
+    /// Since when tasks have waited for a worker with their data, although another worker could
+    /// take them.
     pub(super) locality_wait_since: Option<Instant>,
     /// Tasks that belong to an attempt.
     pub(super) assigned: RangeSet,
     /// Tasks that wait for a delay or a retry, with the time at which they are due.
     pub(super) delayed: BTreeMap<u32, ClusterTime>,
-    /// Tasks that wait for dependencies, with the number of unmet ones and the log entry after which they were counted.
+    /// Tasks that wait for dependencies, with the number of unmet ones and the log entry after
+    /// which they were counted.
     waiting: BTreeMap<u32, (u32, LogIndex)>,
-    /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue timeout, which counts
-    /// from then.
+    /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue
+    /// timeout, which counts from then.
     pub(super) ready_at: BTreeMap<u32, ClusterTime>,
     /// Whether any of its tasks has ever blocked on another task after starting.
     pub(super) has_blocked: bool,
@@ -139,7 +143,8 @@ impl ActiveBatch {
         self.assigned.insert(range);
     }
 
-    /// Makes a pending task wait for `unmet` dependencies; 0 means that it is about to be failed. Returns whether the task was pending.
+    /// Makes a pending task wait for `unmet` dependencies; 0 means that it is about to be failed.
+    /// Returns whether the task was pending.
     pub(super) fn wait_for_dependencies(
         &mut self,
         index: u32,
@@ -181,7 +186,8 @@ impl ActiveBatch {
     /// Counts one dependency of a task as met. Returns whether it was the last.
     pub(super) fn dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
         let Some((unmet, counted)) = self.waiting.get_mut(&index) else { return false };
-        // The count was taken after this dependency was met, so it does not include it. The notification comes from an earlier wait of the task.
+        // The count was taken after this dependency was met, so it does not include it. The
+        // notification comes from an earlier wait of the task.
         if *counted == applied {
             return false;
         }
@@ -200,7 +206,8 @@ impl ActiveBatch {
         self.awaiting_commit.insert(TaskRange::new(index, index + 1));
     }
 
-    /// Moves a pending, delayed or waiting task to `awaiting_commit`. Returns whether it was in one of those states.
+    /// Moves a pending, delayed or waiting task to `awaiting_commit`. Returns whether it was in one
+    /// of those states.
     pub(super) fn take_unstarted(&mut self, index: u32) -> bool {
         let one = TaskRange::new(index, index + 1);
         let here = self.pending.contains(index)
@@ -229,7 +236,8 @@ impl ActiveBatch {
         }
     }
 
-    /// Stops tracking tasks that have an outcome or will never run. Those that belong to attempts stay there.
+    /// Stops tracking tasks that have an outcome or will never run. Those that belong to attempts
+    /// stay there.
     pub(super) fn remove_ended(&mut self, range: TaskRange) {
         self.consumers.remove(range);
         self.pending.remove(range);
@@ -285,7 +293,8 @@ impl Backlog {
         self.get(&task.batch).is_some_and(|active| active.awaiting_cache.contains(task.index))
     }
 
-    /// The run time of a batch's tasks, as measured in this batch or, failing that, in other batches of the same function.
+    /// The run time of a batch's tasks, as measured in this batch or, failing that, in other
+    /// batches of the same function.
     pub(super) fn cost(&self, state: &State, id: BatchId, batch: &Batch) -> Cost {
         let own = self.get(&id).map(|active| active.cost).unwrap_or_default();
         own.or(self.learned_cost(state, batch))
@@ -309,7 +318,8 @@ impl Backlog {
         }
     }
 
-    /// Returns the [`ActiveBatch`] of a batch, creating it if needed. The queue position is preserved.
+    /// Returns the [`ActiveBatch`] of a batch, creating it if needed. The queue position is
+    /// preserved.
     pub(super) fn activate(
         &mut self,
         workers: &mut Workers,
@@ -328,13 +338,15 @@ impl Backlog {
         self.get_mut(&id)
     }
 
-    /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one running task may have called a million batches.
+    /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one
+    /// running task may have called a million batches.
     pub(super) fn deactivate(&mut self, state: &State, id: BatchId) {
         let Some(active) = self.get(&id) else { return };
         if active.attempts.is_empty()
             && active.unfetched.is_empty()
             && state.batches.get(&id).is_some_and(Batch::is_over)
-            // The state already includes the last entry, whose effects may still have to record these tasks.
+            // The state already includes the last entry, whose effects may still have to record
+            // these tasks.
             && active.unassigned(FULL_RANGE).next().is_none()
         {
             self.active.remove(&id);
@@ -396,8 +408,8 @@ impl Backlog {
         }
     }
 
-    /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies, its batch may be paused,
-    /// or it may come later by priority and position in its batch.
+    /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies,
+    /// its batch may be paused, or it may come later by priority and position in its batch.
     pub(super) fn starts_after(&self, state: &State, task: TaskId, other: TaskId) -> bool {
         let Some(active) = self.get(&task.batch) else { return false };
         let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
@@ -415,7 +427,8 @@ impl Backlog {
             || is_pending && (active.position.is_none() || later())
     }
 
-    /// The queue position of a batch. `None` if it has no range to assign, or may not have more attempts now.
+    /// The queue position of a batch. `None` if it has no range to assign, or may not have more
+    /// attempts now.
     pub(super) fn queue_position(
         &self,
         workers: &Workers,
@@ -484,7 +497,8 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Starts tracking a batch that is new to this leader, limited to the tasks in `among`. The state may already have further tasks, which later effects add.
+    /// Starts tracking a batch that is new to this leader, limited to the tasks in `among`. The
+    /// state may already have further tasks, which later effects add.
     pub(super) fn track_batch(&mut self, id: BatchId, among: TaskRange) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         if batch.stopped().is_some() {
@@ -552,8 +566,9 @@ impl TaskHandler<'_> {
         self.requeue(id);
     }
 
-    /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its delay ends. The log does not
-    /// say when the wait ended, so it also starts now under a new leader.
+    /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its
+    /// delay ends. The log does not say when the wait ended, so it also starts now under a new
+    /// leader.
     pub(super) fn start_queue_timeout(&mut self, id: BatchId, index: u32) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
@@ -654,7 +669,8 @@ fn initial_position(batch: &Batch, class: ClassId) -> QueuePosition {
     }
 }
 
-/// Whether a range can be cut. With a `fixed` length, the first range must be complete or the batch sealed.
+/// Whether a range can be cut. With a `fixed` length, the first range must be complete or the batch
+/// sealed.
 fn can_cut_range(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool {
     match (pending.first(), fixed) {
         (None, _) => false,

@@ -1,8 +1,13 @@
 //! The leader's directory of blobs, through which workers find chunks.
 //!
-//! The directory is soft state. Workers report their stores when they register and on each change. Clients repeat their offers after each attach. Nodes that lack chunks ask each new leader again. Sessions ask too, for large results, which stay on the worker that computed them.
+//! The directory is soft state. Workers report their stores when they register and on each change.
+//! Clients repeat their offers after each attach. Nodes that lack chunks ask each new leader again.
+//! Sessions ask too, for large results, which stay on the worker that computed them.
 //!
-//! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that has asked is listed for later requesters, because it will have chunks soon. If a complete holder exists, one is always listed: all partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
+//! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread
+//! over many. A worker that has asked is listed for later requesters, because it will have chunks
+//! soon. If a complete holder exists, one is always listed: all partial holders may lack the same
+//! chunks. Waiting nodes are notified when a holder appears.
 
 mod call_claims;
 mod claims;
@@ -47,7 +52,8 @@ const COMPLETE_HOLDERS_MAX: usize = HOLDERS_LISTED_MAX / 2;
 /// If fewer workers than this have the complete blob, clients that offer it are named too.
 const ENOUGH_COMPLETE_HOLDERS: usize = 2;
 
-/// A node that has sent corrupt bytes to this many workers is distrusted for all blobs. Its memory or disk may be bad.
+/// A node that has sent corrupt bytes to this many workers is distrusted for all blobs. Its memory
+/// or disk may be bad.
 const CORRUPTION_REPORTS_MAX: usize = 2;
 
 /// Maximum number of clients in one answer. Each of them dials the worker.
@@ -66,7 +72,8 @@ pub(super) struct Blobs {
     claimed: SortedMap<BlobId, ClaimedBlob>,
     /// Number of blobs that the result cache claims.
     cache_claim_count: usize,
-    /// The blobs that each session claims, and whether it has confirmed the claim since it last attached.
+    /// The blobs that each session claims, and whether it has confirmed the claim since it last
+    /// attached.
     session_claims: SortedMap<SessionId, SortedMap<BlobId, bool>>,
     /// The blobs that each worker was told to keep.
     kept_by_worker: SortedMap<WorkerId, SortedSet<BlobId>>,
@@ -168,7 +175,9 @@ impl Blobs {
         is_new
     }
 
-    /// Records that a worker has the blobs of the uploads that it has run. Their outcomes can overtake the report of its store, and a cache lookup in between would consider the results lost.
+    /// Records that a worker has the blobs of the uploads that it has run. Their outcomes can
+    /// overtake the report of its store, and a cache lookup in between would consider the results
+    /// lost.
     pub(super) fn note_uploads(&mut self, worker: WorkerId, outcomes: &Bytes) {
         let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
         let mut strings = [&[][..]; ARITY_MAX];
@@ -188,7 +197,8 @@ impl Blobs {
         self.update_entry(blob, |entry| entry.remove_holder(worker));
     }
 
-    /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose chunks are unknown.
+    /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose
+    /// chunks are unknown.
     pub(super) fn estimate_chunks_held(
         &self,
         worker: WorkerId,
@@ -206,8 +216,8 @@ impl Blobs {
         self.locations.count(worker, blob, chunks).unwrap_or_else(half)
     }
 
-    /// A few workers that may have some of these chunks: the last ones to be assigned them, then complete holders, then
-    /// partial ones.
+    /// A few workers that may have some of these chunks: the last ones to be assigned them, then
+    /// complete holders, then partial ones.
     pub(super) fn holders(
         &self,
         blob: BlobId,
@@ -225,8 +235,8 @@ impl Blobs {
         last.chain(whole.chain(part).copied())
     }
 
-    /// Notes that `node` sent corrupt bytes of a blob. The reporter may be the faulty one, so the node remains a last
-    /// resort. That is safe because receivers hash every chunk.
+    /// Notes that `node` sent corrupt bytes of a blob. The reporter may be the faulty one, so the
+    /// node remains a last resort. That is safe because receivers hash every chunk.
     pub(super) fn distrust(&mut self, reporter: WorkerId, node: Node, blob: BlobId) {
         let is_it = |store: &WorkerStore| store.holder.node == node;
         if self.stores.values().any(is_it) {
@@ -316,7 +326,8 @@ impl Blobs {
         holders.collect()
     }
 
-    /// Whether a disconnected client has offered a blob, or may have offered it to an earlier leader.
+    /// Whether a disconnected client has offered a blob, or may have offered it to an earlier
+    /// leader.
     fn may_be_offered_again(&self, clients: &Clients, blob: BlobId) -> bool {
         clients.disconnected().any(|(session, was_attached)| {
             let offers = self.offers.get(session);
@@ -460,7 +471,8 @@ impl BlobHandler<'_> {
         let named = self.choose_holders(Some(worker), blob.id);
         let availability = self.blobs.availability(self.clients, blob.id, named.as_ref());
         self.blobs.add_want(worker, blob, availability);
-        // Without a response the worker asks again. By then the offering client may be back, or gone for good.
+        // Without a response the worker asks again. By then the offering client may be back, or
+        // gone for good.
         let should_respond = match availability {
             Availability::Complete => true,
             Availability::Partial => before.is_none_or(|before| before == Availability::NoHolder),
@@ -518,8 +530,8 @@ impl BlobHandler<'_> {
         }
     }
 
-    /// Chooses holders that `worker` can reach, or that a client can if `worker` is `None`. Returns `None` if there are
-    /// none.
+    /// Chooses holders that `worker` can reach, or that a client can if `worker` is `None`. Returns
+    /// `None` if there are none.
     fn choose_holders(&mut self, worker: Option<WorkerId>, blob: BlobId) -> Option<ChosenHolders> {
         let trusted = self.choose_holders_by_trust(worker, blob, true);
         trusted.or_else(|| self.choose_holders_by_trust(worker, blob, false))
@@ -551,7 +563,8 @@ impl BlobHandler<'_> {
             rotate_after(last_whole, |range| entry.complete_holders.range(range)).filter(usable);
         let whole = whole.filter(|id| !replicas.contains(id)).chain(kept);
         let mut whole: Vec<WorkerId> = whole.take(COMPLETE_HOLDERS_MAX).collect();
-        // A worker whose disk hangs can still serve what it has in memory, so it remains as a last resort.
+        // A worker whose disk hangs can still serve what it has in memory, so it remains as a last
+        // resort.
         if !whole.iter().all(|id| self.workers.disk_hangs(*id)) {
             whole.retain(|id| !self.workers.disk_hangs(*id));
         }

@@ -49,7 +49,8 @@ struct ClientEntry {
     /// Whether it has ever attached to this leader. If so, its offers are known.
     was_attached: bool,
     last_seen: Instant,
-    /// The batches that it named when attaching, with the number of outcome segments received. Kept until it is welcomed.
+    /// The batches that it named when attaching, with the number of outcome segments received. Kept
+    /// until it is welcomed.
     batches: Vec<(BatchId, u32)>,
     /// Requests below this id are known to be answered.
     lowest_open_request: RequestId,
@@ -58,7 +59,8 @@ struct ClientEntry {
     message_budget: MessageBudget,
 }
 
-/// Batches whose commit progress a client has not been told yet. Sent with the next message to it, or after a short delay.
+/// Batches whose commit progress a client has not been told yet. Sent with the next message to it,
+/// or after a short delay.
 #[derive(Debug, Default)]
 struct CommitNotices {
     batches: SortedSet<BatchId>,
@@ -70,13 +72,16 @@ struct CommitNotices {
 /// How long a notice waits for another message to travel with.
 const NOTICE_DELAY: Duration = Duration::from_millis(5);
 
-/// Worker names per message. At up to 64 bytes each they take about 400 KiB, and a message's header may have 6 MiB.
+/// Worker names per message. At up to 64 bytes each they take about 400 KiB, and a message's header
+/// may have 6 MiB.
 const WORKER_NAMES_PER_MESSAGE: usize = 4096;
 
-/// From this many committed bytes on, a notice is sent at once, because the client may run out of credit.
+/// From this many committed bytes on, a notice is sent at once, because the client may run out of
+/// credit.
 const NOTICE_FLUSH_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
-/// How many cancelled jobs a leader remembers for disconnected programs. Operators cancel jobs one at a time, so this is ample.
+/// How many cancelled jobs a leader remembers for disconnected programs. Operators cancel jobs one
+/// at a time, so this is ample.
 const CANCELLED_JOBS_MAX: usize = 1024;
 
 impl ClientEntry {
@@ -151,7 +156,8 @@ impl Clients {
         self.cancelled.push_front((session, operator));
     }
 
-    /// Tells a client that its session was closed while it was disconnected. The client then submits its calls again, unless it has received a refusal first.
+    /// Tells a client that its session was closed while it was disconnected. The client then
+    /// submits its calls again, unless it has received a refusal first.
     fn send_session_expired(&self, session: SessionId, out: &mut Vec<Action>) {
         if let Some((_, operator)) = self.cancelled.iter().find(|(id, _)| *id == session) {
             let reason = format!(
@@ -281,8 +287,8 @@ impl Clients {
         let message = ToClient::Attached { term: self.term, batches, slots };
         self.send(session, message, out);
         self.send_worker_names(state, session, out);
-        // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done
-        // with a batch says so explicitly, on each connection.
+        // A batch that is not named is left alone: this may be a late `Attach` of an old
+        // connection. A client that is done with a batch says so explicitly, on each connection.
         for (id, received) in named.iter().filter(|(id, _)| theirs(id).is_some()) {
             self.redeliver(state, *id, *received, out);
             self.queue_commit_notice(state, *id, 0);
@@ -302,7 +308,8 @@ impl Clients {
         }
     }
 
-    /// Sends the notices that are due or can travel with another message. Skips batches whose end the client knows.
+    /// Sends the notices that are due or can travel with another message. Skips batches whose end
+    /// the client knows.
     pub(super) fn flush_notices(
         &mut self,
         timers: &mut Timers,
@@ -577,7 +584,8 @@ impl Dispatcher {
     }
 }
 
-/// The commit progress of a batch. A stopped batch counts as fully committed, so that its client drops what it would append.
+/// The commit progress of a batch. A stopped batch counts as fully committed, so that its client
+/// drops what it would append.
 fn commit_progress(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
     let stopped = batch_state.stopped().is_some();
     let tasks = if stopped { u32::MAX } else { batch_state.tasks };

@@ -258,7 +258,8 @@ impl Dispatcher {
         self.untrack_batch(now, state, id, job, sequence, call);
     }
 
-    /// Stops tracking a batch: cancels its attempts, and tells workers to drop what they hold of it.
+    /// Stops tracking a batch: cancels its attempts, and tells workers to drop what they hold of
+    /// it.
     fn untrack_batch(
         &mut self,
         now: Instant,

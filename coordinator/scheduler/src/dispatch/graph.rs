@@ -1,8 +1,8 @@
 //! Waiters for outcomes: dependants that have not started, blocked tasks that have, and clients.
 //!
-//! A waiter is registered at the end of the chain of forwards that starts at the task it names. It is checked again when
-//! that task ends. None of this is replicated. A new leader finds dependants in the state, blocked tasks in the workers'
-//! inventories, and is told again by clients.
+//! A waiter is registered at the end of the chain of forwards that starts at the task it names. It
+//! is checked again when that task ends. None of this is replicated. A new leader finds dependants
+//! in the state, blocked tasks in the workers' inventories, and is told again by clients.
 
 pub(super) mod chains;
 pub(super) mod cycles;
@@ -71,13 +71,15 @@ pub(super) struct Graph {
     /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
     failed_dependants: Vec<(TaskId, Cause)>,
     unknown_task_waits: UnknownTaskWaits,
-    /// How far each forwarded task has been followed, so that each forward is walked once for all waiters.
+    /// How far each forwarded task has been followed, so that each forward is walked once for all
+    /// waiters.
     forward_targets: BTreeMap<TaskId, TaskId>,
     deadlock_check: DeadlockCheck,
 }
 
 impl Graph {
-    /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its status.
+    /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its
+    /// status.
     fn follow<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, TaskStatus<'a>) {
         let last_known = self.last_known_target(task);
         let (end, status) = state.follow(last_known);
@@ -121,7 +123,8 @@ impl Graph {
         }
     }
 
-    /// The unfinished task on which a waiter must be registered, and whether that task is unknown. `None` if the waiter can be answered now.
+    /// The unfinished task on which a waiter must be registered, and whether that task is unknown.
+    /// `None` if the waiter can be answered now.
     fn pending_target(
         &self,
         state: &State,
@@ -235,8 +238,8 @@ impl Graph {
         }
     }
 
-    /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same calls. A stale answer
-    /// could then report a call as unknown while it is being committed.
+    /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same
+    /// calls. A stale answer could then report a call as unknown while it is being committed.
     pub(super) fn clear_worker_waits(&mut self, worker: WorkerId) {
         self.remove_watchers(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
     }
@@ -335,7 +338,8 @@ impl Graph {
         }
     }
 
-    /// Ends a step: fails the dependants whose dependencies cannot be met, sets timers for unknown tasks, and sends outcomes to clients.
+    /// Ends a step: fails the dependants whose dependencies cannot be met, sets timers for unknown
+    /// tasks, and sends outcomes to clients.
     pub(super) fn finish_step(
         &mut self,
         clients: &mut Clients,
@@ -393,7 +397,8 @@ impl Workers {
         self.note_outcome_sent(id, of);
     }
 
-    /// Responds to tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
+    /// Responds to tasks of `owner` that may not read an outcome. The shell fills in a refusal for
+    /// that owner only.
     fn send_refusal(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
         self.order_sized(id, outcome_order(owner, of), OUTCOME_ORDER_BYTES);
     }
@@ -417,7 +422,8 @@ impl TaskHandler<'_> {
                 }
             }
             if waits == 0 && failure.is_none() {
-                // The dependencies were already met at submission, or this leader is new and does not know when they were met.
+                // The dependencies were already met at submission, or this leader is new and does
+                // not know when they were met.
                 if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
                     self.start_queue_timeout(id, *index);
                 }
@@ -526,7 +532,8 @@ impl TaskHandler<'_> {
                 self.graph.respond_to_worker(self.workers, self.state, worker, *awaited);
             }
         }
-        // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
+        // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or
+        // has changed.
         let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
         let new = blocked.is_none();
         let is_in_cycle = blocked.is_some_and(|blocked| blocked.is_in_cycle);
@@ -549,7 +556,8 @@ pub(super) fn outcome_placeholder(awaited: Awaited) -> OutcomeReply {
     OutcomeReply { awaited, first: 0, outcome: Bulk::default() }
 }
 
-/// Approximate size of a kept task's outcome, or of a segment, as a task gets it: with its resident values.
+/// Approximate size of a kept task's outcome, or of a segment, as a task gets it: with its resident
+/// values.
 pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     if task.segment_number().is_some() {
         return state

@@ -1,5 +1,5 @@
-//! Handlers. A step that involves several parts runs on a handler, which borrows just those parts. So its fields say what
-//! the step can read and change.
+//! Handlers. A step that involves several parts runs on a handler, which borrows just those parts.
+//! So its fields say what the step can read and change.
 
 use allhands_common::time::Instant;
 
@@ -27,7 +27,8 @@ pub(super) struct BlobHandler<'a> {
 
 /// Moves unassigned tasks between waiting and pending, and keeps the queue up to date.
 ///
-/// Dependencies and the cache are handled together, because each may release tasks that the other holds back.
+/// Dependencies and the cache are handled together, because each may release tasks that the other
+/// holds back.
 pub(super) struct TaskHandler<'a> {
     pub(super) state: &'a State,
     pub(super) config: &'a Config,

@@ -1,13 +1,16 @@
 //! Finds the workers on which a function fails although it succeeds elsewhere.
 //!
-//! A worker whose last report of a function had no value has a *streak*. Bad inputs cause streaks too, so a streak only slows the
-//! worker down: it gets single calls, *probes*, with growing pauses. Its first value ends the streak.
+//! A worker whose last report of a function had no value has a *streak*. Bad inputs cause streaks
+//! too, so a streak only slows the worker down: it gets single calls, *probes*, with growing
+//! pauses. Its first value ends the streak.
 //!
-//! A *strike* is a failure that the inputs do not explain: the same call has then succeeded elsewhere, or the call came after
-//! neighbours that did. A block of bad inputs gives at most one. The worker is *excluded* when it has more strikes in a row than
-//! the function's other failures would give by chance.
+//! A *strike* is a failure that the inputs do not explain: the same call has then succeeded
+//! elsewhere, or the call came after neighbours that did. A block of bad inputs gives at most one.
+//! The worker is *excluded* when it has more strikes in a row than the function's other failures
+//! would give by chance.
 //!
-//! Nothing is recorded about a function before its first failure. A new leader starts without records.
+//! Nothing is recorded about a function before its first failure. A new leader starts without
+//! records.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
@@ -35,7 +38,8 @@ const EXCLUDED_PAUSE_MIN: Duration = Duration::from_secs(10);
 /// A healthy worker is excluded by chance in at most one of this many jobs.
 const JOBS_PER_FALSE_EXCLUSION: f64 = 1000.0;
 
-/// The maximum number of successes on other workers that are required between two strikes. The required number varies, so that evenly spaced bad inputs cannot match it.
+/// The maximum number of successes on other workers that are required between two strikes. The
+/// required number varies, so that evenly spaced bad inputs cannot match it.
 const SUCCESSES_BETWEEN_STRIKES_MAX: usize = 4;
 
 /// Maximum number of tracked functions per job.
@@ -67,7 +71,8 @@ pub(super) struct FunctionHealth {
     excluded_count: u32,
     /// The number of successful calls.
     success_count: u64,
-    /// The number of failed calls, without those of streaks that continue or have led to an exclusion.
+    /// The number of failed calls, without those of streaks that continue or have led to an
+    /// exclusion.
     failure_count: u64,
     /// The newest attempts that had a value, newest first.
     recent_successes: [AttemptId; SUCCESSES_BETWEEN_STRIKES_MAX],
@@ -78,13 +83,15 @@ pub(super) struct FunctionHealth {
 struct Streak {
     number: u64,
     failed_tasks: u64,
-    /// The number of failed waves. Calls that were assigned before a failure was known count as one wave.
+    /// The number of failed waves. Calls that were assigned before a failure was known count as one
+    /// wave.
     waves: u32,
     /// The first attempt of the next wave.
     next_wave_start: AttemptId,
     next_probe_at: Instant,
     strikes: u32,
-    /// The latest probes that were sent after successes on other workers, oldest first. If one of them fails, that is a strike.
+    /// The latest probes that were sent after successes on other workers, oldest first. If one of
+    /// them fails, that is a strike.
     witness_probes: VecDeque<AttemptId>,
     /// Only attempts after this one count as successes toward the next witness probe.
     successes_after: AttemptId,
@@ -180,7 +187,8 @@ impl FunctionHealth {
     fn add_strike(&mut self, worker: WorkerId) -> bool {
         let Some(streak) = self.streaks.get_mut(&worker) else { return false };
         streak.strikes += 1;
-        // Laplace's estimate, which is cautious while there are few outcomes. Each outcome could have begun such a streak.
+        // Laplace's estimate, which is cautious while there are few outcomes. Each outcome could
+        // have begun such a streak.
         let outcomes = (self.success_count + self.failure_count + 2) as f64;
         let rate = (self.failure_count + 1) as f64 / outcomes;
         let mistakes = (0..streak.strikes.min(1 << 10)).fold(outcomes, |all, _| all * rate);
@@ -207,7 +215,8 @@ impl Health {
         self.jobs.get_mut(&batch.job)?.functions.get_mut(batch.spec.label())
     }
 
-    /// Starts tracking the function of a batch, unless its job already has [`FUNCTIONS_MAX`] tracked functions.
+    /// Starts tracking the function of a batch, unless its job already has [`FUNCTIONS_MAX`]
+    /// tracked functions.
     pub(super) fn track(&mut self, batch: &Batch) -> Option<&mut FunctionHealth> {
         let functions = &mut self.jobs.entry(batch.job).or_default().functions;
         let label = batch.spec.label();
@@ -262,7 +271,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Records a report in which all `tasks` tasks failed. `error` is the failure of `task`, one of them.
+    /// Records a report in which all `tasks` tasks failed. `error` is the failure of `task`, one of
+    /// them.
     pub(super) fn note_failures(
         &mut self,
         batch: &Batch,

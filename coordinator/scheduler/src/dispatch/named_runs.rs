@@ -1,6 +1,8 @@
 //! A named run replaces the earlier runs of that name whose programs are gone.
 //!
-//! The earlier runs' running calls continue, and the new run waits for those that it has also submitted. Their other calls are cancelled: the new run has submitted those that it still wants, and both runs together would exceed its `n_jobs`.
+//! The earlier runs' running calls continue, and the new run waits for those that it has also
+//! submitted. Their other calls are cancelled: the new run has submitted those that it still wants,
+//! and both runs together would exceed its `n_jobs`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,6 +1,7 @@
 //! Which worker gets the next range of a batch.
 //!
-//! [`assign`] takes batches in turn, and [`Dispatcher::place`] applies these rules to each. Each rule has its own file.
+//! [`assign`] takes batches in turn, and [`Dispatcher::place`] applies these rules to each. Each
+//! rule has its own file.
 //!
 //! | step | rule | what it says |
 //! |---|---|---|
@@ -13,12 +14,12 @@
 //! | pin | [`affinity`] | the worker that earlier calls of the same affinity went to |
 //! | | [`threads`] | a worker that runs the call already, if `n_jobs` leaves no threads for another |
 //!
-//! The first worker of the ranking that passes all filters gets the range, unless a pin names another. That is usually the very
-//! first, so a range costs the same in a cluster of any size.
+//! The first worker of the ranking that passes all filters gets the range, unless a pin names
+//! another. That is usually the very first, so a range costs the same in a cluster of any size.
 //!
-//! [`shares`] says whose turn it is, [`size`] how long the range is, [`spread`] how many slots share it,
-//! and [`limits`] when a task may begin. [`balance`] moves
-//! tasks afterwards, and [`unplaceable`] ends those that no worker can run.
+//! [`shares`] says whose turn it is, [`size`] how long the range is, [`spread`] how many slots
+//! share it, and [`limits`] when a task may begin. [`balance`] moves tasks afterwards, and
+//! [`unplaceable`] ends those that no worker can run.
 
 pub(super) mod affinity;
 mod assign;
@@ -60,20 +61,23 @@ pub(super) struct Candidate {
     pub(super) is_short: bool,
 }
 
-/// A rule's decision that the range must wait. The rule is evaluated again after every event, and at the given time, if any.
+/// A rule's decision that the range must wait. The rule is evaluated again after every event, and
+/// at the given time, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Wait(Option<Instant>);
 
 /// A worker, and the tasks from which its range is cut.
 type Choice = Result<(WorkerId, TaskRange), Wait>;
 
-/// Decides whether a worker may get the range. A filter is built once for a range, and then called for each worker in turn.
+/// Decides whether a worker may get the range. A filter is built once for a range, and then called
+/// for each worker in turn.
 trait Filter: Fn(WorkerId) -> Result<(), Wait> {}
 
 impl<F: Fn(WorkerId) -> Result<(), Wait>> Filter for F {}
 
 impl Dispatcher {
-    /// Places the next range of a batch. `least_loaded` is the least loaded worker with room for it.
+    /// Places the next range of a batch. `least_loaded` is the least loaded worker with room for
+    /// it.
     fn place(
         &mut self,
         now: Instant,
@@ -99,7 +103,9 @@ impl Dispatcher {
 }
 
 impl Placer<'_> {
-    /// Finds the first tasks in `within` for which some worker passes all filters, trying `first` and then the workers with room by load. Also returns whether those tasks are on their first try. If no worker passes, returns the shortest wait.
+    /// Finds the first tasks in `within` for which some worker passes all filters, trying `first`
+    /// and then the workers with room by load. Also returns whether those tasks are on their first
+    /// try. If no worker passes, returns the shortest wait.
     fn apply_filters(
         &self,
         candidate: Candidate,
@@ -128,7 +134,8 @@ impl Placer<'_> {
         Err(Wait(soonest))
     }
 
-    /// The workers that could run a task of the batch sooner or later, so that it may wait for them.
+    /// The workers that could run a task of the batch sooner or later, so that it may wait for
+    /// them.
     fn eligible_workers(&self, candidate: Candidate) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let memory_bytes = self.memory_need(candidate.class, candidate.batch);
         self.workers.class(candidate.class).into_iter().flat_map(move |class| {

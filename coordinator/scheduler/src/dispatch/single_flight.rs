@@ -1,8 +1,9 @@
-//! Cached calls. The cache is asked for a task's result before the task is assigned. Of several tasks with the same key,
-//! only one is computed, whichever jobs they belong to. The others wait for its outcome, as in Go's `singleflight`.
+//! Cached calls. The cache is asked for a task's result before the task is assigned. Of several
+//! tasks with the same key, only one is computed, whichever jobs they belong to. The others wait
+//! for its outcome, as in Go's `singleflight`.
 //!
-//! All of this is soft state. Keys are stored with the arguments, which only the shell can read, so the shell returns them
-//! with each look-up.
+//! All of this is soft state. Keys are stored with the arguments, which only the shell can read, so
+//! the shell returns them with each look-up.
 
 mod reservations;
 
@@ -39,7 +40,8 @@ pub(super) struct SingleFlight {
     with_foreign_waiters: BTreeSet<TaskId>,
     /// The key of each waiting task.
     waiters: BTreeMap<TaskId, CacheKey>,
-    /// Waiters of computations that began before the cache was cleared, by computing task. No task may join these.
+    /// Waiters of computations that began before the cache was cleared, by computing task. No task
+    /// may join these.
     closed: SortedMap<TaskId, Vec<TaskId>>,
     /// Tasks that still have to be looked up.
     queued_lookups: VecDeque<(BatchId, TaskRange)>,
@@ -47,8 +49,8 @@ pub(super) struct SingleFlight {
     open_lookups: SortedMap<TaskId, (u64, u32)>,
     /// Number of the latest look-up.
     last_lookup: u64,
-    /// Keys whose computation ended while look-ups were outstanding, with the number of the latest look-up at that time.
-    /// Look-ups up to that number may have missed the result.
+    /// Keys whose computation ended while look-ups were outstanding, with the number of the latest
+    /// look-up at that time. Look-ups up to that number may have missed the result.
     recently_ended: SortedMap<CacheKey, u64>,
     reservations: Reservations,
 }
@@ -101,7 +103,8 @@ impl SingleFlight {
                 .all(|(key, computation)| self.keys.get(&computation.computing_task) == Some(key))
     }
 
-    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait for them.
+    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait
+    /// for them.
     pub(super) fn look_up_adopted(&mut self, attempts: &Attempts, state: &State) {
         let cached = |id: &BatchId| {
             let batch = state.batches.get(id);
@@ -152,7 +155,8 @@ impl SingleFlight {
         }
     }
 
-    /// Drops computations that will have no outcome. Their waiters are looked up again, and the first one computes.
+    /// Drops computations that will have no outcome. Their waiters are looked up again, and the
+    /// first one computes.
     pub(super) fn abandon_computations(
         &mut self,
         backlog: &Backlog,
@@ -164,7 +168,8 @@ impl SingleFlight {
         }
     }
 
-    /// Closes computations to new waiters after the cache was cleared, if their results will not be published.
+    /// Closes computations to new waiters after the cache was cleared, if their results will not be
+    /// published.
     pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
         let in_progress = &self.in_progress;
         let is_stale = |computation: &Computation| {
@@ -230,7 +235,8 @@ impl SingleFlight {
 }
 
 impl TaskHandler<'_> {
-    /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it does.
+    /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it
+    /// does.
     pub(super) fn queue_cache_lookup(&mut self, id: BatchId, range: TaskRange) -> bool {
         // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
@@ -255,7 +261,8 @@ impl TaskHandler<'_> {
         true
     }
 
-    /// Handles the response to a lookup. Tasks in `hits` end with the cached result. The others are computed, unless their key has a computation in progress.
+    /// Handles the response to a lookup. Tasks in `hits` end with the cached result. The others are
+    /// computed, unless their key has a computation in progress.
     pub(super) fn on_lookup_response(
         &mut self,
         now: Instant,
@@ -279,7 +286,8 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Makes each task that missed the cache compute its result or wait for another task's. Returns the misses that are cache steps, whose callers do the computing.
+    /// Makes each task that missed the cache compute its result or wait for another task's. Returns
+    /// the misses that are cache steps, whose callers do the computing.
     fn handle_misses(
         &mut self,
         LookupResponse { batch: id, range, keys, hits }: LookupResponse<'_>,
@@ -386,7 +394,8 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout starts now.
+    /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout
+    /// starts now.
     fn make_pending(&mut self, id: BatchId, range: TaskRange) {
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.awaiting_cache.remove(range);
@@ -454,7 +463,9 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task (`is_task_specific`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
+    /// Handles waiters with which an outcome could not be shared. If the reason was specific to the
+    /// computing task (`is_task_specific`), the first waiter takes over. Otherwise such outcomes
+    /// are never shared, and all waiters compute.
     pub(super) fn on_sharing_failed(&mut self, tasks: &[TaskId], is_task_specific: bool) {
         if is_task_specific {
             return self.single_flight.look_up_again(tasks);

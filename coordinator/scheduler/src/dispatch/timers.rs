@@ -1,4 +1,5 @@
-//! Timers, in one sorted set. A timer's condition is checked when it fires, so timers never need to be cancelled.
+//! Timers, in one sorted set. A timer's condition is checked when it fires, so timers never need to
+//! be cancelled.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -15,7 +16,8 @@ use crate::{Action, State};
 /// If a timer fires later than this, the leader itself was stalled and may have unread messages.
 const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
-/// Like [`STALL_THRESHOLD`], for a new leader's wait for workers to register. It is larger because extending that wait holds up all work.
+/// Like [`STALL_THRESHOLD`], for a new leader's wait for workers to register. It is larger because
+/// extending that wait holds up all work.
 const RESUME_STALL_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The purpose of a timer.
@@ -118,8 +120,8 @@ pub(super) enum SilenceCheck {
 }
 
 impl SilenceCheck {
-    /// `ends` is the peer's deadline, and `at` is when this check was due. If the check is late, the leader itself was
-    /// stalled, and the peer gets `allowed` once more.
+    /// `ends` is the peer's deadline, and `at` is when this check was due. If the check is late,
+    /// the leader itself was stalled, and the peer gets `allowed` once more.
     pub(super) fn evaluate(ends: Instant, at: Instant, now: Instant, allowed: Duration) -> Self {
         if ends > now {
             Self::RecheckAt(ends)
@@ -135,7 +137,8 @@ impl Dispatcher {
     pub(super) fn fire_timers(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         while let Some((at, timer)) = self.timers.pop_due(now) {
             match timer {
-                // The leader was stalled before the workers could register. They get the time once more.
+                // The leader was stalled before the workers could register. They get the time once
+                // more.
                 Timer::Resume
                     if now > at + RESUME_STALL_THRESHOLD
                         && at <= self.timers.started_at() + self.config.resume_wait =>

@@ -1,7 +1,9 @@
-//! The leader's tracking of large values. Their bytes pass through it only when something has gone wrong.
+//! The leader's tracking of large values. Their bytes pass through it only when something has gone
+//! wrong.
 //!
-//! There is one remedy for everything that can go wrong with a [resident](allhands_common::resident) value: a replica sends it to
-//! the leader, and the log stores it. That happens when the other replica is gone, when either drains, and when a reader
+//! There is one remedy for everything that can go wrong with a
+//! [resident](allhands_common::resident) value: a replica sends it to the leader, and the log
+//! stores it. That happens when the other replica is gone, when either drains, and when a reader
 //! reaches neither.
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -23,15 +25,18 @@ use crate::action::{Action, Requester};
 use crate::command::Command;
 use crate::state::{LargeValue, State, ValueLocation};
 
-/// Maximum bytes in transit from replicas into the log. It equals what the log's entries in flight can hold.
+/// Maximum bytes in transit from replicas into the log. It equals what the log's entries in flight
+/// can hold.
 const STORING_BYTES_MAX: usize = 16 << 20;
 
-/// How long readers wait while both replicas of a value are away. They may only be cut off from the leader.
+/// How long readers wait while both replicas of a value are away. They may only be cut off from the
+/// leader.
 const REPLICA_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct LargeValues {
-    /// The resident values, by their replicas. A worker seldom changes its partner, so there are few pairs.
+    /// The resident values, by their replicas. A worker seldom changes its partner, so there are
+    /// few pairs.
     by_replicas: BTreeMap<[Replica; 2], ReplicaPair>,
     /// The replica that was asked for each value that is to be stored, and the value's length.
     storing: BTreeMap<TaskId, (Replica, u32)>,
@@ -140,7 +145,8 @@ impl LargeValues {
         })
     }
 
-    /// Handles a reader that has reached no replica. With `owner`, it gets only the values of that identity.
+    /// Handles a reader that has reached no replica. With `owner`, it gets only the values of that
+    /// identity.
     pub(super) fn on_values_requested(
         &mut self,
         state: &State,

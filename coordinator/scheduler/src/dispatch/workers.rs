@@ -1,4 +1,5 @@
-//! The capacity and load of workers. `roster` handles their registration and silence, `losses` their loss.
+//! The capacity and load of workers. `roster` handles their registration and silence, `losses`
+//! their loss.
 
 mod batches;
 pub(super) mod classes;
@@ -39,7 +40,8 @@ use losses::LostWorker;
 /// The load of a worker whose slots are all occupied.
 pub(super) const FULL_LOAD: u32 = 1000;
 
-/// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
+/// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait
+/// for the leader.
 pub(super) const PREFILL: u32 = 2;
 
 /// Like [`PREFILL`], for short ranges. Many of them finish while one message travels.
@@ -58,7 +60,8 @@ pub(super) struct Refusal {
     until: Instant,
 }
 
-/// The workers that have registered. Only this module changes one, so the slot counts and the classes follow each change.
+/// The workers that have registered. Only this module changes one, so the slot counts and the
+/// classes follow each change.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     /// The workers are boxed, so that a lookup by id touches only ids.
@@ -67,7 +70,8 @@ pub(super) struct Workers {
     /// Slots of all usable workers.
     slots: u32,
     idle_slots: u32,
-    /// Workers on which ranges wait for their program to start. Those ranges lend their slots to other jobs meanwhile.
+    /// Workers on which ranges wait for their program to start. Those ranges lend their slots to
+    /// other jobs meanwhile.
     slot_lenders: SortedSet<WorkerId>,
     /// Per job, the workers that have run one of its tasks.
     warm_by_job: SortedMap<JobId, BTreeSet<WorkerId>>,
@@ -77,7 +81,8 @@ pub(super) struct Workers {
     to_flush: Vec<WorkerId>,
     /// Per batch, the workers that hold something of it.
     batch_holders: HashMap<BatchId, SmallVec<[WorkerId; 1]>>,
-    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
+    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign
+    /// work.
     awaiting_registration: Option<SortedSet<WorkerId>>,
     /// Workers that were lost and have not come back. Only for display.
     lost: SortedMap<WorkerId, LostWorker>,
@@ -99,7 +104,8 @@ pub(super) struct Worker {
     pub(super) total: Resources,
     /// The resources that its attempts occupy.
     pub(super) held: Resources,
-    /// For each job, the slots among `held` whose ranges wait for their program to start, as of the last heartbeat.
+    /// For each job, the slots among `held` whose ranges wait for their program to start, as of the
+    /// last heartbeat.
     lent_slots: SortedMap<JobId, u32>,
     /// The attempts of those ranges.
     starting: SortedSet<AttemptId>,
@@ -128,7 +134,8 @@ pub(super) struct Worker {
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that it has refused.
     pub(super) refused: SortedMap<ProgramId, Refusal>,
-    /// Outcomes sent for its tasks, with the number of the message, until it has processed that message.
+    /// Outcomes sent for its tasks, with the number of the message, until it has processed that
+    /// message.
     outcomes_in_flight: SortedMap<Awaited, u64>,
     /// Orders that are not sent yet.
     orders: Vec<Order>,
@@ -172,13 +179,16 @@ impl Worker {
         if self.is_usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
     }
 
-    /// Whether the worker can take another range of `need`, to run or to queue. Short ranges may queue deeper, unless every slot has a long-running one. With a `job`, the slots that other jobs lend to it count as free.
+    /// Whether the worker can take another range of `need`, to run or to queue. Short ranges may
+    /// queue deeper, unless every slot has a long-running one. With a `job`, the slots that other
+    /// jobs lend to it count as free.
     pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
         let queues = short && self.long_ranges < self.total.cpus;
         self.has_room_at_depth(need, job, if queues { SHORT_PREFILL } else { PREFILL })
     }
 
-    /// Whether `need` fits if each slot may hold `depth` ranges. Other resources are not multiplied, because a blocked task keeps them.
+    /// Whether `need` fits if each slot may hold `depth` ranges. Other resources are not
+    /// multiplied, because a blocked task keeps them.
     pub(super) fn has_room_at_depth(
         &self,
         need: &Resources,
@@ -302,7 +312,8 @@ impl Workers {
         });
     }
 
-    /// Changes what an attempt holds from `before` to `after`, and adds `long_ranges` to the worker's number of long-running ranges.
+    /// Changes what an attempt holds from `before` to `after`, and adds `long_ranges` to the
+    /// worker's number of long-running ranges.
     pub(super) fn update_held(
         &mut self,
         id: WorkerId,
@@ -317,7 +328,8 @@ impl Workers {
         });
     }
 
-    /// The boot ids of a worker's daemon before `boot`, and whether `boot` differs from the last one.
+    /// The boot ids of a worker's daemon before `boot`, and whether `boot` differs from the last
+    /// one.
     fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
         let mut earlier_boots = worker.earlier_boots.clone();
@@ -435,7 +447,8 @@ impl Workers {
         self.update_capabilities(id, |worker| _ = worker.refused.insert(program, refusal));
     }
 
-    /// Lets a new job try a refused program. All Python programs of one interpreter are the same to the cluster.
+    /// Lets a new job try a refused program. All Python programs of one interpreter are the same to
+    /// the cluster.
     pub(super) fn forget_refusals_of(&mut self, program: ProgramId) {
         let refusing = self.iter().filter(|(_, worker)| worker.refused.contains_key(&program));
         for id in refusing.map(|(id, _)| *id).collect::<Vec<_>>() {

@@ -186,7 +186,8 @@ impl State {
         }
     }
 
-    /// Handles a repeated `OpenBatch` from a client that missed the response. It may carry more than the first one.
+    /// Handles a repeated `OpenBatch` from a client that missed the response. It may carry more
+    /// than the first one.
     pub(super) fn handle_repeated_open(
         &mut self,
         session: SessionId,
@@ -254,7 +255,8 @@ impl State {
         }
     }
 
-    /// Counts a try against a task, at most once per attempt, and sets the earliest time of its next try.
+    /// Counts a try against a task, at most once per attempt, and sets the earliest time of its
+    /// next try.
     pub(super) fn charge(
         &mut self,
         batch: BatchId,

@@ -1,5 +1,6 @@
-//! Arrays that tasks pass to the tasks they call. Such a call may start after its caller has ended, when the holders would
-//! release the caller's arrays. So the state lists a call's arrays until the call is over.
+//! Arrays that tasks pass to the tasks they call. Such a call may start after its caller has ended,
+//! when the holders would release the caller's arrays. So the state lists a call's arrays until the
+//! call is over.
 
 use alloc::vec::Vec;
 
@@ -15,7 +16,9 @@ impl State {
         self.jobs.get(&job).filter(|job| job.detached.is_none()).map(|job| job.session)
     }
 
-    /// Records that a task on `worker` has called `batch` with handles on `arrays`. A repeated call is reported too, because its caller may have recreated the arrays. That applies even if the call is over, as it may have passed them on.
+    /// Records that a task on `worker` has called `batch` with handles on `arrays`. A repeated call
+    /// is reported too, because its caller may have recreated the arrays. That applies even if the
+    /// call is over, as it may have passed them on.
     pub(super) fn record_call_arrays(
         &mut self,
         batch: BatchId,
@@ -53,7 +56,8 @@ impl State {
         out.push(Effect::CallsEnded { holder, arrays });
     }
 
-    /// The arrays of all unfinished calls, once per call, each with its job's [holder](Self::holder_for).
+    /// The arrays of all unfinished calls, once per call, each with its job's
+    /// [holder](Self::holder_for).
     pub fn arrays_of_calls(&self) -> impl Iterator<Item = (Option<SessionId>, &BlobRef)> {
         self.batches.values().flat_map(|batch: &Batch| {
             let arrays = batch.links().into_iter().flat_map(|links| links.arrays.iter());

@@ -1,4 +1,5 @@
-//! A batch in the replicated state: descriptors and counts, never bytes. Only retried tasks have an entry of their own.
+//! A batch in the replicated state: descriptors and counts, never bytes. Only retried tasks have an
+//! entry of their own.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -16,12 +17,13 @@ use smallvec::SmallVec;
 use super::LazyBox;
 use super::links::Links;
 
-/// An ordered, append-only set of tasks of one call. A queued batch of one task needs no heap allocation: the fields of a
-/// running batch are boxed.
+/// An ordered, append-only set of tasks of one call. A queued batch of one task needs no heap
+/// allocation: the fields of a running batch are boxed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Batch {
     pub job: JobId,
-    /// The batch's number within the session. For a batch called by a task, just an increasing number.
+    /// The batch's number within the session. For a batch called by a task, just an increasing
+    /// number.
     pub sequence: u32,
     /// The `sequence` of its call's first batch.
     pub call: u32,
@@ -34,7 +36,8 @@ pub struct Batch {
     pub arguments: SmallVec<[ArgumentSegment; 1]>,
     /// Whether it has all its tasks.
     pub sealed: bool,
-    /// Whether its outcomes stay until it is forgotten, because tasks or handles refer to its tasks.
+    /// Whether its outcomes stay until it is forgotten, because tasks or handles refer to its
+    /// tasks.
     pub kept: bool,
     /// The batch's outcomes, tries and links. Allocated when first needed.
     pub progress: Option<Box<Progress>>,
@@ -78,7 +81,8 @@ pub struct Progress {
     pub started: LazyBox<Vec<StartedRange>>,
     /// Set if the batch was stopped early.
     pub stopped: Option<Box<StopReason>>,
-    /// Results of tasks below this index are not cached, because the cache was cleared after their submission.
+    /// Results of tasks below this index are not cached, because the cache was cleared after their
+    /// submission.
     pub uncached_below: u32,
     /// References between its tasks and other tasks, if any.
     pub links: Option<Box<Links>>,
@@ -116,7 +120,8 @@ pub struct TryCounts {
     pub deaths: u8,
     /// Workers that were lost while it ran.
     pub losses: u8,
-    /// For a task that runs in rounds until it has a result: its tries up to and including the last successful round.
+    /// For a task that runs in rounds until it has a result: its tries up to and including the last
+    /// successful round.
     pub rounds: u32,
     /// Whether it must run alone, because it was one of several running when its executor died.
     pub suspect: bool,
@@ -213,7 +218,8 @@ impl Batch {
                         .is_some_and(|p| p.ended.covers(TaskRange::new(0, self.tasks))))
     }
 
-    /// Whether any of its tasks was forwarded: it returned an execution, or is the same as another task.
+    /// Whether any of its tasks was forwarded: it returned an execution, or is the same as another
+    /// task.
     pub(super) fn has_forwards(&self) -> bool {
         self.links().is_some_and(|links| !links.forwards.is_empty())
     }
@@ -224,7 +230,8 @@ impl Batch {
         callers.is_some_and(|mut callers| callers.next().is_some())
     }
 
-    /// Whether a retried caller makes this call anew: it is over, some task has no value, and it may run twice.
+    /// Whether a retried caller makes this call anew: it is over, some task has no value, and it
+    /// may run twice.
     pub fn is_repeated_on_retry(&self) -> bool {
         let failed = self.progress().is_some_and(|progress| progress.failed > 0);
         self.is_over() && (failed || self.stopped().is_some()) && self.spec.policy.idempotent
@@ -246,7 +253,8 @@ impl Batch {
         progress.outcomes.get(number.checked_sub(progress.dropped)? as usize)
     }
 
-    /// Whether a task called it with several tasks at once. Such a batch is read by outcome segment, not by task.
+    /// Whether a task called it with several tasks at once. Such a batch is read by outcome
+    /// segment, not by task.
     pub fn is_read_in_segments(&self) -> bool {
         self.tasks > 1 && self.depth() > 0
     }

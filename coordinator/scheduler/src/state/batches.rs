@@ -1,8 +1,8 @@
 //! The batches of the state: a dense list with a hash index.
 //!
-//! Batches are most of the state, and a B-tree of random ids would leave a third of its memory empty. The list is in insertion
-//! order, except that the last batch fills the place of a removed one. That order is a function of the log and survives
-//! snapshots, so all replicas agree on it.
+//! Batches are most of the state, and a B-tree of random ids would leave a third of its memory
+//! empty. The list is in insertion order, except that the last batch fills the place of a removed
+//! one. That order is a function of the log and survives snapshots, so all replicas agree on it.
 
 use alloc::vec::Vec;
 use core::ops::Index;

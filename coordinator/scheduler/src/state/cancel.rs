@@ -11,8 +11,8 @@ use super::{State, TaskStatus};
 use crate::Effect;
 
 impl State {
-    /// Cancels these tasks on behalf of their caller, and the tasks that they were forwarded to. Tasks that
-    /// other callers want go on.
+    /// Cancels these tasks on behalf of their caller, and the tasks that they were forwarded to.
+    /// Tasks that other callers want go on.
     pub(super) fn cancel_tasks(
         &mut self,
         batch: BatchId,
@@ -53,8 +53,9 @@ impl State {
         out.push(Effect::TasksCancelled { batch, range });
     }
 
-    /// Withdraws the caller's interest in `task`. Returns the task to end, if no other caller wants it: `task` itself, the task
-    /// that it is the same as, or its own call that it was forwarded to.
+    /// Withdraws the caller's interest in `task`. Returns the task to end, if no other caller wants
+    /// it: `task` itself, the task that it is the same as, or its own call that it was forwarded
+    /// to.
     fn withdraw_interest(&mut self, task: TaskId) -> Option<TaskId> {
         let (end, status) = self.follow(task);
         if status != TaskStatus::Unfinished {
@@ -79,7 +80,8 @@ impl State {
         left.is_empty().then_some(end)
     }
 
-    /// Whether `task` descends from `caller` with no detached call in between, so that it is cancelled with `caller`.
+    /// Whether `task` descends from `caller` with no detached call in between, so that it is
+    /// cancelled with `caller`.
     pub(super) fn is_descendant_of(&self, task: TaskId, caller: TaskId) -> bool {
         let mut next = task;
         // The loop ends, because a child is always younger than its parent.

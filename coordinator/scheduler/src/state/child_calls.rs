@@ -1,5 +1,6 @@
-//! Calls that tasks make. Each call is a batch of one task, or of the tasks of a `Parallel`. Its id derives from the parent and
-//! the call, so a parent that runs again and makes the same call gets the existing batch.
+//! Calls that tasks make. Each call is a batch of one task, or of the tasks of a `Parallel`. Its id
+//! derives from the parent and the call, so a parent that runs again and makes the same call gets
+//! the existing batch.
 
 use alloc::vec::Vec;
 
@@ -12,7 +13,8 @@ use super::{Batch, Parent, State};
 use crate::Effect;
 
 impl State {
-    /// Opens the batch that a task on `worker` has called. Does nothing if the calling task has ended or is unknown.
+    /// Opens the batch that a task on `worker` has called. Does nothing if the calling task has
+    /// ended or is unknown.
     pub(super) fn open_child_batch(
         &mut self,
         worker: WorkerId,

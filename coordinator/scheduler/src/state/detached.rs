@@ -1,5 +1,5 @@
-//! Detached jobs, which outlive their client. Any client of the same identity can attach to one, and its outcomes stay for a
-//! while after it is over.
+//! Detached jobs, which outlive their client. Any client of the same identity can attach to one,
+//! and its outcomes stay for a while after it is over.
 
 use alloc::vec::Vec;
 
@@ -75,7 +75,8 @@ impl State {
         self.sessions.contains_key(&job.session)
     }
 
-    /// Handles a client's departure from its detached jobs: seals their batches, since no more tasks can come.
+    /// Handles a client's departure from its detached jobs: seals their batches, since no more
+    /// tasks can come.
     pub(super) fn leave_detached_jobs(&mut self, session: SessionId, out: &mut Vec<Effect>) {
         let theirs = |job: &&mut Job| {
             let prolongs = !job.was_attached() || !crate::planted("attaching_does_not_prolong");

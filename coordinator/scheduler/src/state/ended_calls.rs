@@ -1,8 +1,8 @@
-//! Compact records of the finished calls of tasks. A task may make a million calls. Each must be found until the task has
-//! ended, because the task may run again.
+//! Compact records of the finished calls of tasks. A task may make a million calls. Each must be
+//! found until the task has ended, because the task may run again.
 //!
-//! The newest finished calls stay whole batches. An older one with a plain value is *shrunk* to the location of
-//! that value and its pin count.
+//! The newest finished calls stay whole batches. An older one with a plain value is *shrunk* to the
+//! location of that value and its pin count.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -128,7 +128,8 @@ impl ShrunkCall {
 }
 
 impl State {
-    /// Sets how many finished calls stay whole batches. For tests, which make fewer than the default.
+    /// Sets how many finished calls stay whole batches. For tests, which make fewer than the
+    /// default.
     pub fn set_unshrunk_max(&mut self, calls: u32) {
         self.ended_calls.unshrunk_max = calls;
     }
@@ -149,8 +150,8 @@ impl State {
         self.ended_calls.job_of(&task.batch).filter(|_| is_it)
     }
 
-    /// Queues a task's call for shrinking, if it has ended with a plain value. It stays whole until enough others have ended,
-    /// so that the handlers of its end and the views still find it.
+    /// Queues a task's call for shrinking, if it has ended with a plain value. It stays whole until
+    /// enough others have ended, so that the handlers of its end and the views still find it.
     pub(super) fn note_ended_call(&mut self, batch: BatchId, outcomes: &Segment) {
         let is_call = |batch_state: &Batch| batch_state.tasks == 1 && batch_state.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)

@@ -1,9 +1,10 @@
-//! Merges equal calls of a job. *Memo* calls merge into the first one. *Deferred* calls that have not started
-//! merge into the newest one.
+//! Merges equal calls of a job. *Memo* calls merge into the first one. *Deferred* calls that have
+//! not started merge into the newest one.
 //!
-//! A merged call ends as "the same as" the other call, and its waiters wait for that one. A memo call ends so at once, a
-//! deferred call when the leader confirms that it has not started. Calls are compared by the bytes of their arguments, without
-//! decoding, and only if the policy asks for it.
+//! A merged call ends as "the same as" the other call, and its waiters wait for that one. A memo
+//! call ends so at once, a deferred call when the leader confirms that it has not started. Calls
+//! are compared by the bytes of their arguments, without decoding, and only if the policy asks for
+//! it.
 //!
 //! The surviving call is cancelled once all callers have cancelled (`cancel.rs`).
 
@@ -117,7 +118,8 @@ impl State {
             .filter(|newest| *newest != task && self.task_status(task) == TaskStatus::Unfinished)
     }
 
-    /// Merges a deferred call that has not started into the newest equal call, unless that one has failed or was cancelled.
+    /// Merges a deferred call that has not started into the newest equal call, unless that one has
+    /// failed or was cancelled.
     pub(super) fn forward(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         if self.task_status(task) != TaskStatus::Unfinished {
             return;
@@ -173,7 +175,8 @@ impl State {
         end
     }
 
-    /// For each task in `ended` that was forwarded, registers the calls that were merged into it as interested in the target.
+    /// For each task in `ended` that was forwarded, registers the calls that were merged into it as
+    /// interested in the target.
     pub(super) fn forward_interest(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let wanted = links.wanted_by.range(ended.start..ended.end);

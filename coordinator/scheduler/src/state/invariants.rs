@@ -71,7 +71,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that a batch's links belong to its unfinished tasks or, if it is kept, to its outcomes.
+    /// Checks that a batch's links belong to its unfinished tasks or, if it is kept, to its
+    /// outcomes.
     fn check_links(&self, id: BatchId, batch: &Batch, links: &Links) -> Result<(), Violation> {
         let named = links.dependencies.keys().chain(links.children.keys());
         let waits = |index: &&u32| {
@@ -139,7 +140,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that each batch's pin count equals the references to it, whether the batch exists or not.
+    /// Checks that each batch's pin count equals the references to it, whether the batch exists or
+    /// not.
     fn check_pins(&self) -> Result<(), Violation> {
         let mut pins: BTreeMap<BatchId, u32> = BTreeMap::new();
         for links in self.batches.values().filter_map(Batch::links) {

@@ -1,7 +1,9 @@
-//! Blobs that a detached job needs: the inputs of its calls, its large results, and arrays that results hold handles on.
+//! Blobs that a detached job needs: the inputs of its calls, its large results, and arrays that
+//! results hold handles on.
 //!
-//! No program keeps these blobs, so workers do. The list is in the replicated state because a new leader must know it. Inputs
-//! are needed as long as calls can still run, and results as long as their batch exists.
+//! No program keeps these blobs, so workers do. The list is in the replicated state because a new
+//! leader must know it. Inputs are needed as long as calls can still run, and results as long as
+//! their batch exists.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -65,7 +67,8 @@ impl JobBlobs {
         has_room.then(|| self.blobs.entry(blob.id).or_insert(new))
     }
 
-    /// Records that an outcome of `batch` refers to a blob. Returns whether the reference is new and there was room for it.
+    /// Records that an outcome of `batch` refers to a blob. Returns whether the reference is new
+    /// and there was room for it.
     fn add_reference(&mut self, batch: BatchId, blob: BlobRef) -> bool {
         let named = self.outcomes.entry(batch).or_default();
         let Err(place) = named.binary_search(&blob.id) else { return false };
@@ -138,7 +141,8 @@ impl State {
         out.push(Effect::Persisted { session, job, blobs });
     }
 
-    /// Records the blobs that accepted outcomes of a detached job refer to, so that workers keep them.
+    /// Records the blobs that accepted outcomes of a detached job refer to, so that workers keep
+    /// them.
     pub(super) fn retain_outcome_blobs(
         &mut self,
         batch: BatchId,

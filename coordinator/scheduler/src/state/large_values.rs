@@ -1,6 +1,8 @@
 //! The large values of executions: where each is, and who still uses it.
 //!
-//! A batch stays as long as anything refers to one of its tasks, but a large value is removed with its own last user: the program's handle, or an unfinished task. So a pipeline needs room only for the values that are in use.
+//! A batch stays as long as anything refers to one of its tasks, but a large value is removed with
+//! its own last user: the program's handle, or an unfinished task. So a pipeline needs room only
+//! for the values that are in use.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -20,13 +22,16 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, State};
 use crate::Effect;
 
-/// The part of the state that exists from [`RESIDENT_VERSION`](allhands_common::frame::RESIDENT_VERSION) on.
+/// The part of the state that exists from
+/// [`RESIDENT_VERSION`](allhands_common::frame::RESIDENT_VERSION) on.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct ValueTable {
-    /// When tracking began. Outcomes may refer to tasks of older batches without being recorded here.
+    /// When tracking began. Outcomes may refer to tasks of older batches without being recorded
+    /// here.
     tracked_since: ClusterTime,
     by_task: BTreeMap<TaskId, LargeValue>,
-    /// The number of references to each task, from unfinished tasks and from [`LargeValue::inputs`].
+    /// The number of references to each task, from unfinished tasks and from
+    /// [`LargeValue::inputs`].
     user_counts: BTreeMap<TaskId, u32>,
     /// The tasks that outcomes refer to. Their values stay as long as their batch.
     returned: BTreeSet<TaskId>,
@@ -39,7 +44,8 @@ pub struct LargeValue {
     pub place: ValueLocation,
     /// Whether the program has dropped its handles.
     is_dropped: bool,
-    /// The tasks from whose values the program may have to recompute lost blobs, until it drops its handles.
+    /// The tasks from whose values the program may have to recompute lost blobs, until it drops its
+    /// handles.
     inputs: Vec<TaskId>,
 }
 
@@ -83,7 +89,8 @@ pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64
         }
         let names = ResultRefs::read(outcomes.names(row)?).ok()?;
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
-        // An array that is only handed on adds no bytes, but its worker holds it for this outcome too.
+        // An array that is only handed on adds no bytes, but its worker holds it for this outcome
+        // too.
         let arrays = names.contents.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
         Some((
             row,
@@ -120,7 +127,8 @@ impl ValueTable {
         }
     }
 
-    /// Removes a value and releases its inputs. This recurses only once, because a dropped value has no inputs.
+    /// Removes a value and releases its inputs. This recurses only once, because a dropped value
+    /// has no inputs.
     fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let Some(LargeValue { place, inputs, .. }) = self.by_task.remove(&task) else { return };
         if let ValueLocation::Stored(_, segment) = place {
@@ -201,7 +209,8 @@ impl State {
         self.large_value(task)?.place.resident()
     }
 
-    /// The resident values that readers of a batch get: its own, and those of the executions that it has returned.
+    /// The resident values that readers of a batch get: its own, and those of the executions that
+    /// it has returned.
     pub(crate) fn residents_of(&self, batch: BatchId) -> impl Iterator<Item = Resident> {
         let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
         let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
@@ -232,7 +241,8 @@ impl State {
         self.values = Some(values);
     }
 
-    /// Records the large values of the `accepted` tasks, and the executions that they have returned. `first` is the task of row 0.
+    /// Records the large values of the `accepted` tasks, and the executions that they have
+    /// returned. `first` is the task of row 0.
     pub(super) fn record_values(
         &mut self,
         first: TaskId,

@@ -7,7 +7,9 @@ use core::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A collection that takes 8 bytes while it is empty. An empty map takes 24, and a task may call a million batches. Mutable access allocates; remove items through `LazyBox::update`, which frees the memory again.
+/// A collection that takes 8 bytes while it is empty. An empty map takes 24, and a task may call a
+/// million batches. Mutable access allocates; remove items through `LazyBox::update`, which frees
+/// the memory again.
 #[derive(Debug, Clone)]
 pub struct LazyBox<T>(Option<Box<T>>);
 

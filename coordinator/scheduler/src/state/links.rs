@@ -1,10 +1,13 @@
-//! References between tasks (dependencies, parents and children, forwards), and how long they keep an outcome alive.
+//! References between tasks (dependencies, parents and children, forwards), and how long they keep
+//! an outcome alive.
 //!
-//! Three things *pin* a batch: an unfinished task that refers to one of its tasks, an outcome that does so (until its own batch
-//! is forgotten), and the unfinished parent that called it. A kept batch is removed once its client is done with it and nothing
-//! pins it. A batch called by a task has no client.
+//! Three things *pin* a batch: an unfinished task that refers to one of its tasks, an outcome that
+//! does so (until its own batch is forgotten), and the unfinished parent that called it. A kept
+//! batch is removed once its client is done with it and nothing pins it. A batch called by a task
+//! has no client.
 //!
-//! Chains of such batches may be long, so nothing here recurses. Unpinned and orphaned batches go on lists, which are processed at the end of the command.
+//! Chains of such batches may be long, so nothing here recurses. Unpinned and orphaned batches go
+//! on lists, which are processed at the end of the command.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -33,7 +36,8 @@ const MESSAGE_BYTES_MAX: usize = 400;
 pub struct Links {
     /// The task that called this batch.
     pub parent: Option<Parent>,
-    /// Arrays that the call's arguments hold handles on, sorted. They are needed until the call is over.
+    /// Arrays that the call's arguments hold handles on, sorted. They are needed until the call is
+    /// over.
     pub arrays: LazyBox<Vec<BlobRef>>,
     /// Batches that its unfinished tasks have called.
     pub children: LazyBox<BTreeMap<u32, Vec<BatchId>>>,
@@ -43,17 +47,21 @@ pub struct Links {
     pub pins: u32,
     /// Batches that its outcomes pin.
     pub pinned_batches: LazyBox<Vec<BatchId>>,
-    /// Index from the first task of each outcome segment to the segment's position. Empty while there is only one segment.
+    /// Index from the first task of each outcome segment to the segment's position. Empty while
+    /// there is only one segment.
     pub outcome_positions: LazyBox<BTreeMap<u32, u32>>,
-    /// Runs of tasks that ended without a value or with the function's own error, by the first task of each run.
+    /// Runs of tasks that ended without a value or with the function's own error, by the first task
+    /// of each run.
     pub faults: LazyBox<BTreeMap<u32, Fault>>,
-    /// The target of each task that ended by returning an execution, or by being merged into an equal call.
+    /// The target of each task that ended by returning an execution, or by being merged into an
+    /// equal call.
     pub forwards: LazyBox<BTreeMap<u32, TaskId>>,
     /// The tasks in `forwards` that were merged into an equal call.
     pub merged: LazyBox<BTreeSet<u32>>,
     /// The keys by which its tasks are compared, if the policy merges equal calls.
     pub keys: LazyBox<BTreeMap<u32, CallKey>>,
-    /// For each unfinished task that others were merged into: which of those tasks, itself included, are not cancelled.
+    /// For each unfinished task that others were merged into: which of those tasks, itself
+    /// included, are not cancelled.
     pub wanted_by: LazyBox<BTreeMap<u32, BTreeSet<TaskId>>>,
 }
 
@@ -62,7 +70,8 @@ pub struct Links {
 pub struct Parent {
     /// The calling task.
     pub task: TaskId,
-    /// The newest attempt that made the call. If a later attempt ends the task, the call is cancelled.
+    /// The newest attempt that made the call. If a later attempt ends the task, the call is
+    /// cancelled.
     pub attempt: AttemptId,
     /// The number of ancestors, this parent included.
     pub depth: u32,
@@ -184,7 +193,8 @@ impl Batch {
         outcome.tasks.contains(index).then_some(outcome)
     }
 
-    /// Indexes the accepted tasks `part` for dependants: their segment, faults and forwards. `first` is the task of row 0.
+    /// Indexes the accepted tasks `part` for dependants: their segment, faults and forwards.
+    /// `first` is the task of row 0.
     pub(super) fn index_outcomes(&mut self, first: u32, part: TaskRange, outcomes: &Segment) {
         let outcomes_before = &self.progress_mut().outcomes;
         let place = u32::try_from(outcomes_before.len()).unwrap_or(u32::MAX);
@@ -294,7 +304,8 @@ impl State {
         (end, TaskStatus::Unknown)
     }
 
-    /// Records the dependencies of the new tasks in `range`, and pins the batches that they refer to.
+    /// Records the dependencies of the new tasks in `range`, and pins the batches that they refer
+    /// to.
     pub(super) fn link_dependencies(
         &mut self,
         batch: BatchId,
@@ -350,7 +361,8 @@ impl State {
         }
     }
 
-    /// Drops the dependencies and children of ended tasks. `by` selects the children that go on running.
+    /// Drops the dependencies and children of ended tasks. `by` selects the children that go on
+    /// running.
     pub(super) fn unlink(
         &mut self,
         batch: BatchId,
@@ -377,7 +389,8 @@ impl State {
         self.release_children(batch, ended, by);
     }
 
-    /// Releases the children of tasks that have ended or finished a round. Those not selected by `by` are cancelled.
+    /// Releases the children of tasks that have ended or finished a round. Those not selected by
+    /// `by` are cancelled.
     pub(super) fn release_children(
         &mut self,
         batch: BatchId,
@@ -436,7 +449,8 @@ impl State {
         }
     }
 
-    /// Turns forwards of the `ended` tasks that lead back to themselves into faults, and shortens the other forwards.
+    /// Turns forwards of the `ended` tasks that lead back to themselves into faults, and shortens
+    /// the other forwards.
     pub(super) fn break_cycles(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let forwarded = links.forwards.range(ended.start..ended.end);
@@ -459,8 +473,9 @@ impl State {
         }
     }
 
-    /// Path compression: points `from` and every task on the way at the end of the chain. Otherwise a chain that ends back to
-    /// front would be walked anew for each task. "Same as" links stay unchanged.
+    /// Path compression: points `from` and every task on the way at the end of the chain. Otherwise
+    /// a chain that ends back to front would be walked anew for each task. "Same as" links stay
+    /// unchanged.
     fn compress_path(&mut self, from: TaskId) {
         let (end, _) = self.follow(from);
         let mut next = from;

@@ -86,7 +86,8 @@ impl State {
     }
 }
 
-/// The failure for an unfinished task. Such a task is located only when the requester would wait for itself.
+/// The failure for an unfinished task. Such a task is located only when the requester would wait
+/// for itself.
 fn cycle_failure(task: TaskId) -> OutcomeLocation {
     let what = match task.segment_number() {
         Some(_) => alloc::format!("every unfinished task of batch {}", task.batch),

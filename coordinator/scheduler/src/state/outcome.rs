@@ -17,8 +17,8 @@ use super::{Batch, LazyBox, OutcomeSegment, State, StopReason};
 use crate::Effect;
 
 impl State {
-    /// Accepts the outcomes of those tasks in `range` that have none yet. A task's first committed outcome
-    /// wins, whoever sent it.
+    /// Accepts the outcomes of those tasks in `range` that have none yet. A task's first committed
+    /// outcome wins, whoever sent it.
     pub(super) fn accept_outcomes(
         &mut self,
         batch: BatchId,
@@ -49,7 +49,8 @@ impl State {
         if accepted.is_empty() {
             return;
         }
-        // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are read on request.
+        // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are
+        // read on request.
         let is_detached = self.jobs.get(&batch_state.job).is_some_and(|job| job.detached.is_some());
         let is_read = !is_detached && batch_state.depth() == 0;
         batch_state.record_outcomes(segment, attempt, range, &accepted, &outcomes, is_read);
@@ -126,7 +127,8 @@ impl State {
         self.end_batch(batch, out);
     }
 
-    /// Ends a command: cancels batches whose caller has ended, and removes finished batches that nothing pins.
+    /// Ends a command: cancels batches whose caller has ended, and removes finished batches that
+    /// nothing pins.
     pub(super) fn sweep(&mut self, out: &mut Vec<Effect>) {
         loop {
             if let Some(batch) = self.orphaned.pop() {
@@ -152,7 +154,8 @@ impl State {
         }
     }
 
-    /// Stops a batch, and cancels the tasks that its tasks were forwarded to, unless other callers want them.
+    /// Stops a batch, and cancels the tasks that its tasks were forwarded to, unless other callers
+    /// want them.
     pub(super) fn stop_with_forwards(
         &mut self,
         batch: BatchId,
@@ -225,7 +228,8 @@ impl State {
         }
     }
 
-    /// Cleans up a batch that is over: drops its arguments, and the batch itself if its client is done with it.
+    /// Cleans up a batch that is over: drops its arguments, and the batch itself if its client is
+    /// done with it.
     pub(super) fn end_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         for argument in batch_state.arguments.drain(..) {
@@ -281,8 +285,9 @@ impl State {
 }
 
 impl Batch {
-    /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task used the value that its predecessor
-    /// returned in this attempt. If the predecessor has another outcome, or none, that task and all later ones are invalid.
+    /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task used the value
+    /// that its predecessor returned in this attempt. If the predecessor has another outcome, or
+    /// none, that task and all later ones are invalid.
     pub(super) fn valid_prefix(
         &self,
         id: BatchId,

@@ -1,5 +1,5 @@
-//! The result cache as far as the log decides it. The results are not part of the state: each coordinator writes them to its
-//! own disk, as an effect.
+//! The result cache as far as the log decides it. The results are not part of the state: each
+//! coordinator writes them to its own disk, as an effect.
 
 use alloc::vec::Vec;
 
@@ -21,7 +21,9 @@ pub(super) struct RunInfo {
 }
 
 impl State {
-    /// Emits `PublishToCache` for cacheable outcomes of tasks that have no outcome yet. Must be called before the outcomes are accepted, because that drops the arguments, which hold the keys.
+    /// Emits `PublishToCache` for cacheable outcomes of tasks that have no outcome yet. Must be
+    /// called before the outcomes are accepted, because that drops the arguments, which hold the
+    /// keys.
     pub(super) fn publish_to_cache(
         &self,
         batch: BatchId,
@@ -40,7 +42,8 @@ impl State {
         let counts = batch_state.valid_prefix(batch, range, dependencies, attempt);
         let fresh = counts.intersection(TaskRange::new(stale, batch_state.tasks));
         let mut results = batch_state.unfinished(fresh);
-        // Results with handles on executions are not cached: a handle is only valid while its execution exists.
+        // Results with handles on executions are not cached: a handle is only valid while its
+        // execution exists.
         for one in dependencies.iter().filter(|one| one.need == DependencyKind::Handle) {
             results.remove(TaskRange::new(one.index, one.index.saturating_add(1)));
         }
@@ -58,8 +61,9 @@ impl State {
         }
     }
 
-    /// Keeps the results of tasks already submitted out of a cache that is being cleared, since they may be stale too.
-    /// Forgetting a single call affects no batch here: the cache handles that by its key.
+    /// Keeps the results of tasks already submitted out of a cache that is being cleared, since
+    /// they may be stale too. Forgetting a single call affects no batch here: the cache handles
+    /// that by its key.
     pub(super) fn exclude_from_cache(&mut self, owner: Option<&str>, which: &CacheSelection) {
         if matches!(which, CacheSelection::Call { .. }) {
             return;

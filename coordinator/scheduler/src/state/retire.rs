@@ -12,7 +12,8 @@ use super::links::SurvivingChildren;
 use super::{Batch, Job, State};
 use crate::Effect;
 
-/// The largest detected cycle of batches whose outcomes pin each other. Larger cycles stay until their job ends.
+/// The largest detected cycle of batches whose outcomes pin each other. Larger cycles stay until
+/// their job ends.
 const CYCLE_BATCHES_MAX: usize = 64;
 
 impl State {
@@ -64,8 +65,8 @@ impl State {
         self.batches.get(&batch).and_then(Batch::links).map_or(0, |links| links.pins)
     }
 
-    /// The finished, unread batches that only pin each other, if `batch` is among them. For example, a task returns its call,
-    /// and that call returns the task.
+    /// The finished, unread batches that only pin each other, if `batch` is among them. For
+    /// example, a task returns its call, and that call returns the task.
     fn unreachable_cycle(&self, batch: BatchId) -> Vec<BatchId> {
         let holds = |id: &BatchId| {
             let links = self.batches.get(id).and_then(Batch::links).into_iter();
@@ -113,7 +114,8 @@ impl State {
                 job.equal_calls.remove(key);
             }
         }
-        // Pins may remain: from another client, or from this client's other batches, which are being removed too.
+        // Pins may remain: from another client, or from this client's other batches, which are
+        // being removed too.
         let pins = gone.links().map_or(0, |links| links.pins);
         if pins > 0 {
             self.early_pins.insert(batch, pins);

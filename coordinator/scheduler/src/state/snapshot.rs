@@ -10,8 +10,8 @@ const VERSION: u8 = 14;
 
 /// The version without large values. It is written until the log's protocol has them.
 const VERSION_WITHOUT_VALUES: u8 = 13;
-/// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the protocol, the
-/// clock and the summaries.
+/// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the
+/// protocol, the clock and the summaries.
 const FIRST_VERSION: u8 = 10;
 /// The missing fields: each encodes as one zero byte when empty.
 const MISSING_FIELDS: [u8; 7] = [0; 7];
@@ -87,7 +87,8 @@ impl State {
         }
     }
 
-    /// A digest of the whole state: equal on all replicas of one release that applied the same entries.
+    /// A digest of the whole state: equal on all replicas of one release that applied the same
+    /// entries.
     pub fn digest(&self) -> [u8; DIGEST_BYTES] {
         let mut digest = [0; DIGEST_BYTES];
         digest.copy_from_slice(&self.to_snapshot()[1..=DIGEST_BYTES]);

@@ -1,7 +1,8 @@
-//! Counts how the tasks of each job ended, for the history. Batches leave the state as they are read; these counts stay until
-//! the job is removed.
+//! Counts how the tasks of each job ended, for the history. Batches leave the state as they are
+//! read; these counts stay until the job is removed.
 //!
-//! Nothing is counted before a leader has set the clock, which the leader of an embedded cluster never does.
+//! Nothing is counted before a leader has set the clock, which the leader of an embedded cluster
+//! never does.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -55,7 +56,8 @@ impl State {
         }
     }
 
-    /// Sets the clock. The first time, existing jobs get summaries that start now and count their remaining batches.
+    /// Sets the clock. The first time, existing jobs get summaries that start now and count their
+    /// remaining batches.
     pub(super) fn set_clock(&mut self, clock_ms: u64) {
         if self.summaries.clock_offset_ms.replace(clock_ms).is_some() {
             return;
@@ -165,7 +167,8 @@ impl State {
         }
     }
 
-    /// Runs `end`, which ends tasks of a batch with cached results, and counts their values as hits.
+    /// Runs `end`, which ends tasks of a batch with cached results, and counts their values as
+    /// hits.
     pub(super) fn count_cache_hits(&mut self, batch: BatchId, end: impl FnOnce(&mut Self)) {
         let done = |state: &mut Self| state.summary_mut(batch).map_or(0, |(of, _)| of.counts.done);
         let before = done(self);
@@ -174,7 +177,8 @@ impl State {
         self.update_counts(batch, |counts| counts.cached += hits);
     }
 
-    /// The summary of a batch's job, marked as changed now, and the index of the batch's function in it.
+    /// The summary of a batch's job, marked as changed now, and the index of the batch's function
+    /// in it.
     fn summary_mut(&mut self, batch: BatchId) -> Option<(&mut Summary, usize)> {
         let now_ms = self.now_ms()?;
         let batch = self.batches.get(&batch)?;

@@ -1,7 +1,7 @@
 //! Join tokens, issued identities and revoked names.
 //!
-//! A revoked name stays revoked. Its only valid certificate is one issued for a token afterwards. So the state need not know
-//! which certificates `allhands init` has issued.
+//! A revoked name stays revoked. Its only valid certificate is one issued for a token afterwards.
+//! So the state need not know which certificates `allhands init` has issued.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -21,7 +21,8 @@ use crate::Effect;
 /// Tokens, the identities issued for them, and revoked names.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Trust {
-    /// Used and expired tokens stay too, so that their bearers get a precise error. Expired ones go when a token is added.
+    /// Used and expired tokens stay too, so that their bearers get a precise error. Expired ones go
+    /// when a token is added.
     pub tokens: BTreeMap<TokenId, Token>,
     /// Issued identities by name. Expired ones go when another is issued.
     pub identities: BTreeMap<String, IssuedIdentity>,
@@ -64,8 +65,8 @@ impl Trust {
                 if token.uses == 0 {
                     return Err(TrustError::NoUsesLeft);
                 }
-                // A worker's name may be reissued, for a reinstalled machine. A program's may not: it gives
-                // access to jobs and results.
+                // A worker's name may be reissued, for a reinstalled machine. A program's may not:
+                // it gives access to jobs and results.
                 let may_follow =
                     |existing: &&IssuedIdentity| [existing.role, issued.role] == [Role::Worker; 2];
                 if let Some(IssuedIdentity { role, .. }) =

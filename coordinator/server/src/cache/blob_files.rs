@@ -1,13 +1,15 @@
-//! Blobs of an embedded cluster's cache: large results, and arrays that results refer to. They are files next to the table, mapped by all programs that share it.
+//! Blobs of an embedded cluster's cache: large results, and arrays that results refer to. They are
+//! files next to the table, mapped by all programs that share it.
 //!
 //! ```text
 //! results/         the table: which blobs there are, and of which chunks
 //! blobs/BLOB       the bytes of one: durable before the table names it, never written again
 //! allhands-P-N/    private to a running process: files being imported, and links to blobs in use
 //! ```
-//! Files in `blobs/` are added and removed only inside a write transaction of the table, and only one runs at a time across all
-//! processes. So every file there is complete. A crash may leave files that the table does not know; the next process that
-//! imports a blob removes them. Each user of a blob has its own hard link, which survives eviction.
+//! Files in `blobs/` are added and removed only inside a write transaction of the table, and only
+//! one runs at a time across all processes. So every file there is complete. A crash may leave
+//! files that the table does not know; the next process that imports a blob removes them. Each user
+//! of a blob has its own hard link, which survives eviction.
 
 use std::io;
 use std::path::{Path, PathBuf};

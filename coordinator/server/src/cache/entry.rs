@@ -3,10 +3,11 @@
 //! ```text
 //! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | logged u8 | names... | value...
 //! ```
-//! Integers are little-endian. `names` is the length of the names. `checksum` is the start of a blake3 over the key and all that
-//! follows `checksum`, so a corrupted result counts as a miss.
+//! Integers are little-endian. `names` is the length of the names. `checksum` is the start of a
+//! blake3 over the key and all that follows `checksum`, so a corrupted result counts as a miss.
 //!
-//! If `logged` is 1, the value is a [`LogLocation`] in the log's files. `checksum` is still that of the whole result.
+//! If `logged` is 1, the value is a [`LogLocation`] in the log's files. `checksum` is still that of
+//! the whole result.
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
@@ -29,7 +30,8 @@ pub(super) struct Head {
     pub(super) at_ms: u64,
     /// A hash of the function's names.
     pub(super) function: u64,
-    /// When it was last used, in hours of the same clock. Coarse, so that a use rarely causes a write.
+    /// When it was last used, in hours of the same clock. Coarse, so that a use rarely causes a
+    /// write.
     pub(super) last_used_hour: u32,
     /// How long computing it took, in microseconds.
     pub(super) task_us: u32,
@@ -41,7 +43,8 @@ pub(super) struct Outcome<'a> {
     pub(super) tag: u16,
     pub(super) codec: u8,
     pub(super) value: &'a [u8],
-    /// The encoded list of the blobs that the value refers to, if any. A large result, stored as a blob, has such a list too.
+    /// The encoded list of the blobs that the value refers to, if any. A large result, stored as a
+    /// blob, has such a list too.
     pub(super) names: &'a [u8],
 }
 
@@ -139,7 +142,8 @@ pub(super) fn log_location(bytes: &[u8]) -> Option<LogLocation> {
     LogLocation::from_bytes(decode_outcome(bytes).filter(|_| bytes[LOGGED_FLAG_OFFSET] == 1)?.value)
 }
 
-/// Copies a result that has a [`log_location`] into `whole`. Returns the slice into which its value must be read.
+/// Copies a result that has a [`log_location`] into `whole`. Returns the slice into which its value
+/// must be read.
 pub(super) fn expand<'a>(bytes: &[u8], place: LogLocation, whole: &'a mut Vec<u8>) -> &'a mut [u8] {
     let start = bytes.len() - place.to_bytes().len();
     whole.resize(start + place.length as usize, 0);

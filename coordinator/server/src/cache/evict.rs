@@ -1,7 +1,7 @@
 //! Eviction: the most recently used results stay.
 //!
-//! Last use is recorded by the hour. A first pass sums up each hour, and a second pass judges each result by its hour. No list
-//! of all results is needed.
+//! Last use is recorded by the hour. A first pass sums up each hour, and a second pass judges each
+//! result by its hour. No list of all results is needed.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use super::Config;
 use super::entry::Head;
 use super::table::Table;
 
-/// Eviction goes down to this percentage of the limit. Otherwise every new result would cause a full scan.
+/// Eviction goes down to this percentage of the limit. Otherwise every new result would cause a
+/// full scan.
 const EVICTION_TARGET_PERCENT: u64 = 90;
 
 /// Size limit for one result. A larger one would be evicted at once, along with all others.
@@ -21,8 +22,8 @@ pub(super) fn result_bytes_max(config: &Config) -> u64 {
     config.bytes_max.min(config.namespace_bytes_max) / 100 * EVICTION_TARGET_PERCENT
 }
 
-/// Evicts the least recently used results from namespaces over their limit, then from the whole cache. Returns the blobs that
-/// are no longer needed. Calls `between` every few milliseconds.
+/// Evicts the least recently used results from namespaces over their limit, then from the whole
+/// cache. Returns the blobs that are no longer needed. Calls `between` every few milliseconds.
 pub(super) fn make_room(
     table: &Table,
     config: &Config,

@@ -1,4 +1,5 @@
-//! The thread that imports large results of an embedded cluster into its cache. Writing them would block the service for too long. Until they are written, lookups find them in the worker's store.
+//! The thread that imports large results of an embedded cluster into its cache. Writing them would
+//! block the service for too long. Until they are written, lookups find them in the worker's store.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{self, Sender};
@@ -16,8 +17,8 @@ use super::{Config, evict};
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_server::cache::large_results";
 
-/// Limit on pending bytes, which must all fit into the program's store. If the cache's disk cannot keep up, further results are
-/// not cached.
+/// Limit on pending bytes, which must all fit into the program's store. If the cache's disk cannot
+/// keep up, further results are not cached.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
 
 /// A large result waiting to be written.
@@ -53,7 +54,8 @@ impl LargeResults {
         lock(&self.pending)
     }
 
-    /// Queues a result for import. Returns `false` if too much is pending, or no thread can be started.
+    /// Queues a result for import. Returns `false` if too much is pending, or no thread can be
+    /// started.
     pub(super) fn import(
         &mut self,
         table: &Arc<Table>,

@@ -1,4 +1,5 @@
-//! Direct lookups by an embedded program: it reads the table on the caller's thread, without any message.
+//! Direct lookups by an embedded program: it reads the table on the caller's thread, without any
+//! message.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,7 +40,8 @@ pub struct CacheHit {
     pub codec: u8,
     /// The value, or a reference to its blob.
     pub value: Bytes,
-    /// The blobs that it needs, held in the embedded worker's store. Includes the value itself, if that is large.
+    /// The blobs that it needs, held in the embedded worker's store. Includes the value itself, if
+    /// that is large.
     pub blobs: Vec<Blob>,
 }
 

@@ -1,5 +1,5 @@
-//! Tracks recomputed results that are not written yet. An embedded program reads the table directly, and must not get the older
-//! result meanwhile.
+//! Tracks recomputed results that are not written yet. An embedded program reads the table
+//! directly, and must not get the older result meanwhile.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,8 @@ impl UnwrittenKeys {
     }
 }
 
-/// Keeps keys in [`UnwrittenKeys`]. The writer holds this guard until the results are written or given up.
+/// Keeps keys in [`UnwrittenKeys`]. The writer holds this guard until the results are written or
+/// given up.
 #[derive(Debug)]
 pub(crate) struct PendingRefresh {
     keys: Vec<CacheKey>,

@@ -1,5 +1,5 @@
-//! The thread that reads and writes the table. It handles requests in order, so a lookup finds every result published before
-//! it, even one that is not written yet.
+//! The thread that reads and writes the table. It handles requests in order, so a lookup finds
+//! every result published before it, even one that is not written yet.
 
 mod copy;
 mod log_links;
@@ -42,11 +42,13 @@ use crate::extent::Extent;
 const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
 /// Published results are written after this long at the latest.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
-/// Published results are written once there are this many, or `FLUSH_BYTES` of them. That blocks requests for about 10 ms.
+/// Published results are written once there are this many, or `FLUSH_BYTES` of them. That blocks
+/// requests for about 10 ms.
 const FLUSH_RESULTS: usize = 2048;
 const FLUSH_BYTES: usize = 4 << 20;
 
-/// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they are in the log.
+/// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they
+/// are in the log.
 const HIT_BYTES_MAX: usize = 1 << 20;
 
 /// How long statistics stay unwritten if nothing else changes, so that a hit costs no write.
@@ -169,8 +171,8 @@ impl Service {
         self.oldest_result_at.is_some() && is_much
     }
 
-    /// Runs between two steps of an eviction, which may take minutes. Serves the requests that tasks wait for, in order, and
-    /// stops at the first request of another kind.
+    /// Runs between two steps of an eviction, which may take minutes. Serves the requests that
+    /// tasks wait for, in order, and stops at the first request of another kind.
     fn serve_during_eviction(&mut self) {
         while self.deferred_request.is_none()
             && let Ok(request) = self.requests.try_recv()
@@ -193,7 +195,8 @@ impl Service {
         }
     }
 
-    /// Handles a request. After a panic, a lookup is answered without hits, because tasks wait for the response.
+    /// Handles a request. After a panic, a lookup is answered without hits, because tasks wait for
+    /// the response.
     fn handle_catching_panics(&mut self, request: Request) {
         let lookup = match &request {
             Request::LookUp { batch, range, .. } => Some((*batch, *range)),
@@ -397,7 +400,8 @@ impl Service {
         id
     }
 
-    /// Looks up the tasks in `range`. Results that need blobs are hits only if `allow_blobs` is set.
+    /// Looks up the tasks in `range`. Results that need blobs are hits only if `allow_blobs` is
+    /// set.
     fn look_up(
         &mut self,
         range: TaskRange,
@@ -541,7 +545,8 @@ impl Service {
         self.report_blob_changes(needed, Vec::new());
     }
 
-    /// Queues a result for writing. `None` removes the old result, which is outdated if the new one cannot be stored.
+    /// Queues a result for writing. `None` removes the old result, which is outdated if the new one
+    /// cannot be stored.
     fn add(&mut self, key: CacheKey, bytes: Option<Vec<u8>>) {
         if self.large_results.pending().contains_key(&key) {
             // An older large result is pending, and would overwrite this one.
@@ -552,7 +557,8 @@ impl Service {
         self.oldest_result_at.get_or_insert_with(Instant::now);
     }
 
-    /// Queues a large result of an embedded cluster for import. Returns `false` if it cannot be stored.
+    /// Queues a large result of an embedded cluster for import. Returns `false` if it cannot be
+    /// stored.
     fn import(
         &mut self,
         key: CacheKey,
@@ -628,7 +634,8 @@ impl Service {
         }
     }
 
-    /// Handles a disk that refuses all writes. Outdated results stay hidden in `buffered` until a later write removes them.
+    /// Handles a disk that refuses all writes. Outdated results stay hidden in `buffered` until a
+    /// later write removes them.
     fn hide_outdated(&mut self, table: &Table, error: &str) {
         tracing::warn!(error, "cannot remove stale results from the cache");
         let reader = table.read();
@@ -685,7 +692,8 @@ impl Service {
     }
 }
 
-/// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from now on.
+/// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from
+/// now on.
 fn without_worker(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
     if let Ok((names, outputs)) = ResultRefs::split(names) {

@@ -1,12 +1,13 @@
-//! Rejects results that come too late. A call is stale if it was made before its key was forgotten, or before the call that
-//! refreshed the key. Its result may be outdated.
+//! Rejects results that come too late. A call is stale if it was made before its key was forgotten,
+//! or before the call that refreshed the key. Its result may be outdated.
 
 use std::collections::{HashMap, VecDeque};
 
 use allhands_common::caching::CacheKey;
 use allhands_common::id::SegmentId;
 
-/// Limit on remembered keys. Beyond it the oldest key is dropped, so a very slow stale call may still be cached.
+/// Limit on remembered keys. Beyond it the oldest key is dropped, so a very slow stale call may
+/// still be cached.
 const KEYS_MAX: usize = 1 << 16;
 
 /// The first valid argument segment for each key. Segment ids ascend in the order of calls.

@@ -1,6 +1,10 @@
 //! The results on disk, and their statistics.
 //!
-//! One directory holds five tables: results by key, functions by the hash of their names, blobs with their reference counts, the locations of [`logged_values`], and notes about the table itself. A process has one handle, however many clusters it embeds. Several processes may share a directory, and one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and replaced by an empty one, since it is only a cache.
+//! One directory holds five tables: results by key, functions by the hash of their names, blobs
+//! with their reference counts, the locations of [`logged_values`], and notes about the table
+//! itself. A process has one handle, however many clusters it embeds. Several processes may share a
+//! directory, and one writes at a time. Committed changes survive a crash. An unreadable table is
+//! moved aside and replaced by an empty one, since it is only a cache.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -56,7 +60,8 @@ pub(crate) struct Table {
     env: Env,
     results: Database<Bytes, Bytes>,
     functions: Database<Bytes, Bytes>,
-    /// By blob id: reference count (u64), length (u64), and, if its file is here, the ids of its chunks.
+    /// By blob id: reference count (u64), length (u64), and, if its file is here, the ids of its
+    /// chunks.
     blobs: Database<Bytes, Bytes>,
     metadata: Database<Bytes, Bytes>,
     files: BlobFiles,
@@ -198,7 +203,8 @@ impl Reader<'_> {
         self.get(key, &mut Vec::new()).map(|(head, _)| head)
     }
 
-    /// Gets these blobs from `store`, and links missing ones into it from the cache's files. `None` if any is in neither.
+    /// Gets these blobs from `store`, and links missing ones into it from the cache's files. `None`
+    /// if any is in neither.
     pub(super) fn load_blobs(&self, blobs: &[BlobRef], store: &Store) -> Option<Vec<Blob>> {
         let lend = |blob: &BlobRef| {
             let there = store.get(&blob.id).filter(Blob::is_complete);
@@ -213,7 +219,8 @@ impl Reader<'_> {
 }
 
 impl Table {
-    /// The table's subdirectory in the cache's directory. Only this is moved aside when the table is damaged.
+    /// The table's subdirectory in the cache's directory. Only this is moved aside when the table
+    /// is damaged.
     pub(super) fn path(directory: &Path) -> PathBuf {
         directory.join("results")
     }
@@ -306,7 +313,8 @@ impl Table {
         self.env.write_txn()
     }
 
-    /// Writes `changes` atomically. `names` has the functions that may be new. Returns the blobs that are no longer needed.
+    /// Writes `changes` atomically. `names` has the functions that may be new. Returns the blobs
+    /// that are no longer needed.
     pub(super) fn write(
         &self,
         changes: &Changes,
@@ -359,7 +367,8 @@ impl Table {
         self.update_ref_counts(txn, needs)
     }
 
-    /// Subtracts the result at `key` from `counts`, `needs` and the places, before it is replaced or removed.
+    /// Subtracts the result at `key` from `counts`, `needs` and the places, before it is replaced
+    /// or removed.
     fn subtract(
         &self,
         txn: &mut RwTxn<'_>,
@@ -381,7 +390,8 @@ impl Table {
         Ok(())
     }
 
-    /// Updates the reference counts of blobs. Removes and returns those that reach zero, and deletes their files.
+    /// Updates the reference counts of blobs. Removes and returns those that reach zero, and
+    /// deletes their files.
     fn update_ref_counts(
         &self,
         txn: &mut RwTxn<'_>,
@@ -436,7 +446,8 @@ impl Table {
         self.functions.put(txn, &id.to_le_bytes(), &bytes)
     }
 
-    /// Removes the selected functions that have no results left. Their statistics move to the unnamed function of their namespace.
+    /// Removes the selected functions that have no results left. Their statistics move to the
+    /// unnamed function of their namespace.
     fn remove_empty_functions(&self, is_selected: impl Fn(u64) -> bool) -> Result<(), heed::Error> {
         let mut txn = self.write_txn()?;
         let mut empty = Vec::new();
@@ -475,7 +486,8 @@ impl Table {
         Ok(all)
     }
 
-    /// Removes results of the selected functions until the rest fits `limits`. This can take long, so it calls `between` every few milliseconds.
+    /// Removes results of the selected functions until the rest fits `limits`. This can take long,
+    /// so it calls `between` every few milliseconds.
     pub(super) fn reduce(
         &self,
         is_selected: impl Fn(u64) -> bool,
@@ -522,7 +534,8 @@ impl Table {
         Ok(gone)
     }
 
-    /// Calls `visit` with each result and its size, in key order, until it returns `false`. Returns the key at which it stopped, or `None` at the end of the table.
+    /// Calls `visit` with each result and its size, in key order, until it returns `false`. Returns
+    /// the key at which it stopped, or `None` at the end of the table.
     fn scan(
         &self,
         from: Bound<CacheKey>,

@@ -1,4 +1,5 @@
-//! Tests of the cache through the loop's handle: a published result is found by its owner only, until it is evicted.
+//! Tests of the cache through the loop's handle: a published result is found by its owner only,
+//! until it is evicted.
 
 use std::path::Path;
 use std::process::Command;

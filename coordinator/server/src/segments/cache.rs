@@ -10,8 +10,8 @@ use bytes::Bytes;
 /// Shortest segment that is kept: a page.
 const CACHED_BYTES_MIN: usize = 4096;
 
-/// An LRU cache. It owns its buffers, so a small segment never keeps alive the whole message that it arrived in, and the budget
-/// is the real RAM use.
+/// An LRU cache. It owns its buffers, so a small segment never keeps alive the whole message that
+/// it arrived in, and the budget is the real RAM use.
 #[derive(Debug)]
 pub(super) struct Cache {
     budget_bytes: usize,

@@ -13,7 +13,8 @@ pub enum AppendError {
         "task data segment {id} has {bytes} bytes, more than the limit of {max} (this is a bug in allhands)"
     )]
     TooLarge { id: SegmentId, bytes: usize, max: usize },
-    /// The id is taken by other bytes: two entries of the log gave the same id. Trying again cannot help.
+    /// The id is taken by other bytes: two entries of the log gave the same id. Trying again cannot
+    /// help.
     #[error(
         "task data segment {id} is already stored with different content (this is a bug in allhands)"
     )]
@@ -58,7 +59,8 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// Converts to an `io::Error`, for other crates' traits. The kind tells a missing file from a damaged one.
+    /// Converts to an `io::Error`, for other crates' traits. The kind tells a missing file from a
+    /// damaged one.
     pub fn into_io(self) -> io::Error {
         let kind = match &self {
             Self::Unknown { .. } => io::ErrorKind::NotFound,

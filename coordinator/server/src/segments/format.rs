@@ -5,9 +5,10 @@
 //! segment   "AHSG" · length u32 · id u64 · blake3 of the bytes [32] · check [16]          64 bytes, then the bytes
 //! ```
 //!
-//! A file's `check` is the start of the blake3 of the 32 bytes before it. A segment's `check` is the start of the
-//! blake3 of salt, offset and the 48 bytes before it: a header is never mistaken for
-//! payload or for a header of another file or place, also when the search starts in the middle of a damaged file.
+//! A file's `check` is the start of the blake3 of the 32 bytes before it. A segment's `check` is
+//! the start of the blake3 of salt, offset and the 48 bytes before it: a header is never mistaken
+//! for payload or for a header of another file or place, also when the search starts in the middle
+//! of a damaged file.
 
 use std::path::{Path, PathBuf};
 
@@ -57,7 +58,8 @@ pub struct SegmentPlace {
 pub(super) const LOG_FILE_BIT: u64 = 1 << 63;
 
 impl SegmentPlace {
-    /// The number that the log has given the file, and its link in a snapshot's `dir`. `None` for a segment file.
+    /// The number that the log has given the file, and its link in a snapshot's `dir`. `None` for a
+    /// segment file.
     pub fn log_file(&self, dir: &Path) -> Option<(u64, PathBuf)> {
         Some((self.file.checked_sub(LOG_FILE_BIT)?, file_path(dir, self.file)))
     }

@@ -1,4 +1,5 @@
-//! The location of each segment, and the live bytes of each file. In RAM; rebuilt from the headers at start.
+//! The location of each segment, and the live bytes of each file. In RAM; rebuilt from the headers
+//! at start.
 //!
 //! Headers are not kept here, to save memory: a coordinator has as many segments as batches.
 
@@ -298,7 +299,8 @@ impl Index {
         }
     }
 
-    /// Forgets a segment. If that empties a closed file, forgets the file too and returns its number.
+    /// Forgets a segment. If that empties a closed file, forgets the file too and returns its
+    /// number.
     pub(super) fn remove(&mut self, id: SegmentId) -> Option<u64> {
         let location = self.segments.remove(id.0)?;
         self.subtract_live_bytes(location);
@@ -318,7 +320,8 @@ impl Index {
         self.files.remove(&number);
     }
 
-    /// Closed files without a live segment: left by a move, or by a file that was emptied while it was written.
+    /// Closed files without a live segment: left by a move, or by a file that was emptied while it
+    /// was written.
     pub(super) fn empty_files(&self) -> Vec<u64> {
         self.closed().filter(|(_, file)| file.live_bytes == 0).map(|(number, _)| *number).collect()
     }

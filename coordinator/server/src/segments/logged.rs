@@ -1,6 +1,7 @@
 //! Large segments that stay in the [log's files](crate::extent), and are in no segment file.
 //!
-//! Nothing here is on disk. After a restart the snapshot says where they are, and the replayed log appends the later ones again.
+//! Nothing here is on disk. After a restart the snapshot says where they are, and the replayed log
+//! appends the later ones again.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use bytes::Bytes;
 use super::{ReadError, SegmentHead};
 use crate::extent::Extent;
 
-/// A file of the log has 4 to 8 MiB. If fewer bytes than this are live, they are copied out so that the file can be deleted.
+/// A file of the log has 4 to 8 MiB. If fewer bytes than this are live, they are copied out so that
+/// the file can be deleted.
 const LIVE_BYTES_MIN: u64 = 2 << 20;
 
 #[derive(Debug, Default)]
@@ -18,7 +20,8 @@ pub(super) struct LoggedSegments {
     segments: BTreeMap<SegmentId, LoggedSegment>,
     /// The live bytes of each file, by its number.
     live_bytes: BTreeMap<u64, u64>,
-    /// The files up to this number have outlasted a snapshot. Newer ones are not compacted, as most of their segments will soon be discarded.
+    /// The files up to this number have outlasted a snapshot. Newer ones are not compacted, as most
+    /// of their segments will soon be discarded.
     last_old_file: Option<u64>,
 }
 

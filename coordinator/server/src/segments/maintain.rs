@@ -1,4 +1,5 @@
-//! What the raft layer does with the segment files, off the core loop: sync, link, compare, move, retain.
+//! What the raft layer does with the segment files, off the core loop: sync, link, compare, move,
+//! retain.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,8 +33,8 @@ pub struct LinkedFiles {
 }
 
 impl LinkedFiles {
-    /// Links the log's files too, and returns the heads and locations of all segments. Reads every header, but need not run in
-    /// log order.
+    /// Links the log's files too, and returns the heads and locations of all segments. Reads every
+    /// header, but need not run in log order.
     pub fn finish(self) -> Result<Vec<SegmentPlace>, ReadError> {
         let place = |(id, location): &(SegmentId, Location)| {
             let source = self.files.get(&location.file()).ok_or(ReadError::Unknown { id: *id })?;
@@ -55,8 +56,8 @@ impl LinkedFiles {
 }
 
 impl Segments {
-    /// Makes all appended segments durable, then unlinks the files that a move has emptied. Blocks on the disk, but does not
-    /// block appends. After a failure the store refuses all writes.
+    /// Makes all appended segments durable, then unlinks the files that a move has emptied. Blocks
+    /// on the disk, but does not block appends. After a failure the store refuses all writes.
     pub fn sync(&self) -> Result<(), MaintainError> {
         let (files, names, empty) = {
             let mut state = self.lock_for_write()?;
@@ -84,7 +85,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Links the files of these segments into `dir`. Call it in log order, while no segment can be discarded. [`LinkedFiles::finish`] can be called later.
+    /// Links the files of these segments into `dir`. Call it in log order, while no segment can be
+    /// discarded. [`LinkedFiles::finish`] can be called later.
     pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<LinkedFiles, MaintainError> {
         let mut state = self.lock_for_write()?;
         state.logged.note_snapshot();
@@ -143,8 +145,8 @@ impl Segments {
         Ok(missing)
     }
 
-    /// Discards all segments but `live`, and returns the live ones that are missing. Called after the state was replaced.
-    /// A node that misses a segment must fetch it or stop.
+    /// Discards all segments but `live`, and returns the live ones that are missing. Called after
+    /// the state was replaced. A node that misses a segment must fetch it or stop.
     pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
         let mut state = self.lock_for_write()?;
         let dead: Vec<_> =
@@ -164,9 +166,9 @@ impl Segments {
         })
     }
 
-    /// Moves the live segments out of one mostly dead file, one at a time beside the appends; the file is unlinked by
-    /// the next [`Segments::sync`], when the copies are durable. A segment that cannot be read stays, and so does
-    /// its file.
+    /// Moves the live segments out of one mostly dead file, one at a time beside the appends; the
+    /// file is unlinked by the next [`Segments::sync`], when the copies are durable. A segment that
+    /// cannot be read stays, and so does its file.
     pub fn compact(&self) -> Result<(), MaintainError> {
         self.compact_log_files()?;
         let (number, ids) = {
@@ -188,7 +190,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Moves some live segments out of the log's mostly dead files. The snapshots keep those files until the copies are durable.
+    /// Moves some live segments out of the log's mostly dead files. The snapshots keep those files
+    /// until the copies are durable.
     fn compact_log_files(&self) -> Result<(), MaintainError> {
         let stranded = self.lock_for_write()?.logged.compaction_candidates(self.shared.file_bytes);
         for segment in stranded {

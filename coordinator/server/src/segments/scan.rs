@@ -1,8 +1,9 @@
 //! Finds the segments of one file when a directory is opened.
 //!
-//! Only headers are checked here; bytes are checked when they are read. Unparsable data is skipped up to the next header that
-//! is valid for its file and offset. If there is none, the data is the torn tail of the last write, and is cut off. Skipped
-//! segments count as absent: the log still has them, or `Segments::retain` reports them as missing.
+//! Only headers are checked here; bytes are checked when they are read. Unparsable data is skipped
+//! up to the next header that is valid for its file and offset. If there is none, the data is the
+//! torn tail of the last write, and is cut off. Skipped segments count as absent: the log still has
+//! them, or `Segments::retain` reports them as missing.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -137,7 +138,8 @@ fn next_header(
                 return Ok(Some(offset));
             }
         }
-        // The next window begins where the last whole header of this one could have begun, plus one.
+        // The next window begins where the last whole header of this one could have begun, plus
+        // one.
         from += (window - HEADER_BYTES + 1) as u64;
     }
     Ok(None)

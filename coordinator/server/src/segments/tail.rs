@@ -1,7 +1,8 @@
-//! A write buffer for the end of a file. Short segments then cost no system call each, and are read back from RAM.
+//! A write buffer for the end of a file. Short segments then cost no system call each, and are read
+//! back from RAM.
 //!
-//! The buffer is lost with the process. That is safe: a segment is durable only once its file is synced, and until then the log
-//! can replay it.
+//! The buffer is lost with the process. That is safe: a segment is durable only once its file is
+//! synced, and until then the log can replay it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};

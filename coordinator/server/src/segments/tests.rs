@@ -1,4 +1,5 @@
-//! Tests of the segment files under restarts, torn tails, flipped bits and a disk that fails at any step.
+//! Tests of the segment files under restarts, torn tails, flipped bits and a disk that fails at any
+//! step.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use allhands_common::id::SegmentId;
 use bytes::Bytes;
 
-/// Smaller segments go to a file: each may be a small part of a large message, which it would keep alive.
+/// Smaller segments go to a file: each may be a small part of a large message, which it would keep
+/// alive.
 const HELD_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -20,7 +21,8 @@ impl UnwrittenSegments {
         Self { budget_bytes, held_bytes: 0, segments: BTreeMap::new() }
     }
 
-    /// Holds a new segment if it has at least [`HELD_BYTES_MIN`] bytes and fits the budget. Returns the bytes that are now held under `id`.
+    /// Holds a new segment if it has at least [`HELD_BYTES_MIN`] bytes and fits the budget. Returns
+    /// the bytes that are now held under `id`.
     pub(super) fn hold(&mut self, id: SegmentId, bytes: &Bytes) -> Option<&Bytes> {
         let lengths = HELD_BYTES_MIN..=self.budget_bytes - self.held_bytes;
         if lengths.contains(&bytes.len()) && !self.segments.contains_key(&id) {

@@ -193,7 +193,8 @@ impl Shell {
                 let batch_state = self.state.batches.get(&batch);
                 let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
-                    // The batch is still being opened. Stopping it informs its client, and that command is short.
+                    // The batch is still being opened. Stopping it informs its client, and that
+                    // command is short.
                     let stop = Command::Stop { batch, remaining_failure: cancelled(reason) };
                     _ = self.proposals.push(self.now(), stop, Urgency::Awaited);
                     return;

@@ -210,7 +210,8 @@ impl Shell {
         }
     }
 
-    /// Serves only requests that concern the jobs of `owner`. Other owners' jobs are treated as if they did not exist.
+    /// Serves only requests that concern the jobs of `owner`. Other owners' jobs are treated as if
+    /// they did not exist.
     pub(crate) fn respond_to_owner(
         &mut self,
         owner: String,
@@ -292,7 +293,8 @@ impl Shell {
         Some(dispatcher.demand(now, &self.state, offer, arch))
     }
 
-    /// Tells a worker to drain, unless it is already draining. Only the worker's own report confirms that, so a change of leader loses nothing.
+    /// Tells a worker to drain, unless it is already draining. Only the worker's own report
+    /// confirms that, so a change of leader loses nothing.
     fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
         if self.links.worker_link(worker).is_none() {

@@ -28,7 +28,8 @@ const LOG_TARGET: &str = "allhands_server::shell::recall";
 /// No further lookups start while this many bytes wait for the log.
 const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 
-/// The most tasks that a message may have for its cache hits to be sent before the commit. With more tasks, the latency of a single one does not matter.
+/// The most tasks that a message may have for its cache hits to be sent before the commit. With
+/// more tasks, the latency of a single one does not matter.
 const PEEK_TASKS_MAX: u32 = 64;
 
 /// Cached tasks that have ended, as an `Effect::PublishToCache` reports them.
@@ -47,7 +48,8 @@ pub(crate) struct FinishedTasks<'a> {
 }
 
 impl Shell {
-    /// Asks the cache to send a client the hits for its new executions at once, before they are committed. If the client's previous calls were all hits, the commit may be delayed.
+    /// Asks the cache to send a client the hits for its new executions at once, before they are
+    /// committed. If the client's previous calls were all hits, the commit may be delayed.
     pub(crate) fn peek_cache(
         &mut self,
         owner: &str,
@@ -66,7 +68,8 @@ impl Shell {
             }
             _ => return,
         };
-        // If the hit were gone at the commit, the key would be reserved for a caller that does not know of it.
+        // If the hit were gone at the commit, the key would be reserved for a caller that does not
+        // know of it.
         let spec = spec.filter(|spec| spec.cache_step() != Some(CacheStep::Reserve));
         let caching = spec.and_then(|spec| spec.policy.caching.clone());
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
@@ -116,7 +119,8 @@ impl Shell {
         any
     }
 
-    /// Starts one lookup. The arguments are read here, because they may be gone when the service gets to them.
+    /// Starts one lookup. The arguments are read here, because they may be gone when the service
+    /// gets to them.
     fn start_lookup(&mut self, batch: BatchId, range: TaskRange) {
         let Some((owner, caching)) = self.cache_settings_of(batch) else {
             // The batch is gone, but the dispatcher expects a response.
@@ -190,7 +194,8 @@ impl Shell {
         self.events.push(Event::CacheResponse { batch, range, keys, hits });
     }
 
-    /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their entry.
+    /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their
+    /// entry.
     pub(crate) fn publish_to_cache(&mut self, finished: FinishedTasks<'_>) {
         let FinishedTasks {
             batch,
@@ -233,7 +238,8 @@ impl Shell {
         Some(Rows { segment, rows, first: tasks.start })
     }
 
-    /// Gives `duplicates` the outcome of the task `original`, which has the same key. Consecutive tasks share one command.
+    /// Gives `duplicates` the outcome of the task `original`, which has the same key. Consecutive
+    /// tasks share one command.
     pub(crate) fn share_outcome(&mut self, original: TaskId, mut duplicates: Vec<TaskId>) {
         let (outcome, timeout_ms) = match self.shareable_outcome(original) {
             Ok(outcome) => outcome,
@@ -246,7 +252,8 @@ impl Shell {
         let row = outcome.rows.start;
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings).unwrap_or_default();
-        // Do not share a failure with tasks that have retries left, or a timeout with tasks that have a longer one.
+        // Do not share a failure with tasks that have retries left, or a timeout with tasks that
+        // have a longer one.
         let tries = |task: &mut TaskId| {
             let batch = self.state.batches.get(&task.batch);
             batch.is_some_and(|batch| {
@@ -259,7 +266,8 @@ impl Shell {
             DONE | STORED => Vec::new(),
             _ => duplicates.extract_if(.., tries).collect(),
         };
-        // If many tasks wait for a large result, those beyond the byte limit get it from the cache, a few at a time.
+        // If many tasks wait for a large result, those beyond the byte limit get it from the cache,
+        // a few at a time.
         let bytes: usize = strings[..arity].iter().map(|string| string.len()).sum();
         let most = (PENDING_HIT_BYTES_MAX / bytes.max(1)).max(1);
         others.extend(duplicates.drain(most.min(duplicates.len())..));
@@ -314,10 +322,12 @@ impl Shell {
         });
     }
 
-    /// The outcome of `task`, if tasks with the same key may share it: a value, or a failure caused by the function. A timeout comes with its limit.
+    /// The outcome of `task`, if tasks with the same key may share it: a value, or a failure caused
+    /// by the function. A timeout comes with its limit.
     ///
-    /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its worker. `Err(false)`: the
-    /// result refers to data that only its program has, and so would the next task's.
+    /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its
+    /// worker. `Err(false)`: the result refers to data that only its program has, and so would the
+    /// next task's.
     fn shareable_outcome(&self, task: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let batch = self.state.batches.get(&task.batch);
         if batch
@@ -356,8 +366,9 @@ impl Shell {
         Ok((Rows { segment, rows, first: task.index }, timeout_ms))
     }
 
-    /// Answers a request about the cache. A client (`owner`) sees only its own results, and an operator sees all. Changes go
-    /// through the log to all coordinators, and are answered when they are applied.
+    /// Answers a request about the cache. A client (`owner`) sees only its own results, and an
+    /// operator sees all. Changes go through the log to all coordinators, and are answered when
+    /// they are applied.
     pub(crate) fn handle_cache_request(
         &mut self,
         owner: Option<String>,

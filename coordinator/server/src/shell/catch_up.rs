@@ -5,8 +5,9 @@
 //!     ▲                                      │                                         its service writes what is
 //!     └──────────────── page ────────────────┴◄──────────── page ──────────────────── fresh, a thread reads the table
 //! ```
-//! Results that came through the log are newer than a page's, and stay. Results that the log has removed must not return: a
-//! page counts only if its sender had applied the last entry that removed results here.
+//! Results that came through the log are newer than a page's, and stay. Results that the log has
+//! removed must not return: a page counts only if its sender had applied the last entry that
+//! removed results here.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -31,7 +32,8 @@ pub(crate) struct CatchUp {
     pub(super) others: OtherCoordinators,
     /// The page being fetched.
     pending_page: JoinSet<CopiedPage>,
-    /// The last entry that removed results or was never applied here. A page's sender must have applied it.
+    /// The last entry that removed results or was never applied here. A page's sender must have
+    /// applied it.
     required_index: LogIndex,
 }
 
@@ -59,8 +61,8 @@ pub(crate) async fn next_page(catch_up: &mut Option<CatchUp>) -> Option<CopiedPa
 }
 
 impl Shell {
-    /// Starts to copy the results that the cache lacks. If entries were `missed`, they may have removed results, so the whole
-    /// table is discarded first.
+    /// Starts to copy the results that the cache lacks. If entries were `missed`, they may have
+    /// removed results, so the whole table is discarded first.
     pub(crate) fn catch_up(&mut self, missed: bool) {
         let applied = self.state.applied;
         if let Some(catch_up) =
@@ -92,7 +94,8 @@ impl Shell {
     }
 }
 
-/// Asks the coordinators in turn until one that has applied `since` responds. Prefers one with a complete table.
+/// Asks the coordinators in turn until one that has applied `since` responds. Prefers one with a
+/// complete table.
 async fn fetch_page(
     others: OtherCoordinators,
     from: Bound<CacheKey>,

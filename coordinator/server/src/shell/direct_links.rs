@@ -1,4 +1,5 @@
-//! Arranges direct links between clients and workers. The leader forwards addresses, and also arguments if no link can be made. It keeps no record of either.
+//! Arranges direct links between clients and workers. The leader forwards addresses, and also
+//! arguments if no link can be made. It keeps no record of either.
 
 use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
@@ -16,7 +17,8 @@ impl Shell {
         self.state.protocol >= DIRECT_VERSION
     }
 
-    /// Tells a client that it may use direct links and resident values, as far as the protocol allows them.
+    /// Tells a client that it may use direct links and resident values, as far as the protocol
+    /// allows them.
     pub(super) fn enable_client_features(&self, link: LinkId) {
         if self.allows_direct() {
             self.links.send_to_client(link, ToClient::AllowDirect);
@@ -66,7 +68,8 @@ impl Shell {
         }
     }
 
-    /// Names a worker for a client's first link. The choice varies with the time, since the last one may be unreachable.
+    /// Names a worker for a client's first link. The choice varies with the time, since the last
+    /// one may be unreachable.
     pub(super) fn suggest_worker(&self, session: SessionId) {
         let all =
             || self.links.registered.keys().filter_map(|worker| self.dialable_address(*worker));

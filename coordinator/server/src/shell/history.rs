@@ -55,7 +55,8 @@ impl Shell {
         self.check_clock();
     }
 
-    /// Proposes a new clock offset if the last one has drifted. The cluster's time stands still between two leaders.
+    /// Proposes a new clock offset if the last one has drifted. The cluster's time stands still
+    /// between two leaders.
     pub(super) fn check_clock(&mut self) {
         let dispatcher = self.dispatcher.as_ref().filter(|_| self.recording.recorder.is_some());
         let Some(dispatcher) = dispatcher else { return };

@@ -114,7 +114,8 @@ impl Shell {
         match &message {
             // Followers accept programs too.
             FromClient::ProgramPiece { program, piece, bytes } => {
-                // On a slow link the client's heartbeats queue behind its chunks, so each chunk counts as one.
+                // On a slow link the client's heartbeats queue behind its chunks, so each chunk
+                // counts as one.
                 if let (Some(session), Some(_)) = (session, term) {
                     self.events.push(Event::Client {
                         session,

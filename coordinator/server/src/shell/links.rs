@@ -19,8 +19,8 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) struct ConnectedClient {
     /// The name in its certificate.
     pub(crate) owner: String,
-    /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
-    /// requests that the client may have in flight.
+    /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and
+    /// answers by the number of requests that the client may have in flight.
     pub(crate) out: UnboundedSender<ToClient>,
     /// Its last `Attach`: kept for a leader that is not ready yet.
     pub(crate) attach: Option<FromClient>,
@@ -121,7 +121,8 @@ impl LinkTable {
         self.workers.get(self.registered.get(&worker)?)
     }
 
-    /// Sends to a registered worker. Drops the message if there is none: its next inventory shows what it missed.
+    /// Sends to a registered worker. Drops the message if there is none: its next inventory shows
+    /// what it missed.
     pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
         if let Some(link) = self.worker_link(worker) {
             let _ = link.out.send(message);

@@ -1,10 +1,11 @@
 //! Moves programs from clients to workers.
 //!
-//! The leader asks the client for a program that it lacks: first the manifest, then the chunks that no stored program shares,
-//! compressed against an earlier build that both have. It keeps the program in its [`store`], and [hands it out](hand_out) to
-//! workers. The client of a detached job then offers the program to the other coordinators, which [fetch] it from the leader. A
-//! new leader that lacks it asks the client again, or another coordinator. Chunks are read, hashed and written outside the loop,
-//! and requests for the program wait meanwhile.
+//! The leader asks the client for a program that it lacks: first the manifest, then the chunks that
+//! no stored program shares, compressed against an earlier build that both have. It keeps the
+//! program in its [`store`], and [hands it out](hand_out) to workers. The client of a detached job
+//! then offers the program to the other coordinators, which [fetch] it from the leader. A new
+//! leader that lacks it asks the client again, or another coordinator. Chunks are read, hashed and
+//! written outside the loop, and requests for the program wait meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -40,8 +41,8 @@ use tree::Tree;
 /// The size limit of a program. It is several times the size of a large debug build.
 const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 
-/// Chunks of one upload that are asked for and not yet written. Four fill the window of a link; more would only queue in front of
-/// the client's other messages.
+/// Chunks of one upload that are asked for and not yet written. Four fill the window of a link;
+/// more would only queue in front of the client's other messages.
 const CHUNKS_REQUESTED_MAX: usize = 4;
 
 /// The programs of this coordinator.
@@ -146,7 +147,8 @@ impl Programs {
 }
 
 impl Shell {
-    /// Handles a client's offer of a program. The client is notified once the program is stored here.
+    /// Handles a client's offer of a program. The client is notified once the program is stored
+    /// here.
     pub(crate) fn handle_program_offer(&mut self, link: LinkId, program: Program) {
         let Some(store) = &mut self.programs.store else { return };
         let id = program.id;
@@ -165,7 +167,8 @@ impl Shell {
         }
     }
 
-    /// Notes that the client of an upload compresses chunks, and chooses the first of its `earlier` builds that is here too.
+    /// Notes that the client of an upload compresses chunks, and chooses the first of its `earlier`
+    /// builds that is here too.
     pub(crate) fn enable_upload_compression(
         &mut self,
         link: LinkId,
@@ -219,7 +222,8 @@ impl Shell {
             .send_to_client(link, ToClient::WantProgram { program: id, piece: Piece::Manifest });
     }
 
-    /// Gives up receiving a program. Tells the client why, and tells waiting workers that it will not come.
+    /// Gives up receiving a program. Tells the client why, and tells waiting workers that it will
+    /// not come.
     fn refuse_program(&mut self, link: LinkId, id: ProgramId, cause: &str) {
         self.programs.uploads.remove(&id);
         let reason = format!("cannot store the program on coordinator {}: {cause}", self.id);
@@ -229,8 +233,8 @@ impl Shell {
         self.notify_program_unknown(id);
     }
 
-    /// Requests a program from a client after another source has failed. Workers keep waiting while such a client may still
-    /// reconnect: they often reach a new leader before it does.
+    /// Requests a program from a client after another source has failed. Workers keep waiting while
+    /// such a client may still reconnect: they often reach a new leader before it does.
     fn fall_back_on_client(&mut self, id: ProgramId) {
         self.programs.uploads.remove(&id);
         let may_reconnect = self.jobs_with_source(id).next().is_some();
@@ -243,7 +247,8 @@ impl Shell {
         }
     }
 
-    /// Retries the requests of workers that wait for a program, after a client has attached or its session has closed.
+    /// Retries the requests of workers that wait for a program, after a client has attached or its
+    /// session has closed.
     pub(super) fn retry_programs(&mut self) {
         for (id, workers) in std::mem::take(&mut self.programs.waiting) {
             for (worker, piece) in workers {

@@ -1,6 +1,10 @@
-//! Groups commands into log entries. Everything that arrives while entries are in flight becomes the next entry, within the bounds of `common::limit`.
+//! Groups commands into log entries. Everything that arrives while entries are in flight becomes
+//! the next entry, within the bounds of `common::limit`.
 //!
-//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay. So do the outcomes of long-running ranges if the log is busy: every entry costs each coordinator a sync, and hundreds of workers report all the time. On slow disks a command also waits for the rest of its batch, which would otherwise wait for a second sync.
+//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a
+//! short delay. So do the outcomes of long-running ranges if the log is busy: every entry costs
+//! each coordinator a sync, and hundreds of workers report all the time. On slow disks a command
+//! also waits for the rest of its batch, which would otherwise wait for a second sync.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -58,7 +62,8 @@ const SPACING_MIN: Duration = Duration::from_millis(2);
 /// The time between the entries of a stream.
 const STREAM_SPACING: Duration = Duration::from_millis(8);
 
-/// A command waits for the rest of its batch only if commits take at least this long. With quicker commits, a second one costs less than the wait.
+/// A command waits for the rest of its batch only if commits take at least this long. With quicker
+/// commits, a second one costs less than the wait.
 const SLOW_COMMIT: Duration = Duration::from_millis(3);
 
 /// How soon a command must be proposed.
@@ -66,7 +71,8 @@ const SLOW_COMMIT: Duration = Duration::from_millis(3);
 pub(crate) enum Urgency {
     /// Somebody waits for its commit.
     Awaited,
-    /// Somebody waits for its commit, but more of its batch is about to arrive. The command is delayed by at most the time of one commit.
+    /// Somebody waits for its commit, but more of its batch is about to arrive. The command is
+    /// delayed by at most the time of one commit.
     Partial,
     /// It is one of a stream of calls or outcomes, and the slots have other work meanwhile.
     Streamed,
@@ -195,7 +201,8 @@ pub(crate) struct Oversized {
     pub(crate) bytes: usize,
 }
 
-/// Upper bound on the size of a command without its bulk. Rare commands with arbitrary strings are encoded to measure them.
+/// Upper bound on the size of a command without its bulk. Rare commands with arbitrary strings are
+/// encoded to measure them.
 fn head_bytes(command: &Command) -> usize {
     match command {
         Command::Acknowledge(batches) => COMMAND_BYTES + ACKNOWLEDGED_BYTES * batches.len(),

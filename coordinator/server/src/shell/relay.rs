@@ -1,11 +1,11 @@
-//! The relay: forwards chunks between nodes that can reach this coordinator, but not each other. It also serves the
-//! coordinator's programs.
+//! The relay: forwards chunks between nodes that can reach this coordinator, but not each other. It
+//! also serves the coordinator's programs.
 //!
 //! ```text
 //! holder ◄── request ── relay: a few chunks in memory ◄── request ── node that needs the blob
 //! ```
-//! A chunk is fetched only on request, then verified and forwarded. Nothing is written to disk. The relay has its own threads
-//! and port, started on first use, so the log never waits for bulk data.
+//! A chunk is fetched only on request, then verified and forwarded. Nothing is written to disk. The
+//! relay has its own threads and port, started on first use, so the log never waits for bulk data.
 
 mod cache;
 mod direct;
@@ -51,7 +51,8 @@ pub(crate) struct Relay {
 #[derive(Debug)]
 struct RunningRelay {
     sources: Arc<Sources>,
-    /// The relay's address. Nodes that need a blob dial it, and so do holders that cannot be dialled.
+    /// The relay's address. Nodes that need a blob dial it, and so do holders that cannot be
+    /// dialled.
     holder: Holder,
     _threads: Threads,
 }
@@ -103,7 +104,8 @@ impl Relay {
         let runtime = node::runtime()?;
         let handle = runtime.handle().clone();
         let _threads = Threads(Some(runtime));
-        // Bind on this thread: Raft shares it, so it must not block until a new thread is scheduled.
+        // Bind on this thread: Raft shares it, so it must not block until a new thread is
+        // scheduled.
         let _inside = handle.enter();
         let endpoint = bind(self.identity.clone(), self.listen)?;
         let bound = endpoint.local_address()?;

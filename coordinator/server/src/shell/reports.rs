@@ -1,4 +1,5 @@
-//! What programs tell the leader about their jobs: how many tasks they plan, and how they end. A new leader is told again.
+//! What programs tell the leader about their jobs: how many tasks they plan, and how they end. A
+//! new leader is told again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +23,8 @@ pub(crate) struct Reports {
 
 #[derive(Debug, Default)]
 struct SessionReport {
-    /// The number of tasks that the program plans. `None` if it is unknown, or if the program's release does not report it.
+    /// The number of tasks that the program plans. `None` if it is unknown, or if the program's
+    /// release does not report it.
     planned_tasks: Option<u64>,
     exit: Option<Exit>,
     has_detached: bool,
@@ -64,14 +66,15 @@ impl Shell {
         }
     }
 
-    /// Records how a program has ended, when its session is about to be closed. That is early enough for the other coordinators
-    /// to have it if this one dies.
+    /// Records how a program has ended, when its session is about to be closed. That is early
+    /// enough for the other coordinators to have it if this one dies.
     pub(super) fn record_exit(&mut self, session: SessionId) {
         let Some(recorder) = &self.recording.recorder else { return };
         let empty = SessionReport::default();
         let reported = self.recording.reports.by_session.get(&session).unwrap_or(&empty);
         let exit = reported.exit.clone().or_else(|| (!reported.has_detached).then_some(Exit::Lost));
-        // A program that exits cleanly has withdrawn its unsent calls, so the plan counts only if the program was lost.
+        // A program that exits cleanly has withdrawn its unsent calls, so the plan counts only if
+        // the program was lost.
         let total = reported.planned_tasks.filter(|_| matches!(exit, Some(Exit::Lost)));
         let ends = |job: &Job| job.session == session && job.detached.is_none();
         for (job, _) in self.state.jobs.iter().filter(|(_, job)| ends(job)) {
@@ -80,7 +83,8 @@ impl Shell {
         }
     }
 
-    /// Records the resource usage of a detached job when it ends, since no program's exit records it.
+    /// Records the resource usage of a detached job when it ends, since no program's exit records
+    /// it.
     pub(super) fn record_job_usage(&self, job: JobId) {
         if let Some(recorder) = &self.recording.recorder
             && !self.recording.reports.recorded.contains(&job)

@@ -1,4 +1,5 @@
-//! Tells workers and programs where the replicas of resident values are, and passes on the values that the log has stored.
+//! Tells workers and programs where the replicas of resident values are, and passes on the values
+//! that the log has stored.
 
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, SegmentId, WorkerId};
@@ -32,9 +33,11 @@ impl Shell {
         self.send_to_reader(to, ToReader::Value(value));
     }
 
-    /// The worker that keeps the copies of a job's values for `worker`: the next one by id, on another machine if there is one.
+    /// The worker that keeps the copies of a job's values for `worker`: the next one by id, on
+    /// another machine if there is one.
     ///
-    /// Each worker has a single partner, so that few pairs of workers lose values if both fail at once.
+    /// Each worker has a single partner, so that few pairs of workers lose values if both fail at
+    /// once.
     pub(super) fn partner(&self, worker: WorkerId, job: JobId) -> Option<WorkerId> {
         // A detached job gets no partner, because its results must survive the loss of all workers.
         let job = self.state.jobs.get(&job).filter(|job| job.detached.is_none())?;

@@ -1,6 +1,8 @@
-//! Encodes and decodes snapshots on another thread, because a large state takes longer than Raft's lease.
+//! Encodes and decodes snapshots on another thread, because a large state takes longer than Raft's
+//! lease.
 //!
-//! The state is moved to that thread, since copying it would take as long as encoding it. So the core loop waits, while Raft's heartbeats continue.
+//! The state is moved to that thread, since copying it would take as long as encoding it. So the
+//! core loop waits, while Raft's heartbeats continue.
 
 use std::ops::ControlFlow;
 
@@ -59,7 +61,8 @@ mod tests {
     use super::*;
     use crate::shell::programs::tests::rig;
 
-    /// Runs `work` while the only other thread is held up until a neighbour of `work` has had its turn.
+    /// Runs `work` while the only other thread is held up until a neighbour of `work` has had its
+    /// turn.
     async fn beside_raft<T>(work: impl Future<Output = T>) -> T {
         let (release, released) = mpsc::channel::<()>();
         spawn_blocking(move || released.recv());

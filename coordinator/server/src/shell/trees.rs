@@ -1,4 +1,5 @@
-//! Passes requests about [trees](allhands_common::wire::tree) between workers and programs, and keeps no record of them.
+//! Passes requests about [trees](allhands_common::wire::tree) between workers and programs, and
+//! keeps no record of them.
 
 use allhands_common::id::{JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;
@@ -18,7 +19,8 @@ impl Shell {
         }
         match (client, message) {
             (Some(client), message) => _ = client.out.send(ToClient::Tree(worker, message)),
-            // Only a detached or unknown job gets an error. Otherwise the program reconnects, or the job ends.
+            // Only a detached or unknown job gets an error. Otherwise the program reconnects, or
+            // the job ends.
             (None, ToProgram::Want { tree, .. })
                 if job_state.is_none_or(|job| job.detached.is_some()) =>
             {

@@ -1,7 +1,7 @@
 //! Tokens and revocations: operators' changes to them, and nodes that join with a token.
 //!
-//! Every change goes through the log, so a token is used once even across leaders. Waiters are matched to changes by value, so
-//! a repeated request has the effect of one.
+//! Every change goes through the log, so a token is used once even across leaders. Waiters are
+//! matched to changes by value, so a repeated request has the effect of one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,10 +30,12 @@ use crate::cache::wall_clock_ms;
 use crate::peers::parse_certificate_name;
 use crate::shell::{Shell, proposals};
 
-/// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks are off too.
+/// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks
+/// are off too.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// How many days a certificate issued for the standing token is valid. It is short because pods come and go, and the cluster remembers each until it expires.
+/// How many days a certificate issued for the standing token is valid. It is short because pods
+/// come and go, and the cluster remembers each until it expires.
 const STANDING_DAYS: u32 = 7;
 
 /// The identity and issuer with which this coordinator admits and rejects peers.
@@ -179,7 +181,8 @@ impl Shell {
         }
     }
 
-    /// The certificate names of all connected clients and workers. Each of them is connected to all coordinators.
+    /// The certificate names of all connected clients and workers. Each of them is connected to all
+    /// coordinators.
     fn connected_identities(&self) -> BTreeMap<&String, Role> {
         let workers = self.links.workers.values().map(|link| (&link.node, Role::Worker));
         workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
@@ -196,7 +199,8 @@ impl Shell {
         };
         let waiter = TrustWaiter::Joiner(responder, reply);
         let Some(token) = standing else { return self.propose_trust(change, waiter) };
-        // The standing token is added to the state only for this one use, so it stops working once the coordinators' files no longer name it.
+        // The standing token is added to the state only for this one use, so it stops working once
+        // the coordinators' files no longer name it.
         _ = self.proposals.push(
             self.now(),
             Command::Trust(TrustChange::AddToken { id, token, at }),

@@ -1,6 +1,9 @@
-//! Tracks where the log has written large entries, so that the core loop [need not write them again](allhands_server::extent).
+//! Tracks where the log has written large entries, so that the core loop [need not write them
+//! again](allhands_server::extent).
 //!
-//! Each chunk file gets a hard link when it is created. The link stays while the file is open or an extent refers to it. If an entry has no extent, the core loop copies its bytes, so a failure here never fails the log.
+//! Each chunk file gets a hard link when it is created. The link stays while the file is open or an
+//! extent refers to it. If an entry has no extent, the core loop copies its bytes, so a failure
+//! here never fails the log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,12 +19,15 @@ use tokio::time::{Instant, timeout_at};
 use super::record::{PROPOSAL_OFFSET, Records};
 use crate::raft::types::LogId;
 
-/// The size from which an entry counts as large. Copying a smaller one is cheaper than waiting for the disk.
+/// The size from which an entry counts as large. Copying a smaller one is cheaper than waiting for
+/// the disk.
 pub(super) const ENTRY_BYTES_MIN: u64 = 32 << 10;
-/// The other coordinators may commit an entry before this one has written it. Applying the entry waits for the write until this long after its append.
+/// The other coordinators may commit an entry before this one has written it. Applying the entry
+/// waits for the write until this long after its append.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The locations of large entries in the log's files. Clones share their state. The default value has no directory, and so no extents.
+/// The locations of large entries in the log's files. Clones share their state. The default value
+/// has no directory, and so no extents.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Extents {
     directory: Option<Arc<Path>>,
@@ -55,7 +61,8 @@ impl Extents {
         Self { directory: made.is_ok().then(|| directory.into()), ..Self::default() }
     }
 
-    /// Returns the hard link to the chunk file `number` at `from`, and creates it if necessary. Blocks on the disk.
+    /// Returns the hard link to the chunk file `number` at `from`, and creates it if necessary.
+    /// Blocks on the disk.
     pub(crate) fn link(&self, number: u64, from: &Path) -> Option<Arc<LogFile>> {
         let mut links = lock(&self.links);
         if let Some(file) = links.get(&number) {

@@ -1,8 +1,9 @@
 //! Decides which thread writes to the log's files.
 //!
-//! `raft-log` leaves the disk to its writer thread, except when a chunk is full: then its caller creates the next file and syncs the
-//! directory. That would stop heartbeats for as long as the disk is busy. So a write that may fill the chunk is *deferred* to another
-//! thread, and so are the writes that come before it is done. Reads wait for them without blocking.
+//! `raft-log` leaves the disk to its writer thread, except when a chunk is full: then its caller
+//! creates the next file and syncs the directory. That would stop heartbeats for as long as the
+//! disk is busy. So a write that may fill the chunk is *deferred* to another thread, and so are the
+//! writes that come before it is done. Reads wait for them without blocking.
 
 use std::io;
 use std::sync::{Arc, RwLock, RwLockReadGuard, mpsc};
@@ -23,7 +24,8 @@ pub(super) struct OpenLog {
     pub(super) log: RaftLog<Records>,
     pub(super) sizes: Sizes,
     pub(super) extents: Extents,
-    /// A lower bound on the free space in the open chunk. It is cached, because getting the exact figure collects the statistics of all chunks.
+    /// A lower bound on the free space in the open chunk. It is cached, because getting the exact
+    /// figure collects the statistics of all chunks.
     room_bytes: u64,
 }
 
@@ -51,7 +53,8 @@ impl Files {
         let content = RwLock::new(OpenLog { log, sizes, extents, room_bytes: 0 });
         let (deferred, failure) = Default::default();
         let shared = Arc::new(Shared { content, deferred, failure });
-        // Unbounded, because Raft's thread must not block. Only a few appends are in flight until one is synced.
+        // Unbounded, because Raft's thread must not block. Only a few appends are in flight until
+        // one is synced.
         let (queue, writes) = mpsc::channel();
         let theirs = Arc::clone(&shared);
         let work = move || {
@@ -77,7 +80,8 @@ impl Files {
         self.shared.content.read().map_err(panicked)
     }
 
-    /// Carries out a write of at most `bytes`, after all earlier ones. If a deferred write fails, so does all that follows.
+    /// Carries out a write of at most `bytes`, after all earlier ones. If a deferred write fails,
+    /// so does all that follows.
     pub(super) fn write(
         &self,
         bytes: u64,
@@ -140,7 +144,8 @@ impl OpenLog {
     }
 }
 
-/// A write that panicked may have left half a step behind: the node must stop, as after a failed write.
+/// A write that panicked may have left half a step behind: the node must stop, as after a failed
+/// write.
 fn panicked<E>(_: E) -> io::Error {
     io::Error::other("an earlier write to the raft log panicked; this is a bug in allhands")
 }

@@ -1,5 +1,6 @@
-//! Reads entries for replication and apply, by bytes: never more than [`READ_BYTES_MAX`] under one lock or in one
-//! message, however many entries are asked for. Holds nothing; a reader may be dropped and made at any time.
+//! Reads entries for replication and apply, by bytes: never more than [`READ_BYTES_MAX`] under one
+//! lock or in one message, however many entries are asked for. Holds nothing; a reader may be
+//! dropped and made at any time.
 
 use std::fmt::Debug;
 use std::io;
@@ -13,7 +14,8 @@ use super::files::{Files, OpenLog};
 use super::record::Body;
 use crate::raft::types::{ENTRY_BYTES_MAX, Entry, TypeConfig, Vote};
 
-/// The size limit of one append message, and of each step of a longer read. The largest entry fits, with its head.
+/// The size limit of one append message, and of each step of a longer read. The largest entry fits,
+/// with its head.
 const READ_BYTES_MAX: u64 = ENTRY_BYTES_MAX as u64 + 4096;
 
 /// A reader of the log; clones share the log.
@@ -27,7 +29,8 @@ impl LogReader {
         Self { files }
     }
 
-    /// Reads as many of the entries `start..end` as fit into [`READ_BYTES_MAX`], but at least one if the log has any.
+    /// Reads as many of the entries `start..end` as fit into [`READ_BYTES_MAX`], but at least one
+    /// if the log has any.
     async fn read_batch(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let content = self.files.read().await?;
         let OpenLog { log, sizes, .. } = &*content;

@@ -1,4 +1,5 @@
-//! What one record of the log looks like to `raft-log`, which frames and checksums (CRC32) every record itself.
+//! What one record of the log looks like to `raft-log`, which frames and checksums (CRC32) every
+//! record itself.
 //!
 //! ```text
 //! id    log id (24 bytes, see `layout`)
@@ -7,11 +8,11 @@
 //!       check: the first 4 bytes of the blake3 of kind and length
 //! ```
 //!
-//! The check keeps a flipped bit in `length` from looking like a torn tail: `raft-log` cuts the log where a record
-//! ends before its length says, and must only do that where the file itself ends.
+//! The check keeps a flipped bit in `length` from looking like a torn tail: `raft-log` cuts the log
+//! where a record ends before its length says, and must only do that where the file itself ends.
 //!
-//! Driven by the log store, on the caller's thread when encoding, on the opening thread when replaying.
-//! A record is on disk only once its [`FlushCallback`] callback has run.
+//! Driven by the log store, on the caller's thread when encoding, on the opening thread when
+//! replaying. A record is on disk only once its [`FlushCallback`] callback has run.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock};
@@ -40,7 +41,8 @@ impl Eq for RecordVote {}
 #[derive(Debug, Clone)]
 pub(crate) struct Body(pub(crate) Payload);
 
-/// The user data of a `raft-log` checkpoint, which allhands does not use. It is encoded as one fixed byte, so there is no length field that could be corrupted.
+/// The user data of a `raft-log` checkpoint, which allhands does not use. It is encoded as one
+/// fixed byte, so there is no length field that could be corrupted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NoUserData;
 
@@ -51,7 +53,8 @@ pub(crate) enum FlushListener {
     Waiter(oneshot::Sender<io::Result<()>>),
 }
 
-/// The first failed write. It ends the writer, so later writes would only report that the writer is gone.
+/// The first failed write. It ends the writer, so later writes would only report that the writer is
+/// gone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FirstFailure(Arc<OnceLock<(io::ErrorKind, String)>>);
 

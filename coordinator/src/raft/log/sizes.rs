@@ -1,6 +1,8 @@
-//! How many bytes each entry of the log has, so that reads, snapshots and purges are bounded by bytes.
+//! How many bytes each entry of the log has, so that reads, snapshots and purges are bounded by
+//! bytes.
 //!
-//! Four bytes an entry, in RAM only: filled from the log when it is opened, kept in step by every write.
+//! Four bytes an entry, in RAM only: filled from the log when it is opened, kept in step by every
+//! write.
 
 use std::collections::VecDeque;
 
@@ -12,7 +14,8 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// Records an entry. A gap (after a snapshot was installed) or an overwrite restarts from that index.
+    /// Records an entry. A gap (after a snapshot was installed) or an overwrite restarts from that
+    /// index.
     pub(crate) fn append(&mut self, index: u64, bytes: u64) {
         if index != self.next() {
             if index > self.next() || index < self.first {
@@ -44,7 +47,8 @@ impl Sizes {
         self.range(start, end).map(|(_, bytes)| bytes).sum()
     }
 
-    /// The end of the longest run from `start` that has at most `budget` bytes: at least one entry, at most `end`.
+    /// The end of the longest run from `start` that has at most `budget` bytes: at least one entry,
+    /// at most `end`.
     pub(crate) fn end_within_budget(&self, start: u64, end: u64, budget: u64) -> u64 {
         let mut total = 0;
         for (index, bytes) in self.range(start, end) {

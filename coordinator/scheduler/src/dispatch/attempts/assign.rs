@@ -32,7 +32,8 @@ use crate::{Action, Command, State};
 /// Maximum bytes of arguments in one range.
 const RANGE_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum bytes of arguments in a range whose length the user has fixed: the capacity of one message.
+/// Maximum bytes of arguments in a range whose length the user has fixed: the capacity of one
+/// message.
 const FIXED_RANGE_BYTES_MAX: u64 = BUNDLE_BYTES_MAX as u64;
 
 /// Weighted size of an `Order::Run` without its arguments. Its header takes about 120 bytes.
@@ -41,13 +42,16 @@ const RUN_BYTES: usize = 4 * 120;
 /// Weighted overhead of an outcome that is sent with a range.
 const INPUT_OVERHEAD_BYTES: usize = 4 * 30;
 
-/// Maximum bytes of the outcomes that are sent with a range as its inputs, unless its first task alone needs more.
+/// Maximum bytes of the outcomes that are sent with a range as its inputs, unless its first task
+/// alone needs more.
 const INPUT_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 
-/// Maximum number of earlier failed calls that are listed with a retried range. Further ones keep their outcome and are not made again.
+/// Maximum number of earlier failed calls that are listed with a retried range. Further ones keep
+/// their outcome and are not made again.
 const FAILED_CALLS_MAX: usize = 4096;
 
-/// How long a task is postponed while it is unknown whether the values of its earlier calls still exist.
+/// How long a task is postponed while it is unknown whether the values of its earlier calls still
+/// exist.
 const VALUE_RECHECK_MS: u64 = 100;
 
 impl AttemptHandler<'_> {
@@ -231,7 +235,8 @@ impl AttemptHandler<'_> {
         else {
             return;
         };
-        // The arguments of a task that was cancelled may be gone, also by a later command of the same entry.
+        // The arguments of a task that was cancelled may be gone, also by a later command of the
+        // same entry.
         let batch = self.state.batches.get(&origin.batch);
         let whole = !attempt_state.has_cancelled_tasks
             && batch.is_none_or(|batch| batch.unfinished(range).iter().eq([range]));
@@ -279,7 +284,8 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
     retried.collect()
 }
 
-/// The outcomes that are sent with the tasks of `range`: their inputs, and the values of executions whose end they have waited for. A task would otherwise block to read such a value.
+/// The outcomes that are sent with the tasks of `range`: their inputs, and the values of executions
+/// whose end they have waited for. A task would otherwise block to read such a value.
 fn input_outcomes<'a>(
     state: &'a State,
     batch: &'a Batch,
@@ -329,7 +335,9 @@ fn spec_bytes(spec: &BatchSpec) -> usize {
     512 + spec.name.len() + spec.options.bytes_max() + functions.chain(custom).sum::<usize>()
 }
 
-/// The resources that a range occupies on a worker that has `total`. With processes, it occupies what one task needs. With threads, it occupies all slots, because the threads run in the worker's only executor.
+/// The resources that a range occupies on a worker that has `total`. With processes, it occupies
+/// what one task needs. With threads, it occupies all slots, because the threads run in the
+/// worker's only executor.
 pub(super) fn occupied_resources(policy: &Policy, total: &Resources) -> Resources {
     match policy.prefer {
         Prefer::Processes => policy.resources.clone(),
@@ -417,7 +425,8 @@ fn cut_next_range(
     Some(NextRange { range, chained })
 }
 
-/// The index at which `range` must end so that its arguments stay within `bytes_max`. The tasks of one segment are assumed to be of equal size.
+/// The index at which `range` must end so that its arguments stay within `bytes_max`. The tasks of
+/// one segment are assumed to be of equal size.
 fn end_within_bytes(batch: &Batch, range: TaskRange, bytes_max: u64) -> u32 {
     let mut bytes = 0u64;
     for argument in batch.arguments_of(range) {

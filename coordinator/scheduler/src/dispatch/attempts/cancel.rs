@@ -1,8 +1,9 @@
 //! Cancelling single tasks that belong to attempts.
 //!
-//! A cancelled task has ended in the state. It stays in its attempt until the worker has dropped it, so that no cap is
-//! exceeded meanwhile. All unstarted tasks of the attempt are retracted, cancelled or not. The attempt is stopped once only
-//! cancelled tasks remain. Orders may be lost, so they are repeated on each inventory.
+//! A cancelled task has ended in the state. It stays in its attempt until the worker has dropped
+//! it, so that no cap is exceeded meanwhile. All unstarted tasks of the attempt are retracted,
+//! cancelled or not. The attempt is stopped once only cancelled tasks remain. Orders may be lost,
+//! so they are repeated on each inventory.
 
 use alloc::vec::Vec;
 
@@ -73,7 +74,8 @@ impl AttemptHandler<'_> {
                 self.stop_cancelled(attempt);
                 continue;
             }
-            // The attempt's start is still being committed. The rest of its range will not be sent as it is.
+            // The attempt's start is still being committed. The rest of its range will not be sent
+            // as it is.
             attempt_state.has_cancelled_tasks = true;
             if parts.iter().map(|part| part.len()).sum::<u32>() == attempt_state.open.len() {
                 for part in parts {
@@ -96,7 +98,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its unstarted tasks.
+    /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its
+    /// unstarted tasks.
     pub(super) fn stop_cancelled(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id).filter(|attempt_state| {
             attempt_state.has_cancelled_tasks && attempt_state.sent_in_message != UNSENT

@@ -1,4 +1,5 @@
-//! Reported outcomes: failures that will be retried are charged, and the rest is proposed to the log.
+//! Reported outcomes: failures that will be retried are charged, and the rest is proposed to the
+//! log.
 
 use alloc::vec::Vec;
 
@@ -36,7 +37,8 @@ struct Retry {
 enum RetryReason {
     /// The task itself failed.
     Failed,
-    /// Its worker could not provide its data. The retry is delayed, in case no other worker can take it.
+    /// Its worker could not provide its data. The retry is delayed, in case no other worker can
+    /// take it.
     DataUnavailable,
     /// A blob that it maps is lost and is being recomputed.
     BlobLost(BlobId),
@@ -44,7 +46,8 @@ enum RetryReason {
     NextRound,
 }
 
-/// Delay of the retry when a worker could not provide a task's data. It is multiplied by the number of failures.
+/// Delay of the retry when a worker could not provide a task's data. It is multiplied by the number
+/// of failures.
 const DATA_UNAVAILABLE_DELAY_MS: u64 = 500;
 
 /// Delay of the retry while a lost blob is recomputed.
@@ -155,7 +158,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Counts the excluded workers on which a task has failed, including this failure. These tries do not count against its retries. Returns 0 if no other worker could run the task.
+    /// Counts the excluded workers on which a task has failed, including this failure. These tries
+    /// do not count against its retries. Returns 0 if no other worker could run the task.
     pub(super) fn excluded_tries(&self, batch: &Batch, origin: ReportOrigin, index: u32) -> u32 {
         let Some(function) = self.health.get(batch) else { return 0 };
         let tried = self.backlog.get(&origin.batch).and_then(|active| active.tries.get(index));
@@ -216,8 +220,8 @@ pub(in crate::dispatch) fn ranges_with_values(
     runs.map(move |(_, rows)| TaskRange::new(range.start + rows.start, range.start + rows.end))
 }
 
-/// Corrects the try counts in the errors of retried tasks, because an executor knows only its own try. `None` if there is
-/// nothing to correct, as is usual.
+/// Corrects the try counts in the errors of retried tasks, because an executor knows only its own
+/// try. `None` if there is nothing to correct, as is usual.
 fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> Option<Segment> {
     let mut tried = batch.progress()?.try_counts.range(range.start..range.end);
     tried.next()?;
@@ -238,8 +242,8 @@ fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> O
     Segment::parse(builder.finish()).ok()
 }
 
-/// Replaces the `*_FOR_GOOD` tags with the plain ones that the log stores. Also returns the tasks that had them, which must
-/// not be retried.
+/// Replaces the `*_FOR_GOOD` tags with the plain ones that the log stores. Also returns the tasks
+/// that had them, which must not be retried.
 fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
     let mut non_retryable = RangeSet::new();
     for (tag, rows) in segment.runs() {
@@ -264,7 +268,10 @@ fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, Ran
     (Segment::parse(builder.finish()).unwrap_or(segment), non_retryable)
 }
 
-/// The tasks of a segment that are run again. A task's own failures are retried as the policy says, and `Cause::Unlent` at least [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit. `excluded_tries` counts a task's tries on excluded workers, if there are any such workers.
+/// The tasks of a segment that are run again. A task's own failures are retried as the policy says,
+/// and `Cause::Unlent` at least [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is
+/// recomputed, have no limit. `excluded_tries` counts a task's tries on excluded workers, if there
+/// are any such workers.
 fn tasks_to_retry(
     batch: &Batch,
     origin: ReportOrigin,

@@ -1,7 +1,8 @@
 //! Reconciles a worker's inventory with the leader's attempts.
 //!
-//! A range counts as lost only if the worker has processed its message and does not list it. It then becomes pending again.
-//! A new leader adopts unknown attempts. If a task turns up in two, the first attempt stays.
+//! A range counts as lost only if the worker has processed its message and does not list it. It
+//! then becomes pending again. A new leader adopts unknown attempts. If a task turns up in two, the
+//! first attempt stays.
 
 use alloc::vec::Vec;
 
@@ -21,7 +22,8 @@ use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::history_buffer::SpanPlacement;
 
 impl AttemptHandler<'_> {
-    /// Compares an inventory with the worker's attempts. `processed` is `None` for the inventory of a registration.
+    /// Compares an inventory with the worker's attempts. `processed` is `None` for the inventory of
+    /// a registration.
     pub(in crate::dispatch) fn reconcile(
         &mut self,
         id: WorkerId,
@@ -135,7 +137,9 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Tells a worker to drop an unwanted attempt. Its unacknowledged outcomes were already reported and decided, unless the worker has `just_registered`, in which case the report follows.
+    /// Tells a worker to drop an unwanted attempt. Its unacknowledged outcomes were already
+    /// reported and decided, unless the worker has `just_registered`, in which case the report
+    /// follows.
     fn drop_unwanted_attempt(
         &mut self,
         worker: WorkerId,
@@ -157,14 +161,17 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given up.
+    /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given
+    /// up.
     pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.total.clone())
         else {
             return;
         };
         let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
-        // A worker that was declared lost may hold both a range that the leader has forgotten and a later one that needs the same GPU. The running one stays, unless the other is not idempotent.
+        // A worker that was declared lost may hold both a range that the leader has forgotten and a
+        // later one that needs the same GPU. The running one stays, unless the other is not
+        // idempotent.
         let mut inventory: Vec<&InventoryEntry> = inventory.iter().collect();
         inventory.sort_by_key(|held| {
             let batch = self.state.batches.get(&held.batch);
@@ -192,7 +199,8 @@ impl AttemptHandler<'_> {
             let Some(active) = self.backlog.activate(self.workers, self.state, held.batch) else {
                 continue;
             };
-            // A task that must not run twice belongs to the attempt that the log names. Any other attempt that lists it is from an earlier round.
+            // A task that must not run twice belongs to the attempt that the log names. Any other
+            // attempt that lists it is from an earlier round.
             let started = batch.progress().into_iter().flat_map(|progress| &progress.started);
             let others = started.filter(|started| started.attempt != held.attempt);
             let others: Vec<TaskRange> = others.map(|started| started.range).collect();
@@ -264,8 +272,9 @@ impl AttemptHandler<'_> {
             }
             self.attempts.by_id.insert(held.attempt, attempt.into());
             if must_retract {
-                // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
-                // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
+                // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for
+                // ever. Retract the tasks queued behind them. An attempt with nothing open is
+                // cancelled by `reconcile`.
                 let attempt = held.attempt;
                 let tasks = ALL_TASKS;
                 self.workers.order(worker, Order::Retract { attempt, tasks });
@@ -275,7 +284,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Fails the non-idempotent tasks that may have started, and that no worker has brought to a new leader.
+    /// Fails the non-idempotent tasks that may have started, and that no worker has brought to a
+    /// new leader.
     pub(in crate::dispatch) fn fail_abandoned(&mut self, out: &mut Vec<Action>) {
         for (id, batch) in &self.state.batches {
             let Some(progress) = batch.progress() else { continue };
@@ -300,7 +310,8 @@ impl AttemptHandler<'_> {
     }
 }
 
-/// Upper estimate of the threads that an earlier leader gave each of `workers` workers. Inventories do not report them.
+/// Upper estimate of the threads that an earlier leader gave each of `workers` workers. Inventories
+/// do not report them.
 fn estimate_threads(policy: &Policy, workers: u32) -> u16 {
     match (policy.prefer, u32::try_from(policy.n_jobs)) {
         (Prefer::Threads, Ok(wanted)) => {

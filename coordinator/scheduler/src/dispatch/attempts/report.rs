@@ -1,7 +1,8 @@
 //! What workers report: outcomes, deaths, ranges given back.
 //!
-//! A report may be a duplicate, or come from an attempt that was given up. It is fully handled only for tasks that the
-//! attempt still has. For other tasks, only values are accepted, and only if the task is unfinished.
+//! A report may be a duplicate, or come from an attempt that was given up. It is fully handled only
+//! for tasks that the attempt still has. For other tasks, only values are accepted, and only if the
+//! task is unfinished.
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -28,7 +29,8 @@ use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
 use crate::state::{Batch, large_values};
 use crate::{Action, Command, RerunReason};
 
-/// The maximum number of deaths on excluded workers that are not held against a task. The log stores a task's death count in one byte.
+/// The maximum number of deaths on excluded workers that are not held against a task. The log
+/// stores a task's death count in one byte.
 const EXCUSED_DEATHS_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
@@ -98,7 +100,8 @@ impl AttemptHandler<'_> {
             for part in late {
                 self.handle_late_outcomes(origin, report, part, out);
             }
-            // The order is repeated, because a worker keeps only a limited list of the batches that it was told to forget.
+            // The order is repeated, because a worker keeps only a limited list of the batches that
+            // it was told to forget.
             if !self.state.batches.contains_key(&batch) {
                 self.workers.order(worker, Order::Forget { batch });
             }
@@ -118,7 +121,8 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let ReportOrigin { batch, attempt, worker } = origin;
-        // Tasks that come back unasked were held up by an earlier task, or the worker does not know their batch.
+        // Tasks that come back unasked were held up by an earlier task, or the worker does not know
+        // their batch.
         let unasked = |attempt_state: &Attempt| {
             attempt_state.retract_sent_at.is_none() && !attempt_state.chained
         };
@@ -137,7 +141,8 @@ impl AttemptHandler<'_> {
         self.withdraw(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, dependencies } => {
-                // Consumers are scheduled only between ranges, so the large values of executions count toward a range's size too.
+                // Consumers are scheduled only between ranges, so the large values of executions
+                // count toward a range's size too.
                 let kept =
                     batch_state.kept.then(|| Segment::parse(segment.bytes.clone()).ok()).flatten();
                 let large = kept.iter().flat_map(large_values).map(|(_, bytes, _)| bytes as usize);
@@ -167,7 +172,8 @@ impl AttemptHandler<'_> {
             {
                 self.fail(origin, range, Cause::Abandoned, out);
             }
-            // Go through the log, so that the task's calls and cancels are committed before its retry.
+            // Go through the log, so that the task's calls and cancels are committed before its
+            // retry.
             RangeEnd::Interrupted if batch_state.has_children(range) => {
                 for index in range.start..range.end {
                     self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
@@ -182,7 +188,8 @@ impl AttemptHandler<'_> {
                 }
             }
             RangeEnd::Killed { cause } => {
-                // An unplaceable task is recorded only if it finally fails, since it may fit on a larger worker.
+                // An unplaceable task is recorded only if it finally fails, since it may fit on a
+                // larger worker.
                 if !matches!(cause, Cause::Unplaceable { .. }) {
                     self.records.note_failure(self.state, batch, range, &cause);
                     let task = TaskId { batch, index: range.start };
@@ -205,7 +212,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Removes `range` from an attempt's open and unreported tasks. If `has_outcomes` is set, they move to `committing`.
+    /// Removes `range` from an attempt's open and unreported tasks. If `has_outcomes` is set, they
+    /// move to `committing`.
     pub(in crate::dispatch) fn withdraw(
         &mut self,
         id: AttemptId,
@@ -290,7 +298,8 @@ impl AttemptHandler<'_> {
         self.update_hold(attempt);
     }
 
-    /// Handles tasks that have run, and whose outcomes are on their way to the client. That frees their slot.
+    /// Handles tasks that have run, and whose outcomes are on their way to the client. That frees
+    /// their slot.
     fn on_delivering(&mut self, origin: ReportOrigin, range: TaskRange) {
         let ReportOrigin { batch, attempt, worker } = origin;
         let mine = self
@@ -392,7 +401,8 @@ impl AttemptHandler<'_> {
         self.fail(origin, one, cause, out);
     }
 
-    /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits them.
+    /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits
+    /// them.
     fn on_refused(
         &mut self,
         batch: &Batch,
@@ -412,7 +422,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Makes unstarted tasks pending again. For a non-idempotent batch, the log must first record their return.
+    /// Makes unstarted tasks pending again. For a non-idempotent batch, the log must first record
+    /// their return.
     pub(in crate::dispatch) fn put_back_unstarted(
         &mut self,
         origin: ReportOrigin,
@@ -429,7 +440,8 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from now.
+    /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from
+    /// now.
     pub(in crate::dispatch) fn charge(
         &mut self,
         origin: ReportOrigin,

@@ -1,7 +1,9 @@
-//! Speculative execution: a straggler starts again on an idle worker, if its batch speculates or its worker's disk hangs. Otherwise its program is told about the option `speculate`.
+//! Speculative execution: a straggler starts again on an idle worker, if its batch speculates or
+//! its worker's disk hangs. Otherwise its program is told about the option `speculate`.
 //!
-//! The task leaves its attempt and is pending again, as if its worker were lost. But the original goes on, and keeps its slot.
-//! Its value is accepted like any late one, and whichever of the two has not ended the task is cancelled.
+//! The task leaves its attempt and is pending again, as if its worker were lost. But the original
+//! goes on, and keeps its slot. Its value is accepted like any late one, and whichever of the two
+//! has not ended the task is cancelled.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -21,11 +23,13 @@ use crate::dispatch::place::affinity::affinity;
 use crate::dispatch::view::usage::{STRAGGLER_MS_MIN, Straggler};
 use crate::state::Batch;
 
-/// Each further copy waits this many times as long as the one before. A copy may hang as well, but more likely the task is just slow.
+/// Each further copy waits this many times as long as the one before. A copy may hang as well, but
+/// more likely the task is just slow.
 const COPY_BACKOFF_FACTOR: u64 = 8;
 
 impl Dispatcher {
-    /// Acts on the stragglers that a worker has just listed, if their jobs have nothing else for idle slots.
+    /// Acts on the stragglers that a worker has just listed, if their jobs have nothing else for
+    /// idle slots.
     pub(in crate::dispatch) fn handle_stragglers(
         &mut self,
         now: Instant,
@@ -46,7 +50,8 @@ impl Dispatcher {
             {
                 continue;
             }
-            // Balancing would miss the tasks that are queued behind the straggler if another range has taken their slots.
+            // Balancing would miss the tasks that are queued behind the straggler if another range
+            // has taken their slots.
             self.retract_from(now, state, worker, Some(job));
             let speculates = batch.spec.options.speculates || self.workers.disk_hangs(worker);
             if !speculates || !batch.spec.policy.idempotent {
@@ -122,7 +127,8 @@ impl Dispatcher {
 }
 
 impl AttemptHandler<'_> {
-    /// Makes a straggler pending for other workers. Returns `false` if it is too early for another copy.
+    /// Makes a straggler pending for other workers. Returns `false` if it is too early for another
+    /// copy.
     fn start_speculative_copy(
         &mut self,
         batch: &Batch,
@@ -138,7 +144,8 @@ impl AttemptHandler<'_> {
         {
             return false;
         }
-        // The worker will appear idle once the original is cancelled. Recording a failure keeps further copies away from it.
+        // The worker will appear idle once the original is cancelled. Recording a failure keeps
+        // further copies away from it.
         let origin = ReportOrigin { batch: task.batch, attempt, worker };
         self.note_failures(batch, origin, (task, "it ran far longer than its peers".into()), 1);
         let streak = self.health.get(batch).and_then(|function| function.streak_number(worker));
@@ -154,7 +161,9 @@ impl AttemptHandler<'_> {
         true
     }
 
-    /// Forgets the original runs of the copied tasks in `range`, which have ended or are blocked. A blocked one gets no responses, and is cancelled like any attempt that the leader does not know.
+    /// Forgets the original runs of the copied tasks in `range`, which have ended or are blocked. A
+    /// blocked one gets no responses, and is cancelled like any attempt that the leader does not
+    /// know.
     pub(in crate::dispatch) fn forget_originals(&mut self, id: AttemptId, range: TaskRange) {
         let attempt = self.attempts.by_id.get_mut(&id);
         let Some(attempt) = attempt.filter(|it| it.copied.intersection(range).next().is_some())
@@ -168,7 +177,8 @@ impl AttemptHandler<'_> {
         self.backlog.deactivate(self.state, batch);
     }
 
-    /// Forgets the original runs of copied tasks that a worker's inventory does not show as running.
+    /// Forgets the original runs of copied tasks that a worker's inventory does not show as
+    /// running.
     pub(super) fn reconcile_originals(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let attempts = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let originals =

@@ -1,5 +1,5 @@
-//! The cap `n_jobs`: how many tasks of a call run at once. A call is one batch, or several if its tasks have different
-//! policies.
+//! The cap `n_jobs`: how many tasks of a call run at once. A call is one batch, or several if its
+//! tasks have different policies.
 
 use alloc::vec::Vec;
 
@@ -117,7 +117,8 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Increments or decrements a batch's number of running ranges, and requeues the batch. Requeues its whole call if the cap may have been crossed.
+    /// Increments or decrements a batch's number of running ranges, and requeues the batch.
+    /// Requeues its whole call if the cap may have been crossed.
     pub(in crate::dispatch) fn adjust_range_count(
         &mut self,
         job: JobId,

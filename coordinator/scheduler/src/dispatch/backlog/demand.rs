@@ -1,4 +1,5 @@
-//! How many more workers of one kind the waiting tasks can use. Only tasks that wait for free resources count.
+//! How many more workers of one kind the waiting tasks can use. Only tasks that wait for free
+//! resources count.
 
 use alloc::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ struct RunnableTasks {
 }
 
 impl Dispatcher {
-    /// The demand for the workers of a pool, each of which has the resources `offer` and, if known, the architecture `arch`. Also records that the pool can provide such workers.
+    /// The demand for the workers of a pool, each of which has the resources `offer` and, if known,
+    /// the architecture `arch`. Also records that the pool can provide such workers.
     pub fn demand(
         &mut self,
         now: Instant,
@@ -55,7 +57,8 @@ impl Dispatcher {
                 }
                 continue;
             }
-            // If a suitable worker is idle, the tasks wait for a specific other worker, so more workers would not help.
+            // If a suitable worker is idle, the tasks wait for a specific other worker, so more
+            // workers would not help.
             if class.workers_below_load(1).next().is_some() {
                 continue;
             }
@@ -111,7 +114,8 @@ impl Dispatcher {
     }
 }
 
-/// How many tasks that each have `need` a worker with `offer` runs at once. `need` must fit into `offer`.
+/// How many tasks that each have `need` a worker with `offer` runs at once. `need` must fit into
+/// `offer`.
 fn tasks_per_worker(need: &Resources, offer: &Resources) -> u64 {
     let counted = need
         .custom

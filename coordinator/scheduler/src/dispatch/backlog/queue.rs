@@ -1,7 +1,10 @@
-//! The queue of batches. It is ordered by whose turn it is under fair sharing, then by highest priority, then by the job with the fewest assigned ranges, and then by the batch with the fewest.
+//! The queue of batches. It is ordered by whose turn it is under fair sharing, then by highest
+//! priority, then by the job with the fewest assigned ranges, and then by the batch with the
+//! fewest.
 //!
-//! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource needs and program) has its
-//! own queue, so that a class without a free worker is skipped as a whole.
+//! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource
+//! needs and program) has its own queue, so that a class without a free worker is skipped as a
+//! whole.
 
 use alloc::collections::BTreeSet;
 use core::cmp::Reverse;
@@ -17,7 +20,9 @@ pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) priority: i16,
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) job: JobId,
-    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to a batch that `has_consumers` of large values, then to the one with fewer ranges `running`, then to the lower `sequence`.
+    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to a
+    /// batch that `has_consumers` of large values, then to the one with fewer ranges `running`,
+    /// then to the lower `sequence`.
     pub(in crate::dispatch) depth: Reverse<u32>,
     pub(in crate::dispatch) has_consumers: Reverse<bool>,
     pub(in crate::dispatch) running: u32,
@@ -76,7 +81,8 @@ impl Queues {
             })
     }
 
-    /// The next batch to place. It ignores the batches in `skipped`, and whatever `full` lists: a whole class, or one job of a class. `rank` orders the owners of jobs, if there are several.
+    /// The next batch to place. It ignores the batches in `skipped`, and whatever `full` lists: a
+    /// whole class, or one job of a class. `rank` orders the owners of jobs, if there are several.
     pub(in crate::dispatch) fn next<R: Ord>(
         &self,
         rank: Option<impl Fn(JobId) -> R>,
@@ -125,7 +131,8 @@ impl Queues {
         });
     }
 
-    /// Increments or decrements a job's number of running ranges. A range counts once for each slot that it is spread over.
+    /// Increments or decrements a job's number of running ranges. A range counts once for each slot
+    /// that it is spread over.
     pub(in crate::dispatch) fn adjust_running_ranges(
         &mut self,
         job: JobId,

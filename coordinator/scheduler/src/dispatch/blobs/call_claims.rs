@@ -1,6 +1,10 @@
-//! Claims on arrays that tasks pass to the tasks they call. The arrays are kept until those calls are over.
+//! Claims on arrays that tasks pass to the tasks they call. The arrays are kept until those calls
+//! are over.
 //!
-//! If the program has put an array, its session is told to hold it, even after dropping its own handles. An array made by a task is kept by a worker, like one that a session claims. It is copied only if its only holder leaves. The claims are in the log, so a new leader knows them. It learns the holders as for [jobs](super::job_claims).
+//! If the program has put an array, its session is told to hold it, even after dropping its own
+//! handles. An array made by a task is kept by a worker, like one that a session claims. It is
+//! copied only if its only holder leaves. The claims are in the log, so a new leader knows them. It
+//! learns the holders as for [jobs](super::job_claims).
 
 use alloc::vec::Vec;
 
@@ -40,8 +44,8 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Handles a call that a task on `worker` made with handles on `arrays`. Each array comes with whether the worker has
-    /// all of it. `new` is false for a repeated call.
+    /// Handles a call that a task on `worker` made with handles on `arrays`. Each array comes with
+    /// whether the worker has all of it. `new` is false for a repeated call.
     pub(in crate::dispatch) fn on_call_with_arrays(
         &mut self,
         holder: Option<SessionId>,
@@ -73,7 +77,10 @@ impl BlobHandler<'_> {
         self.notify_holder(holder, &held, ToClient::Hold, out);
     }
 
-    /// Makes a worker with the complete blob a replica if too few replicas have it, even if the worker has not reported the blob. Replicas that are still fetching do not count: they may find no source. For a repeated call no replica counts, because its caller may be running again after a replica has died unnoticed.
+    /// Makes a worker with the complete blob a replica if too few replicas have it, even if the
+    /// worker has not reported the blob. Replicas that are still fetching do not count: they may
+    /// find no source. For a repeated call no replica counts, because its caller may be running
+    /// again after a replica has died unnoticed.
     fn make_holder_a_replica(
         &mut self,
         worker: WorkerId,
@@ -118,8 +125,9 @@ impl BlobHandler<'_> {
         self.notify_holder(holder, &free, ToClient::Release, out);
     }
 
-    /// Reconciles a session's offer with the claims of calls. `holds` says whether the session holds the blob on a leader's
-    /// order; it is corrected if needed. While the session holds the blob, no worker needs to keep it.
+    /// Reconciles a session's offer with the claims of calls. `holds` says whether the session
+    /// holds the blob on a leader's order; it is corrected if needed. While the session holds the
+    /// blob, no worker needs to keep it.
     pub(super) fn reconcile_offer(
         &mut self,
         session: SessionId,

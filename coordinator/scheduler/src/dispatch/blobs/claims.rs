@@ -1,6 +1,7 @@
 //! Claims: which owners want a blob kept, and on how many workers.
 //!
-//! An owner has at most one claim per blob. [`replication`](super::replication) chooses the workers from all claims.
+//! An owner has at most one claim per blob. [`replication`](super::replication) chooses the workers
+//! from all claims.
 
 use alloc::vec::Vec;
 
@@ -23,7 +24,8 @@ pub(super) enum Owner {
     Job(JobId),
     /// A program that has handles on the blob.
     Session(SessionId),
-    /// Calls made by tasks that have handles on the blob. The session, if any, holds the blobs that it has put.
+    /// Calls made by tasks that have handles on the blob. The session, if any, holds the blobs that
+    /// it has put.
     Calls(Option<SessionId>),
     /// The result cache. Its blobs may be evicted for the others.
     Cache,

@@ -1,7 +1,7 @@
 //! Blobs that detached jobs need: their claims, and telling the client when workers keep them.
 //!
-//! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the holders from the
-//! workers. Replicas chosen by an earlier leader keep the blobs in the meantime.
+//! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the
+//! holders from the workers. Replicas chosen by an earlier leader keep the blobs in the meantime.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -71,7 +71,8 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Handles blobs that a client wants workers to persist. The client is told about their placement.
+    /// Handles blobs that a client wants workers to persist. The client is told about their
+    /// placement.
     pub(in crate::dispatch) fn on_persist_committed(
         &mut self,
         state: &State,

@@ -1,6 +1,9 @@
 //! Which chunks partial holders have, inferred from the tasks that they were assigned.
 //!
-//! A worker reports only whether it has all of a blob, not which chunks. The chunks of assigned tasks count as *incoming*, and those of finished tasks as *present*. Chunks of tasks returned unstarted no longer count. This knowledge is bounded and lost with the leader. A missing entry only causes an extra transfer.
+//! A worker reports only whether it has all of a blob, not which chunks. The chunks of assigned
+//! tasks count as *incoming*, and those of finished tasks as *present*. Chunks of tasks returned
+//! unstarted no longer count. This knowledge is bounded and lost with the leader. A missing entry
+//! only causes an extra transfer.
 
 use alloc::format;
 use alloc::string::String;
@@ -24,7 +27,8 @@ pub(super) const LAST_ASSIGNED_RUNS_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkLocations {
     pub(super) by_worker: SortedMap<WorkerId, SortedMap<BlobId, WorkerChunks>>,
-    /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned it.
+    /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned
+    /// it.
     pub(super) last_assigned: SortedMap<(BlobId, u32), (u32, WorkerId)>,
 }
 
@@ -65,7 +69,8 @@ impl ChunkLocations {
         self.update(worker, blob, |seen| seen.incoming.remove(chunks));
     }
 
-    /// How many of these chunks a worker has or is fetching. `None` if the blob is not tracked for that worker.
+    /// How many of these chunks a worker has or is fetching. `None` if the blob is not tracked for
+    /// that worker.
     pub(super) fn count(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> Option<u32> {
         let seen = self.by_worker.get(&worker)?.get(blob)?;
         let count =

@@ -1,6 +1,9 @@
-//! The chunks that tasks map, as announced by their clients (`common::wire::needs`). `place` uses them to choose workers.
+//! The chunks that tasks map, as announced by their clients (`common::wire::needs`). `place` uses
+//! them to choose workers.
 //!
-//! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost with the leader. A batch that maps nothing has no entry and costs one lookup. Needs of a batch that is never opened are bounded, and are dropped with the session.
+//! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost
+//! with the leader. A batch that maps nothing has no entry and costs one lookup. Needs of a batch
+//! that is never opened are bounded, and are dropped with the session.
 
 mod invariants;
 
@@ -18,8 +21,8 @@ use super::Blobs;
 use crate::State;
 use crate::dispatch::Dispatcher;
 
-/// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks are placed as if they
-/// mapped nothing.
+/// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks
+/// are placed as if they mapped nothing.
 const SESSION_RUNS_MAX: usize = 1 << 16;
 
 /// The chunks of blobs that the tasks of each batch will map.
@@ -60,7 +63,8 @@ impl ChunkNeeds {
         self.batches.contains_key(&batch)
     }
 
-    /// Splits `range` into pieces whose tasks map the same chunks. Pieces that map nothing are included.
+    /// Splits `range` into pieces whose tasks map the same chunks. Pieces that map nothing are
+    /// included.
     pub(in crate::dispatch) fn split_by_chunks(
         &self,
         batch: BatchId,

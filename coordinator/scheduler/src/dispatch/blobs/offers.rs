@@ -1,8 +1,8 @@
-//! Blobs that clients offer, and in-place files that changed after they were offered. Workers that lack chunks of a changed
-//! file are told at once, so that they do not wait in vain.
+//! Blobs that clients offer, and in-place files that changed after they were offered. Workers that
+//! lack chunks of a changed file are told at once, so that they do not wait in vain.
 //!
-//! A partial holder may still have the missing chunks, but is not asked. A task that uses a changed file may fail wherever
-//! it runs.
+//! A partial holder may still have the missing chunks, but is not asked. A task that uses a changed
+//! file may fail wherever it runs.
 
 use alloc::vec::Vec;
 
@@ -51,7 +51,8 @@ impl Blobs {
         }
     }
 
-    /// Tells a worker that the file behind a blob has changed. Returns `false` if it has not, or if a complete copy exists.
+    /// Tells a worker that the file behind a blob has changed. Returns `false` if it has not, or if
+    /// a complete copy exists.
     pub(in crate::dispatch) fn notify_source_changed(
         &self,
         workers: &Workers,
@@ -69,7 +70,8 @@ impl Blobs {
         true
     }
 
-    /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may wait for the rest.
+    /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may
+    /// wait for the rest.
     fn broadcast_source_changed(&self, workers: &Workers, blob: BlobId, out: &mut Vec<Action>) {
         let Some(entry) = self.directory.get(&blob) else { return };
         for worker in entry.wanting_workers.keys().chain(&entry.partial_holders) {

@@ -1,6 +1,7 @@
 //! Relaying: the leader forwards chunks to nodes that cannot reach a blob's holders.
 //!
-//! A node asks for relaying after a direct transfer has failed. For a minute all its blobs are then relayed, which saves a failed try per blob. After that it tries direct transfers again.
+//! A node asks for relaying after a direct transfer has failed. For a minute all its blobs are then
+//! relayed, which saves a failed try per blob. After that it tries direct transfers again.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -22,7 +23,8 @@ const RELAY_PERIOD: Duration = Duration::from_secs(60);
 const LOSS_DETECTION_WINDOW: Duration = Duration::from_secs(5);
 
 impl Blobs {
-    /// Notes the loss of a worker or client, and cancels recent relay periods that it may have caused.
+    /// Notes the loss of a worker or client, and cancels recent relay periods that it may have
+    /// caused.
     pub(in crate::dispatch) fn note_peer_lost(&mut self, now: Instant) {
         self.last_loss = Some(now);
         self.relayed_until.retain(|_, until| *until + LOSS_DETECTION_WINDOW <= now + RELAY_PERIOD);
@@ -30,8 +32,8 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Relays a blob to a node that cannot reach the holders, or recently could not. Returns `false` if no relay is needed,
-    /// or no source is available.
+    /// Relays a blob to a node that cannot reach the holders, or recently could not. Returns
+    /// `false` if no relay is needed, or no source is available.
     pub(in crate::dispatch) fn try_relay(
         &mut self,
         now: Instant,
@@ -67,7 +69,8 @@ impl BlobHandler<'_> {
         {
             return false;
         }
-        // After a recent loss, the unreachable holder may be the lost node. The next blob then comes from others.
+        // After a recent loss, the unreachable holder may be the lost node. The next blob then
+        // comes from others.
         let is_cut_off = self.blobs.last_loss.is_none_or(|lost| lost + LOSS_DETECTION_WINDOW < now);
         if is_requested && is_cut_off {
             self.blobs.relayed_until.retain(|_, until| *until > now);

@@ -1,11 +1,16 @@
 //! Chooses the *replicas* of a [claimed](super::claims) blob: the workers that must not evict it.
 //!
-//! A result on which a client has a handle stays on the worker that computed it. The session claims it with [`KeepRequest`], and
-//! repeats that after each attach. The leader tells that worker to keep it, and has others fetch it if more replicas are
-//! wanted. A lost replica is replaced as long as a complete copy exists. A draining or leaving replica is released once another
-//! has the blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
+//! A result on which a client has a handle stays on the worker that computed it. The session claims
+//! it with [`KeepRequest`], and repeats that after each attach. The leader tells that worker to
+//! keep it, and has others fetch it if more replicas are wanted. A lost replica is replaced as long
+//! as a complete copy exists. A draining or leaving replica is released once another has the blob.
+//! None of this is in the log: sessions repeat their claims to a new leader, which tells the
+//! workers again.
 //!
-//! The result cache acts like a session that never ends. Its blobs are kept by two workers if two have room. A worker that is out of room evicts blobs that only the cache needs. No third worker is asked then, because it might evict another blob in turn. Claims of detached [jobs](super::job_claims) and of [calls](super::call_claims) work like those of sessions.
+//! The result cache acts like a session that never ends. Its blobs are kept by two workers if two
+//! have room. A worker that is out of room evicts blobs that only the cache needs. No third worker
+//! is asked then, because it might evict another blob in turn. Claims of detached
+//! [jobs](super::job_claims) and of [calls](super::call_claims) work like those of sessions.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -25,7 +30,8 @@ use crate::dispatch::clients::Clients;
 use crate::dispatch::handlers::BlobHandler;
 use crate::dispatch::workers::Workers;
 
-/// Weighted size of a blob in an order, see [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
+/// Weighted size of a blob in an order, see
+/// [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
 const ORDER_BYTES_PER_BLOB: usize = 4 * 42;
 
 /// The claims on a blob, and its replicas.
@@ -187,7 +193,8 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Adds a session's claims. `all` means that it has now repeated every claim since it attached, so stale ones end.
+    /// Adds a session's claims. `all` means that it has now repeated every claim since it attached,
+    /// so stale ones end.
     pub(in crate::dispatch) fn add_session_claims(
         &mut self,
         session: SessionId,
@@ -284,7 +291,8 @@ impl BlobHandler<'_> {
         }
     }
 
-    /// Repeats the keep orders to a worker that has registered, and considers it for under-replicated blobs.
+    /// Repeats the keep orders to a worker that has registered, and considers it for
+    /// under-replicated blobs.
     pub(super) fn resend_keep_orders(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         let under_replicated: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
@@ -313,8 +321,8 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Handles a replica's disconnection. Nothing is copied yet, because it may come back. A worker that already has the blob
-    /// keeps it in the meantime.
+    /// Handles a replica's disconnection. Nothing is copied yet, because it may come back. A worker
+    /// that already has the blob keeps it in the meantime.
     pub(in crate::dispatch) fn on_replica_disconnected(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.blobs_kept_by(worker) {
@@ -345,7 +353,8 @@ impl BlobHandler<'_> {
         if let Some(replica_state) = kept.replicas.get_mut(&worker) {
             *replica_state = ReplicaState::Complete;
         } else if kept.needed_by() != NeededBy::Cache {
-            // The worker failed to fetch the blob earlier, but has it now. For a blob of the cache the refusal stays, as it would only be evicted again.
+            // The worker failed to fetch the blob earlier, but has it now. For a blob of the cache
+            // the refusal stays, as it would only be evicted again.
             kept.refused_by.remove(&worker);
         }
         let mut orders = KeepOrders::default();
@@ -400,7 +409,8 @@ impl BlobHandler<'_> {
         }
         let have: Vec<WorkerId> =
             kept.holders().filter(|id| self.workers.is_staying(*id)).collect();
-        // The array of a call cannot be recomputed, so every copy stays: any of its replicas may have died unnoticed.
+        // The array of a call cannot be recomputed, so every copy stays: any of its replicas may
+        // have died unnoticed.
         let staying = if wanted > 0 && kept.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
         // Draining replicas are released once enough others have the blob, or if none ever will.
@@ -408,7 +418,8 @@ impl BlobHandler<'_> {
         if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
             spare.extend(kept.replicas.keys().filter(|id| self.workers.is_draining(**id)));
         }
-        // Leaving replicas are released once all the chosen replacements have the blob, but never if they hold the last copy.
+        // Leaving replicas are released once all the chosen replacements have the blob, but never
+        // if they hold the last copy.
         if have.len() >= wanted.min(keeping.max(1)) {
             let is_leaving =
                 |id: WorkerId| self.workers.is_usable(id) && !self.workers.is_staying(id);

@@ -1,6 +1,8 @@
-//! Large results that stay on workers until the client fetches them. Their bytes are counted, so that a batch pauses before the stores fill up. Workers are told when results have been fetched.
+//! Large results that stay on workers until the client fetches them. Their bytes are counted, so
+//! that a batch pauses before the stores fill up. Workers are told when results have been fetched.
 //!
-//! The count is soft state. It starts with the first fetch, restarts under a new leader, and is dropped with the batch.
+//! The count is soft state. It starts with the first fetch, restarts under a new leader, and is
+//! dropped with the batch.
 
 use alloc::collections::BTreeMap;
 
@@ -12,8 +14,8 @@ use allhands_common::segment::{STORED, Segment};
 /// The sizes of a batch's unfetched results, by task.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct UnfetchedResults {
-    /// Whether the client has reported a fetch. A client that leaves results on the workers until it needs them would
-    /// otherwise pause its batch for ever.
+    /// Whether the client has reported a fetch. A client that leaves results on the workers until
+    /// it needs them would otherwise pause its batch for ever.
     is_counting: bool,
     bytes_by_task: BTreeMap<u32, u64>,
     bytes: u64,

@@ -1,5 +1,5 @@
-//! Delivery of outcome segments to their client: in commit order, once per cursor, and within the client's credit of
-//! unconsumed bytes.
+//! Delivery of outcome segments to their client: in commit order, once per cursor, and within the
+//! client's credit of unconsumed bytes.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -59,8 +59,8 @@ impl Clients {
         }
         let over = batch.is_over();
         let total = batch.outcome_segments();
-        // A batch that is `done` is kept only for its dependants. Its client has received everything, perhaps from an
-        // earlier leader.
+        // A batch that is `done` is kept only for its dependants. Its client has received
+        // everything, perhaps from an earlier leader.
         let done = batch.progress().is_some_and(|progress| progress.has_no_reader);
         if done || total == 0 && !over {
             return;
@@ -124,7 +124,8 @@ impl Clients {
         self.deliver(state, id, out);
     }
 
-    /// Like [`Self::deliver`], but does nothing if the batch has no cursor: the client then got everything from an earlier leader.
+    /// Like [`Self::deliver`], but does nothing if the batch has no cursor: the client then got
+    /// everything from an earlier leader.
     pub(in crate::dispatch) fn deliver_more(
         &mut self,
         state: &State,

@@ -72,7 +72,8 @@ impl Clients {
             let functions = batch.spec.functions.iter();
             let mut types = functions.map(|function| (&*function.returns, function.shape));
             let returns = types.next().filter(|first| types.all(|other| other == *first));
-            // A recurring task's outcome is the value inside its return type, so that type is not named.
+            // A recurring task's outcome is the value inside its return type, so that type is not
+            // named.
             let returns = returns.filter(|_| batch.spec.policy.recurs.is_none());
             let (returns, shape_hash) = returns.unwrap_or_default();
             let return_type = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();

@@ -1,9 +1,10 @@
-//! Chains: consecutive tasks that each take the value of the previous one go to an executor together.
+//! Chains: consecutive tasks that each take the value of the previous one go to an executor
+//! together.
 //!
-//! According to the state, only the first could start. The executor passes each value on directly, without a round trip
-//! through the log, so a chain costs one order, one report and one entry. Each outcome names its input, and the state
-//! accepts it only if that input is the committed outcome. If a task fails or blocks, the rest of the chain comes back and
-//! waits as before.
+//! According to the state, only the first could start. The executor passes each value on directly,
+//! without a round trip through the log, so a chain costs one order, one report and one entry. Each
+//! outcome names its input, and the state accepts it only if that input is the committed outcome.
+//! If a task fails or blocks, the rest of the chain comes back and waits as before.
 
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::BatchOptions;
@@ -13,7 +14,8 @@ use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::place::size::Cost;
 use crate::state::Batch;
 
-/// Maximum length of a chain. Each task is listed in its report, and a message's header must hold 200 reports in 1 MiB.
+/// Maximum length of a chain. Each task is listed in its report, and a message's header must hold
+/// 200 reports in 1 MiB.
 const CHAIN_TASKS_MAX: u32 = 128;
 
 impl ActiveBatch {
@@ -44,7 +46,8 @@ impl ActiveBatch {
     }
 }
 
-/// Whether tasks of this policy may be chained. Policies that count, delay or identify single tasks prevent it.
+/// Whether tasks of this policy may be chained. Policies that count, delay or identify single tasks
+/// prevent it.
 fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     // Every field is named, so that a new option does not compile until it is considered here.
     let Policy {

@@ -1,5 +1,6 @@
-//! Cycle detection: tasks that would wait for themselves through arguments, forwarded outcomes or blocking. Each new edge is
-//! checked when it appears. The task that closes a cycle gets an error, which breaks the cycle.
+//! Cycle detection: tasks that would wait for themselves through arguments, forwarded outcomes or
+//! blocking. Each new edge is checked when it appears. The task that closes a cycle gets an error,
+//! which breaks the cycle.
 //!
 //! This is soft state: a new leader finds the edges again, and the cycles with them.
 
@@ -22,11 +23,13 @@ use crate::state::{Batch, TaskStatus};
 /// Maximum number of tasks that one search visits. Longer cycles are not found.
 const CYCLE_TASKS_MAX: usize = 1 << 16;
 
-/// Maximum number of tasks of one batch that a search visits. A search runs whenever an outcome segment arrives.
+/// Maximum number of tasks of one batch that a search visits. A search runs whenever an outcome
+/// segment arrives.
 const VISITED_TASKS_MAX: usize = 1 << 10;
 
 impl Graph {
-    /// Ends all waits of a blocked task that is part of a cycle. The task gets a cycle error instead of the outcomes.
+    /// Ends all waits of a blocked task that is part of a cycle. The task gets a cycle error
+    /// instead of the outcomes.
     pub(super) fn report_cycle(
         &mut self,
         workers: &mut Workers,
@@ -45,11 +48,12 @@ impl Graph {
 }
 
 impl WaitSearch<'_> {
-    /// For `tasks` and all that they transitively wait for, the number of required waits that can never end.
+    /// For `tasks` and all that they transitively wait for, the number of required waits that can
+    /// never end.
     ///
-    /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a blocked task if any
-    /// awaited task is. A task that was already told of a cycle is free too. The remaining tasks wait in a cycle, or for a
-    /// pending task of a batch that `has_no_room`.
+    /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a
+    /// blocked task if any awaited task is. A task that was already told of a cycle is free too.
+    /// The remaining tasks wait in a cycle, or for a pending task of a batch that `has_no_room`.
     pub(super) fn unmet_waits(
         &self,
         tasks: Vec<TaskId>,
@@ -89,7 +93,8 @@ impl WaitSearch<'_> {
         waits
     }
 
-    /// What a batch's next outcome segment waits for: any one of the remaining tasks, provided that all of them are waiting too.
+    /// What a batch's next outcome segment waits for: any one of the remaining tasks, provided that
+    /// all of them are waiting too.
     fn waits_of_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
         let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
         let all = batch.unfinished(TaskRange::new(0, batch.tasks));
@@ -131,7 +136,8 @@ impl WaitSearch<'_> {
                     // An outcome that exists is still on its way to the task.
                     let there =
                         |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
-                    // A list of the maximum length may be truncated, so the task may also wait for outcomes that are not in it.
+                    // A list of the maximum length may be truncated, so the task may also wait for
+                    // outcomes that are not in it.
                     let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
                     let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
                     if *is_in_cycle || on.is_empty() || !is_all || on.iter().any(there) {
@@ -163,7 +169,8 @@ impl WaitSearch<'_> {
 }
 
 impl TaskHandler<'_> {
-    /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
+    /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of
+    /// one.
     pub(super) fn fail_if_in_cycle(&mut self, task: TaskId) {
         if self.graph.watchers.contains_key(&task) && self.is_in_unbreakable_cycle(task) {
             let message = format!("execution {task} depends on itself, through its arguments");
@@ -171,7 +178,8 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Responds to blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
+    /// Responds to blocked tasks whose awaited task has ended or was forwarded. A forward may close
+    /// a cycle.
     pub(super) fn recheck_worker_wait(&mut self, worker: WorkerId, awaited: Awaited) {
         self.graph.respond_to_worker(self.workers, self.state, worker, awaited);
         let Some((end, _)) = self.graph.pending_target(self.state, None, awaited) else { return };
@@ -189,8 +197,8 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle by having
-    /// waiters of a shared computation compute the result themselves.
+    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break
+    /// the cycle by having waiters of a shared computation compute the result themselves.
     pub(in crate::dispatch) fn is_in_unbreakable_cycle(&mut self, task: TaskId) -> bool {
         loop {
             let left = self.wait_search().unmet_waits(alloc::vec![task], &|_| false);

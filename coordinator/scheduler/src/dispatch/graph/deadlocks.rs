@@ -1,12 +1,14 @@
-//! Resource deadlocks: blocked tasks hold memory or custom resources that the tasks they wait for need.
+//! Resource deadlocks: blocked tasks hold memory or custom resources that the tasks they wait for
+//! need.
 //!
-//! A blocked task keeps everything but its slots, so the awaited task may never find room. The check runs on a timer, not
-//! per task, and only while such work is queued and some task is blocked.
+//! A blocked task keeps everything but its slots, so the awaited task may never find room. The
+//! check runs on a timer, not per task, and only while such work is queued and some task is
+//! blocked.
 //!
-//! All blocked ranges are first assumed to be stuck. A range is removed if its tasks can continue without resources of stuck
-//! ranges. Its own resources then count as free, and the search repeats. The remaining ranges are deadlocked. Memory is then
-//! overcommitted, for one range at a time. Custom resources never are: the awaited tasks fail with an error that names the
-//! holders.
+//! All blocked ranges are first assumed to be stuck. A range is removed if its tasks can continue
+//! without resources of stuck ranges. Its own resources then count as free, and the search repeats.
+//! The remaining ranges are deadlocked. Memory is then overcommitted, for one range at a time.
+//! Custom resources never are: the awaited tasks fail with an error that names the holders.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -30,8 +32,8 @@ use crate::dispatch::workers::classes::{Class, ClassId};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
-/// Minimum and maximum delay of a check. Each fruitless check doubles it, so the added wait is at most the time already
-/// waited.
+/// Minimum and maximum delay of a check. Each fruitless check doubles it, so the added wait is at
+/// most the time already waited.
 const CHECK_DELAY_BOUNDS: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 /// Maximum number of rounds of one search. The next check tries again.
@@ -184,7 +186,8 @@ impl WaitSearch<'_> {
         classes.contains(&class).then_some(class)
     }
 
-    /// The name and needed amount of a resource that a worker lacks for `need`, counting only `kept` as occupied.
+    /// The name and needed amount of a resource that a worker lacks for `need`, counting only
+    /// `kept` as occupied.
     fn shortage<'a>(
         &self,
         need: &'a Resources,
@@ -257,7 +260,8 @@ impl TaskHandler<'_> {
 }
 
 impl Placer<'_> {
-    /// Assigns a batch to one of the `candidates` that has room for `need`. `need` excludes memory, which is overcommitted.
+    /// Assigns a batch to one of the `candidates` that has room for `need`. `need` excludes memory,
+    /// which is overcommitted.
     fn overcommit(
         &self,
         class: ClassId,

@@ -1,5 +1,5 @@
-//! Deferred calls. Only the leader's soft state knows which had not started when a newer equal call came. The leader
-//! proposes to forward those to the newer call, and the log makes that final.
+//! Deferred calls. Only the leader's soft state knows which had not started when a newer equal call
+//! came. The leader proposes to forward those to the newer call, and the log makes that final.
 
 use alloc::vec::Vec;
 
@@ -27,8 +27,8 @@ impl TaskHandler<'_> {
 }
 
 impl AttemptHandler<'_> {
-    /// Forwards `task` to a newer equal call if it is unassigned. Otherwise asks its worker to return it if it has not
-    /// started.
+    /// Forwards `task` to a newer equal call if it is unassigned. Otherwise asks its worker to
+    /// return it if it has not started.
     pub(in crate::dispatch) fn supersede(&mut self, task: TaskId, out: &mut Vec<Action>) {
         let TaskId { batch, index } = task;
         if self.workers.is_resuming() {

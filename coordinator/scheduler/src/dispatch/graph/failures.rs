@@ -1,4 +1,5 @@
-//! The latest executions that failed, so that users can ask why after their program has ended. Lost with the leader.
+//! The latest executions that failed, so that users can ask why after their program has ended. Lost
+//! with the leader.
 
 use alloc::collections::VecDeque;
 use alloc::format;

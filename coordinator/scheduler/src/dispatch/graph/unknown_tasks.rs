@@ -1,4 +1,5 @@
-//! Waiters for a task that the state does not know. The entry that opens its batch may be on its way, so each waiter has its own grace period.
+//! Waiters for a task that the state does not know. The entry that opens its batch may be on its
+//! way, so each waiter has its own grace period.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -66,7 +67,8 @@ impl UnknownTaskWaits {
 }
 
 impl TaskHandler<'_> {
-    /// Responds to the waiters whose task is still unknown after their grace period. The task was forgotten or never existed.
+    /// Responds to the waiters whose task is still unknown after their grace period. The task was
+    /// forgotten or never existed.
     pub(in crate::dispatch) fn expire_unknown_task_waits(&mut self, now: Instant) {
         while let Some((task, watcher)) = self.graph.unknown_task_waits.pop_expired(now) {
             let Some(watchers) = self.graph.watchers.get_mut(&task) else { continue };

@@ -1,4 +1,5 @@
-//! Keeps calls with the same [affinity](allhands_common::options::BatchOptions::affinity) on one worker, for as long as that worker can run them. A new leader chooses again.
+//! Keeps calls with the same [affinity](allhands_common::options::BatchOptions::affinity) on one
+//! worker, for as long as that worker can run them. A new leader chooses again.
 
 use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
@@ -13,7 +14,8 @@ use crate::dispatch::workers::Workers;
 pub(in crate::dispatch) struct Affinities(SortedMap<(JobId, u64), WorkerId>);
 
 impl Affinities {
-    /// The worker of the batch's affinity, or else `chosen`. The range waits if that worker has no room.
+    /// The worker of the batch's affinity, or else `chosen`. The range waits if that worker has no
+    /// room.
     pub(super) fn pin(
         &mut self,
         now: Instant,
@@ -24,7 +26,8 @@ impl Affinities {
     ) -> Result<WorkerId, Wait> {
         let Some(key) = affinity(state, candidate.batch) else { return Ok(chosen) };
         let own = self.0.entry(key).or_insert_with(|| chosen);
-        // Only this worker has the state that the earlier calls left behind, so it is reinstated if it is quarantined.
+        // Only this worker has the state that the earlier calls left behind, so it is reinstated if
+        // it is quarantined.
         workers.reinstate(now, *own);
         let class = workers.class(candidate.class).ok_or(Wait(None))?;
         if !workers.get(own).is_some_and(|worker| is_eligible(class, worker)) {
@@ -40,7 +43,8 @@ impl Affinities {
     }
 }
 
-/// The job and affinity of a batch. Batches that tasks call inherit the option, but are placed freely.
+/// The job and affinity of a batch. Batches that tasks call inherit the option, but are placed
+/// freely.
 pub(in crate::dispatch) fn affinity(state: &State, batch: BatchId) -> Option<(JobId, u64)> {
     let batch = state.batches.get(&batch).filter(|batch| batch.depth() == 0)?;
     Some((batch.job, batch.spec.options.affinity?))

@@ -1,4 +1,5 @@
-//! Assigning work: takes the batch whose turn it is, and places a range of it, until none can be placed.
+//! Assigning work: takes the batch whose turn it is, and places a range of it, until none can be
+//! placed.
 
 use alloc::vec::Vec;
 
@@ -36,7 +37,8 @@ impl Dispatcher {
                 continue;
             }
             let candidate = Candidate { class, batch, job, is_short };
-            // A failing worker is idle, and without this filter it would make each waiting batch of the job appear placeable.
+            // A failing worker is idle, and without this filter it would make each waiting batch of
+            // the job appear placeable.
             let placer = self.placer(now, state);
             let least_loaded = self.workers.least_loaded_with_room(
                 candidate,

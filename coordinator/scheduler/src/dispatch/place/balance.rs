@@ -138,7 +138,8 @@ impl Placer<'_> {
             }
             let mut warm = None;
             if attempt.occupies_slots() && self.workers.is_cold_starting(*id, attempt) {
-                // Each warm worker takes one range. Skip tasks whose data is only on the cold worker, as they would be placed there again.
+                // Each warm worker takes one range. Skip tasks whose data is only on the cold
+                // worker, as they would be placed there again.
                 let all = || self.workers.idle_warm_workers(class, job).peekable();
                 let has_data = |warm: &WorkerId| self.extra_transfer_time(attempt, *warm).is_zero();
                 warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
@@ -159,7 +160,8 @@ impl Placer<'_> {
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
-            // Ask for all tasks if the range waits for a start or behind a straggler, or may be queued. Otherwise ask for half.
+            // Ask for all tasks if the range waits for a start or behind a straggler, or may be
+            // queued. Otherwise ask for half.
             let waits = warm.is_some()
                 || !attempt.copied.is_empty()
                 || worker.slots_held(Some(job)) > worker.total.cpus;

@@ -1,8 +1,10 @@
-//! Limits the number of processes for tasks that keep their own process while they wait ([`Isolation::Task`]).
+//! Limits the number of processes for tasks that keep their own process while they wait
+//! ([`Isolation::Task`]).
 //!
-//! Each such task frees its slot for the next. If all of them wait for the same thing, every queued task would get a process.
-//! So a worker with a *crowd* of waiting tasks, of one function and depth, gets more of those only after a growing pause. It
-//! cannot refuse them for good: the crowd may wait for one of them.
+//! Each such task frees its slot for the next. If all of them wait for the same thing, every queued
+//! task would get a process. So a worker with a *crowd* of waiting tasks, of one function and
+//! depth, gets more of those only after a growing pause. It cannot refuse them for good: the crowd
+//! may wait for one of them.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -18,7 +20,8 @@ use crate::state::Batch;
 /// How many waiting tasks per slot a worker may have before they count as a crowd.
 const WAITING_PER_SLOT: u32 = 2;
 
-/// The pause for one task above the limit. It grows with the square of the excess, so that an hour adds fewer than 50 processes.
+/// The pause for one task above the limit. It grows with the square of the excess, so that an hour
+/// adds fewer than 50 processes.
 const BASE_PAUSE: Duration = Duration::from_millis(100);
 
 impl Placer<'_> {

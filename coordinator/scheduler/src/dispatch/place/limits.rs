@@ -95,8 +95,8 @@ impl AttemptHandler<'_> {
         self.task_handler().requeue(id);
     }
 
-    /// Enforces the queue timeout: fails late pending tasks, and retracts late tasks queued on workers. Returns when to
-    /// check again.
+    /// Enforces the queue timeout: fails late pending tasks, and retracts late tasks queued on
+    /// workers. Returns when to check again.
     fn enforce_queue_timeout(
         &mut self,
         id: BatchId,
@@ -156,7 +156,8 @@ pub(in crate::dispatch) fn earliest_start(
     deadline_after(batch.opened_at, u64::from(argument.after_ms).saturating_add(delay_ms))
 }
 
-/// The deadlines of the tasks in `range`, per argument segment: its first task, and the milliseconds left.
+/// The deadlines of the tasks in `range`, per argument segment: its first task, and the
+/// milliseconds left.
 pub(in crate::dispatch) fn time_until_deadlines(
     batch: &Batch,
     range: TaskRange,
@@ -180,7 +181,8 @@ fn task_deadline(batch: &Batch, argument: &ArgumentSegment, limit_ms: u64) -> Cl
     deadline_after(batch.opened_at, u64::from(argument.after_ms).saturating_add(limit_ms))
 }
 
-/// Cancels the tasks that have passed their own deadline, in whatever state. Returns the next deadline.
+/// Cancels the tasks that have passed their own deadline, in whatever state. Returns the next
+/// deadline.
 fn cancel_overdue(
     id: BatchId,
     batch: &Batch,

@@ -6,7 +6,8 @@ use allhands_common::resources::Resources;
 use super::{Candidate, Filter};
 use crate::dispatch::workers::{Worker, Workers};
 
-/// Number of workers examined before a class counts as full. They are sorted by load, so later ones seldom have room.
+/// Number of workers examined before a class counts as full. They are sorted by load, so later ones
+/// seldom have room.
 const WORKERS_EXAMINED_MAX: usize = 8;
 
 impl Workers {
@@ -19,8 +20,9 @@ impl Workers {
         })
     }
 
-    /// The least loaded worker that passes `filter` and has room for the range: to run it at once or, with `may_queue`, next. While the job
-    /// is slow to start somewhere, idle warm workers come first.
+    /// The least loaded worker that passes `filter` and has room for the range: to run it at once
+    /// or, with `may_queue`, next. While the job is slow to start somewhere, idle warm workers come
+    /// first.
     pub(super) fn least_loaded_with_room(
         &self,
         candidate: Candidate,
@@ -35,7 +37,8 @@ impl Workers {
             return Some(warm);
         }
         let class = self.class(id)?;
-        // The least loaded worker has the most free slots, but other resources may be free anywhere.
+        // The least loaded worker has the most free slots, but other resources may be free
+        // anywhere.
         let examined_max =
             if class.need == Resources::cpus(1) { WORKERS_EXAMINED_MAX } else { usize::MAX };
         let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, is_short);
@@ -50,7 +53,8 @@ impl Workers {
         let able = self.lenders().filter(|(_, worker)| worker.can_run(&class.need, &class.program));
         let idle =
             least_loaded.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
-        // A range that needs several slots may always queue: they are seldom idle at once unless the worker saves them for that range.
+        // A range that needs several slots may always queue: they are seldom idle at once unless
+        // the worker saves them for that range.
         if !may_queue && class.need.cpus == 1 {
             return idle;
         }

@@ -1,6 +1,8 @@
-//! Ranks by data: tasks that map blobs or use large values go to a worker that has the bytes, unless waiting for it costs more than moving them.
+//! Ranks by data: tasks that map blobs or use large values go to a worker that has the bytes,
+//! unless waiting for it costs more than moving them.
 //!
-//! The least loaded worker with room (`fallback`) gets a task unless another worker, the *holder*, has more of its data. In that case the task goes to:
+//! The least loaded worker with room (`fallback`) gets a task unless another worker, the *holder*,
+//! has more of its data. In that case the task goes to:
 //!
 //! | the holder | `fallback` is idle | `fallback` is busy |
 //! |---|---|---|
@@ -8,10 +10,13 @@
 //! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
 //! | finishes later, or at an unknown time | `fallback` | the holder, or waits |
 //!
-//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle worker no longer than the transfer would take. Links are not measured: all are assumed to carry [`TRANSFER_BYTES_PER_S`].
+//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle
+//! worker no longer than the transfer would take. Links are not measured: all are assumed to carry
+//! [`TRANSFER_BYTES_PER_S`].
 //!
-//! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go there (`blobs::locations`).
-//! A partial holder without observations, as after a change of leader, is assumed to have half.
+//! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go
+//! there (`blobs::locations`). A partial holder without observations, as after a change of leader,
+//! is assumed to have half.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -42,7 +47,8 @@ const PIECES_EXAMINED_MAX: usize = 64;
 /// Maximum number of pieces in one range. A piece is a run of tasks that need the same data.
 const PIECES_PER_RANGE_MAX: usize = 64;
 
-/// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
+/// Number of least loaded workers that are examined for a holder. As many known holders are
+/// examined too.
 const HOLDERS_EXAMINED_MAX: usize = 8;
 
 /// Maximum number of attempts from which a worker's remaining run time is estimated.
@@ -93,7 +99,8 @@ impl Dispatcher {
 }
 
 impl Placer<'_> {
-    /// Splits `range` into pieces whose tasks need the same data. Each consumer of large values is a piece of its own.
+    /// Splits `range` into pieces whose tasks need the same data. Each consumer of large values is
+    /// a piece of its own.
     fn pieces(
         &self,
         id: BatchId,
@@ -111,7 +118,8 @@ impl Placer<'_> {
         })
     }
 
-    /// Scans the pending tasks, consumers first. Returns the choice, and the task at which the scan was cut short, if it was.
+    /// Scans the pending tasks, consumers first. Returns the choice, and the task at which the scan
+    /// was cut short, if it was.
     fn scan_pending(
         &self,
         candidate: Candidate,
@@ -144,7 +152,8 @@ impl Placer<'_> {
                 scanned_to = Some(piece.start);
                 break;
             }
-            // A range of fixed length is placed by its first task, wherever the data of the others is.
+            // A range of fixed length is placed by its first task, wherever the data of the others
+            // is.
             let begins = match fixed {
                 Some(size) if Some(piece.start) != first => full_range_start(piece, end, size),
                 Some(_) | None => Some(piece.start),
@@ -248,7 +257,8 @@ impl Placer<'_> {
         data.chunks.iter().map(lacks).chain(values).fold(0, u64::saturating_add)
     }
 
-    /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
+    /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is
+    /// unknown.
     fn estimate_busy_time(&self, id: WorkerId) -> Option<Duration> {
         let worker = self.workers.get(&id)?;
         let mut sum_ns = 0u64;
@@ -266,7 +276,8 @@ impl Placer<'_> {
         Some(Duration::from_nanos(sum_ns / u64::from(worker.total.cpus.max(1))))
     }
 
-    /// How much longer `other` would fetch the data of an attempt's last task than the attempt's own worker.
+    /// How much longer `other` would fetch the data of an attempt's last task than the attempt's
+    /// own worker.
     pub(super) fn extra_transfer_time(&self, attempt: &Attempt, other: WorkerId) -> Duration {
         let last = attempt.open.iter().next_back();
         let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
@@ -276,8 +287,9 @@ impl Placer<'_> {
         }))
     }
 
-    /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
-    /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
+    /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch
+    /// their data first. The aim is that both workers finish together. There is no limit once the
+    /// attempt has taken longer than expected.
     pub(super) fn retractable_tasks(&self, id: AttemptId, idle: WorkerId) -> Retractable {
         let Some(attempt) = self.attempts.get(&id) else { return Retractable::Unlimited };
         let transfer = self.extra_transfer_time(attempt, idle);

@@ -1,6 +1,7 @@
 //! Places tasks where the memory that they were measured to need fits.
 //!
-//! Workers enforce their own memory limits, so this only avoids evictions and waiting. A new leader starts without measurements.
+//! Workers enforce their own memory limits, so this only avoids evictions and waiting. A new leader
+//! starts without measurements.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -16,7 +17,8 @@ use crate::dispatch::handlers::{AttemptHandler, Placer};
 use crate::dispatch::workers::PREFILL;
 use crate::dispatch::workers::classes::ClassId;
 
-/// How long a measured need stays valid. Workers repeat it with each heartbeat, unless it has become small.
+/// How long a measured need stays valid. Workers repeat it with each heartbeat, unless it has
+/// become small.
 const MEASUREMENT_TTL: Duration = Duration::from_secs(10);
 
 /// The memory that the tasks of a batch need.
@@ -81,7 +83,8 @@ impl Placer<'_> {
         move |worker| self.has_memory(worker, batch, need).then_some(()).ok_or(Wait(None))
     }
 
-    /// The memory that the next task of a batch needs, capped at that of the largest worker so that this worker can still try it.
+    /// The memory that the next task of a batch needs, capped at that of the largest worker so that
+    /// this worker can still try it.
     pub(super) fn memory_need(&self, class: ClassId, batch: BatchId) -> u64 {
         let Some(active) = self.backlog.get(&batch) else { return 0 };
         let MemoryNeed { measured, exceeded_limits } = &active.memory;

@@ -1,6 +1,8 @@
-//! A task that runs again goes to a worker on which it has not failed, and waits for one if the cluster has one.
+//! A task that runs again goes to a worker on which it has not failed, and waits for one if the
+//! cluster has one.
 //!
-//! Several workers may be faulty without being known as such. So at first the task accepts only a *proven* worker, one on which its function has succeeded, if there is one or may soon be.
+//! Several workers may be faulty without being known as such. So at first the task accepts only a
+//! *proven* worker, one on which its function has succeeded, if there is one or may soon be.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -16,7 +18,8 @@ use crate::dispatch::handlers::Placer;
 use crate::dispatch::health::FunctionHealth;
 use crate::dispatch::workers::Worker;
 
-/// How long after its failure a task waits for a worker on which its function has succeeded. This is longer than a process takes to start.
+/// How long after its failure a task waits for a worker on which its function has succeeded. This
+/// is longer than a process takes to start.
 pub(in crate::dispatch) const PROVEN_WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs of pending tasks that are examined for one range.
@@ -29,12 +32,15 @@ const RANGE_TASKS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TriedTasks(BTreeMap<u32, TryHistory>);
 
-/// The workers on which a task has been tried. A new leader knows that the task was tried, but not where.
+/// The workers on which a task has been tried. A new leader knows that the task was tried, but not
+/// where.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TryHistory {
-    /// The workers, most recent last, each with the number of the streak that its failure was part of.
+    /// The workers, most recent last, each with the number of the streak that its failure was part
+    /// of.
     failed_on: SmallVec<[(WorkerId, Option<u64>); 1]>,
-    /// Until when the task waits for a proven worker. If `None`, the wait counts from this leader's start.
+    /// Until when the task waits for a proven worker. If `None`, the wait counts from this leader's
+    /// start.
     wait_until: Option<Instant>,
 }
 
@@ -110,7 +116,8 @@ impl Suitability {
 }
 
 impl Placer<'_> {
-    /// Splits the first pending tasks in `within` into parts that were tried on the same workers, or never. Retried tasks come first, but do not hold up the others.
+    /// Splits the first pending tasks in `within` into parts that were tried on the same workers,
+    /// or never. Retried tasks come first, but do not hold up the others.
     pub(super) fn split_by_tries(
         &self,
         candidate: Candidate,
@@ -152,7 +159,8 @@ impl Placer<'_> {
         let function = self.function_health(candidate);
         let fit = move |worker| Suitability::of(tried, function, worker);
         let until = tried.wait_until.unwrap_or(self.leader_since + PROVEN_WORKER_TIMEOUT);
-        // Calls that have not run yet go to idle workers, which will show whether those workers are healthy.
+        // Calls that have not run yet go to idle workers, which will show whether those workers are
+        // healthy.
         let has_fresh = self.backlog.get(&candidate.batch).is_some_and(|active| {
             let last = active.pending.iter().next_back();
             last.is_some_and(|run| active.tries.get(run.end - 1).is_none())

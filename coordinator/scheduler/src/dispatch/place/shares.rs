@@ -1,6 +1,9 @@
-//! Slots are shared between identities first: the next free one goes to the identity that holds the fewest ranges.
+//! Slots are shared between identities first: the next free one goes to the identity that holds the
+//! fewest ranges.
 //!
-//! A worker usually has a range queued behind each running one, and that range would take the free slot. So while identities compete, ranges go only to idle slots, and unstarted tasks are retracted from identities that hold more ranges than a waiting identity does.
+//! A worker usually has a range queued behind each running one, and that range would take the free
+//! slot. So while identities compete, ranges go only to idle slots, and unstarted tasks are
+//! retracted from identities that hold more ranges than a waiting identity does.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -16,7 +19,8 @@ use crate::dispatch::backlog::queue::Queues;
 use crate::dispatch::workers::Workers;
 use crate::dispatch::{Dispatcher, Timer};
 
-/// How often all attempts are searched for tasks to take back. Younger attempts are left alone: most end by themselves.
+/// How often all attempts are searched for tasks to take back. Younger attempts are left alone:
+/// most end by themselves.
 const RETRACT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most that an identity's past use counts, so that a newcomer does not win all ties for hours.
@@ -25,7 +29,8 @@ const EXCESS_USE_MAX: Duration = Duration::from_secs(60);
 /// The fair-share state that persists between placements.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct FairShare {
-    /// How much longer each identity has recently held slots than the others. It breaks ties, for example in a cluster with a single slot.
+    /// How much longer each identity has recently held slots than the others. It breaks ties, for
+    /// example in a cluster with a single slot.
     excess_use: BTreeMap<String, Duration>,
     next_retract_at: Option<Instant>,
 }
@@ -86,7 +91,8 @@ impl<'a> Shares<'a> {
         (self.ranges_held(job), lead.copied().unwrap_or_default())
     }
 
-    /// Whether a range of `job` must not queue at a worker: others want the slot too, or it would wait behind theirs.
+    /// Whether a range of `job` must not queue at a worker: others want the slot too, or it would
+    /// wait behind theirs.
     pub(super) fn needs_idle_slot(&self, job: JobId) -> bool {
         let own = owner(self.state, job);
         self.ranges_held(job) == 0 || self.waiting.iter().any(|other| *other != own)
@@ -94,7 +100,8 @@ impl<'a> Shares<'a> {
 }
 
 impl Dispatcher {
-    /// Retracts unstarted tasks from the identities that hold more ranges than the owner of `job`, which waits for a slot.
+    /// Retracts unstarted tasks from the identities that hold more ranges than the owner of `job`,
+    /// which waits for a slot.
     pub(super) fn retract_for_fairness(&mut self, now: Instant, shares: &Shares<'_>, job: JobId) {
         let held = shares.ranges_held(job);
         if shares.ranges.values().all(|ranges| *ranges <= held) {
@@ -111,7 +118,8 @@ impl Dispatcher {
             let is_old =
                 now.since(attempt.assigned_at) >= RETRACT_INTERVAL && attempt.may_retract(now);
             let worker = self.workers.get(&attempt.worker).filter(|_| is_old)?;
-            // If the worker has no queue, one of the attempt's tasks is already running and cannot be retracted.
+            // If the worker has no queue, one of the attempt's tasks is already running and cannot
+            // be retracted.
             let has_slot = worker.slots_held(Some(attempt.job)) <= worker.total.cpus;
             let tasks =
                 (attempt.open.len() - attempt.blocked.len()).saturating_sub(has_slot.into());

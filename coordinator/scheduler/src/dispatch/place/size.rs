@@ -1,22 +1,28 @@
 //! How long the next range of a batch is.
 //!
-//! A range should be long enough to amortise its overhead ([`range_ms`]), and short enough that all executors finish together. So it is at most a fair share of the pending tasks, but at least about a millisecond of run time. Ranges that turn out too long are split later, by `balance` and by the agent. A range with large results is shorter, because its worker holds them in memory until they are committed.
+//! A range should be long enough to amortise its overhead ([`range_ms`]), and short enough that all
+//! executors finish together. So it is at most a fair share of the pending tasks, but at least
+//! about a millisecond of run time. Ranges that turn out too long are split later, by `balance` and
+//! by the agent. A range with large results is shorter, because its worker holds them in memory
+//! until they are committed.
 
 use allhands_common::limit::{RANGE_MS, range_ms};
 
 /// Run time below which a range is not worth cutting.
 const RANGE_NS_MIN: u64 = 1_000_000;
-/// Tasks shorter than `TINY_TASK_NS` take about as long to submit as to run. While more of them follow, an idle slot costs nothing, so their ranges run for at least `STREAMED_RANGE_NS_MIN`.
+/// Tasks shorter than `TINY_TASK_NS` take about as long to submit as to run. While more of them
+/// follow, an idle slot costs nothing, so their ranges run for at least `STREAMED_RANGE_NS_MIN`.
 const TINY_TASK_NS: u64 = 10_000;
 const STREAMED_RANGE_NS_MIN: u64 = 5_000_000;
-/// Length of a range without measurements. It is small because each task may take seconds, and fast tasks report back within
-/// one round trip anyway.
+/// Length of a range without measurements. It is small because each task may take seconds, and fast
+/// tasks report back within one round trip anyway.
 const INITIAL_RANGE_TASKS: u32 = 2;
 /// Maximum run time of a short range: one message's round trip.
 const SHORT_RANGE_NS: u64 = 200_000;
 /// Maximum expected bytes of a range's outcomes.
 const OUTCOME_BYTES_MAX: u32 = 4 << 20;
-/// Earlier measurements weigh at most this many times the newest, which therefore has at least a quarter of the weight.
+/// Earlier measurements weigh at most this many times the newest, which therefore has at least a
+/// quarter of the weight.
 const HISTORY_WEIGHT_MAX: u32 = 3;
 
 /// The measured run time of a task, and the length of its outcome.
@@ -24,7 +30,8 @@ const HISTORY_WEIGHT_MAX: u32 = 3;
 pub(in crate::dispatch) struct Cost {
     /// Nanoseconds a task; `None` until something was measured.
     pub(in crate::dispatch) task_ns: Option<u64>,
-    /// Number of tasks that the mean is based on. A single task says little, as it may have waited for a page or a lock.
+    /// Number of tasks that the mean is based on. A single task says little, as it may have waited
+    /// for a page or a lock.
     weight: u32,
     /// Bytes of an outcome: the recent maximum.
     outcome_bytes: u32,
@@ -65,8 +72,8 @@ impl Cost {
         u32::try_from(tasks).unwrap_or(u32::MAX)
     }
 
-    /// Length of the next range when `pending` tasks wait for `slots` slots. Without a measurement of this batch, `learned`
-    /// from other batches sizes a range of about a millisecond.
+    /// Length of the next range when `pending` tasks wait for `slots` slots. Without a measurement
+    /// of this batch, `learned` from other batches sizes a range of about a millisecond.
     pub(in crate::dispatch) fn range_tasks(self, pending: u32, slots: u32, learned: Self) -> u32 {
         let share = u64::from(pending.div_ceil(2 * slots.max(1)));
         let tasks = match self.task_ns {
@@ -83,8 +90,8 @@ impl Cost {
         self.or(learned).limit_by_outcome_bytes(tasks)
     }
 
-    /// Like [`Self::range_tasks`], while the caller may append more. Its `unfinished` tasks are then a window that it refills,
-    /// so ranges need not shrink as the pending ones run out.
+    /// Like [`Self::range_tasks`], while the caller may append more. Its `unfinished` tasks are
+    /// then a window that it refills, so ranges need not shrink as the pending ones run out.
     pub(in crate::dispatch) fn streamed_range_tasks(
         self,
         unfinished: u32,

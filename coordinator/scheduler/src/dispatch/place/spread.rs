@@ -1,6 +1,7 @@
 //! Over how many slots of its worker a range is spread.
 //!
-//! In a large cluster several slots share a range, so that the leader's work follows the number of workers and not of slots.
+//! In a large cluster several slots share a range, so that the leader's work follows the number of
+//! workers and not of slots.
 
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
@@ -10,12 +11,15 @@ use super::size::Cost;
 use crate::dispatch::workers::Worker;
 use crate::state::Batch;
 
-/// Tasks that run longer than this are not spread. They cause few log commands anyway, and are better placed one by one.
+/// Tasks that run longer than this are not spread. They cause few log commands anyway, and are
+/// better placed one by one.
 const TASK_NS_MAX: u64 = 2_000_000_000;
 
-/// The number of slots for the next range of `batch` on `worker`: `wanted`, or fewer if the batch or the worker does not allow as many.
+/// The number of slots for the next range of `batch` on `worker`: `wanted`, or fewer if the batch
+/// or the worker does not allow as many.
 pub(in crate::dispatch) fn width(batch: &Batch, cost: Cost, worker: &Worker, wanted: u32) -> u32 {
-    // The outcomes of a spread range wait for each other, and tasks may wait for those of a kept batch.
+    // The outcomes of a spread range wait for each other, and tasks may wait for those of a kept
+    // batch.
     let is_plain = || !batch.kept && may_spread(&batch.spec);
     if wanted < 2 || !is_plain() || cost.task_ns.is_some_and(|ns| ns > TASK_NS_MAX) {
         return 1;
@@ -28,7 +32,8 @@ pub(in crate::dispatch) fn width(batch: &Batch, cost: Cost, worker: &Worker, wan
     wanted.min(room).max(1)
 }
 
-/// Whether a batch's ranges may be spread. Policies that count ranges, or treat each task separately, prevent it.
+/// Whether a batch's ranges may be spread. Policies that count ranges, or treat each task
+/// separately, prevent it.
 fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
     // Every field is named, so that a new option does not compile until it is considered here.
     let Policy {

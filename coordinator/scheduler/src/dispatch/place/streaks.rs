@@ -1,5 +1,6 @@
-//! A worker on which a function has a [streak](crate::dispatch::health) of failures gets only probes, as long as another worker
-//! can do the work. If the function fails everywhere, nobody is held back.
+//! A worker on which a function has a [streak](crate::dispatch::health) of failures gets only
+//! probes, as long as another worker can do the work. If the function fails everywhere, nobody is
+//! held back.
 
 use allhands_common::id::WorkerId;
 use allhands_common::range::TaskRange;
@@ -55,7 +56,8 @@ impl Placer<'_> {
         Some((probe, TaskRange::new(run.start + further, run.start + further + 1)))
     }
 
-    /// The record of the batch's function, if the function has failed and the batch has no affinity.
+    /// The record of the batch's function, if the function has failed and the batch has no
+    /// affinity.
     pub(super) fn function_health(
         &self,
         Candidate { batch, .. }: Candidate,
@@ -77,7 +79,8 @@ impl Placer<'_> {
             return Allowance::Unlimited;
         }
         let is_excluded = function.is_excluded(worker);
-        // Unless this worker is excluded, tasks do not wait for another one that is busy with other jobs.
+        // Unless this worker is excluded, tasks do not wait for another one that is busy with other
+        // jobs.
         let is_available = |other: &Worker| {
             let mut attempts = other.attempts.iter().filter_map(|id| self.attempts.get(id));
             attempts.any(|attempt| attempt.job == candidate.job) || self.has_room(candidate, other)
@@ -89,7 +92,8 @@ impl Placer<'_> {
         if !self.eligible_workers(candidate).any(can_substitute) {
             return Allowance::Unlimited;
         }
-        // An excluded worker gets no call that must not run twice, because it would probably fail and could not be retried.
+        // An excluded worker gets no call that must not run twice, because it would probably fail
+        // and could not be retried.
         let batch = self.state.batches.get(&candidate.batch);
         let may_probe = !is_excluded || batch.is_some_and(|batch| batch.spec.policy.idempotent);
         function

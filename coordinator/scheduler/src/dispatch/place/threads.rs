@@ -1,5 +1,5 @@
-//! The worker and thread count of a range. A call that prefers threads has one executor per worker. Its `n_jobs` is divided
-//! among the workers and never exceeded.
+//! The worker and thread count of a range. A call that prefers threads has one executor per worker.
+//! Its `n_jobs` is divided among the workers and never exceeded.
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
@@ -22,8 +22,9 @@ pub(in crate::dispatch) struct Assignment {
 }
 
 impl Placer<'_> {
-    /// Assigns the next range of a batch to `worker`, which has room for its class. If the call has no threads left for it,
-    /// chooses a worker that already runs the call. `None` if those have no room.
+    /// Assigns the next range of a batch to `worker`, which has room for its class. If the call has
+    /// no threads left for it, chooses a worker that already runs the call. `None` if those have no
+    /// room.
     pub(in crate::dispatch) fn assignment(
         &self,
         class: ClassId,
@@ -46,13 +47,14 @@ impl Placer<'_> {
         let out: u32 = threads_by_worker.values().sum();
         let others = class.eligible.len().saturating_sub(threads_by_worker.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
-        // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per slot.
+        // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per
+        // slot.
         let share = if policy.n_jobs < 0 { share.min(cpus) } else { share };
         if share > 0 && !threads_by_worker.contains_key(&worker) {
             return Some(assign(worker, share));
         }
-        // A worker that runs the call may take another range with as many threads. It gets fewer if a new leader has
-        // overestimated them, so that the total returns to the cap.
+        // A worker that runs the call may take another range with as many threads. It gets fewer if
+        // a new leader has overestimated them, so that the total returns to the cap.
         let choices = threads_by_worker.iter().filter_map(|(worker, threads)| {
             let threads = (*threads).min(cap.saturating_sub(out - threads));
             let worker_state =
@@ -66,8 +68,9 @@ impl Placer<'_> {
         choices.min_by_key(|choice| choice.idle_threads == 0)
     }
 
-    /// Assigns the next range of a batch to idle threads of its call, even on a worker that holds its share of ranges: tasks that
-    /// arrive one by one make a range each. If `others_wait` for room, only a batch with a thread for each task may do that.
+    /// Assigns the next range of a batch to idle threads of its call, even on a worker that holds
+    /// its share of ranges: tasks that arrive one by one make a range each. If `others_wait` for
+    /// room, only a batch with a thread for each task may do that.
     pub(in crate::dispatch) fn assign_to_idle_threads(
         &self,
         class: ClassId,

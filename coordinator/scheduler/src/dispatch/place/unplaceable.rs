@@ -1,5 +1,6 @@
-//! Tasks that no worker can ever run fail soon, with an error that says what is missing. Their user would otherwise wait for
-//! ever. In a cluster without any worker, tasks wait for one. So do those that the workers of a pool could run.
+//! Tasks that no worker can ever run fail soon, with an error that says what is missing. Their user
+//! would otherwise wait for ever. In a cluster without any worker, tasks wait for one. So do those
+//! that the workers of a pool could run.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -51,8 +52,8 @@ impl Workers {
 }
 
 impl TaskHandler<'_> {
-    /// Handles a queued class that found no room. If no worker suits it, starts the grace period for one that may be
-    /// joining.
+    /// Handles a queued class that found no room. If no worker suits it, starts the grace period
+    /// for one that may be joining.
     pub(super) fn note_no_room(&mut self, now: Instant, id: ClassId) {
         self.schedule_deadlock_check(now, id);
         let is_unplaceable =

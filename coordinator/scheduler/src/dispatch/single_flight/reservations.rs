@@ -1,5 +1,5 @@
-//! Cached calls that their callers compute ([`CacheStep`]). The first caller that misses reserves the key, and the others wait
-//! until it stores its result, releases the key, or ends.
+//! Cached calls that their callers compute ([`CacheStep`]). The first caller that misses reserves
+//! the key, and the others wait until it stores its result, releases the key, or ends.
 //!
 //! A new leader knows no reservation. At worst a result is then computed twice.
 
@@ -118,7 +118,8 @@ impl TaskHandler<'_> {
                 }
             }
             CacheStep::Store { .. } | CacheStep::Upload { .. } => {
-                // The waiters join its computation when they are looked up again, or find its result.
+                // The waiters join its computation when they are looked up again, or find its
+                // result.
                 let waiting = reserved.remove(&key).map(|one| one.waiting).unwrap_or_default();
                 if let Entry::Vacant(vacant) = flights.in_progress.entry(key) {
                     vacant.insert(Computation { computing_task: task, waiting: Vec::new() });

@@ -1,4 +1,5 @@
-//! Explains why a task is not running, or how it ended. General reasons are checked before particular ones.
+//! Explains why a task is not running, or how it ended. General reasons are checked before
+//! particular ones.
 
 use alloc::format;
 use alloc::string::String;

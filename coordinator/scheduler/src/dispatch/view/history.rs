@@ -1,4 +1,5 @@
-//! Events that the leader collects for the history, and the methods through which the shell takes them.
+//! Events that the leader collects for the history, and the methods through which the shell takes
+//! them.
 
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -25,10 +26,12 @@ use crate::{Action, Command, State};
 /// Maximum number of batches that are checked for unread results.
 const SAMPLED_BATCHES_MAX: usize = 256;
 
-/// Maximum number of a job's batches that are searched for waiting tasks. This is more than one response can hold.
+/// Maximum number of a job's batches that are searched for waiting tasks. This is more than one
+/// response can hold.
 const LIVE_BATCHES_MAX: usize = 2048;
 
-/// Number of consecutive failures that are decoded one by one. The rest count as copies of the next one.
+/// Number of consecutive failures that are decoded one by one. The rest count as copies of the next
+/// one.
 const DECODED_ERRORS_MAX: usize = 256;
 
 impl Dispatcher {
@@ -128,7 +131,8 @@ impl Records {
         self.push_event(attempt_state.job, || Event::Observed { attempt, what });
     }
 
-    /// Notes the errors among outcomes that begin with task `first`, and the executions that were returned.
+    /// Notes the errors among outcomes that begin with task `first`, and the executions that were
+    /// returned.
     pub(in crate::dispatch) fn note_outcomes(
         &mut self,
         batch: &Batch,
@@ -222,7 +226,8 @@ impl Records {
     }
 }
 
-/// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with `slots`.
+/// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with
+/// `slots`.
 pub(in crate::dispatch) fn queued_for(
     policy: &Policy,
     total: &Resources,

@@ -15,7 +15,8 @@ const DETAILS_BYTES_MAX: usize = 256 << 10;
 /// Approximate size limit of the buffer, for all jobs.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Number of errors per job that are buffered singly. Further ones are counted with the last of their kind.
+/// Number of errors per job that are buffered singly. Further ones are counted with the last of
+/// their kind.
 const ERRORS_MAX: usize = 256;
 
 /// Maximum size of a span or event without its lists and texts.
@@ -122,7 +123,8 @@ impl HistoryBuffer {
         })
     }
 
-    /// Reserves room for a span or event with `bytes` of lists and texts. `None` if the buffer is full.
+    /// Reserves room for a span or event with `bytes` of lists and texts. `None` if the buffer is
+    /// full.
     fn reserve(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
         let observed = self.jobs.entry(job).or_default();
         if self.bytes > BYTES_MAX {

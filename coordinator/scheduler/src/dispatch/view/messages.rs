@@ -1,7 +1,9 @@
-//! Messages from tasks to users: each job's latest log lines, the progress of its tasks, and forwarding to its client.
+//! Messages from tasks to users: each job's latest log lines, the progress of its tasks, and
+//! forwarding to its client.
 //!
-//! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count of dropped lines instead.
-//! A new leader starts empty, but workers repeat their [findings](allhands_common::findings).
+//! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count
+//! of dropped lines instead. A new leader starts empty, but workers repeat their
+//! [findings](allhands_common::findings).
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -33,8 +35,8 @@ const PROGRESS_MAX: usize = 4096;
 /// Maximum number of jobs. Beyond it the oldest is forgotten.
 const JOBS_MAX: usize = 64;
 
-/// Rate limit per client. Excess messages are dropped. This bounds what a client that does not read can cost until its lease
-/// ends.
+/// Rate limit per client. Excess messages are dropped. This bounds what a client that does not read
+/// can cost until its lease ends.
 const FORWARDED_BYTES_PER_SECOND_MAX: usize = 256 << 10;
 
 /// The messages of tasks, by job.
@@ -111,7 +113,8 @@ impl TaskMessages {
         self.findings.entry(job).or_default().keep(note);
     }
 
-    /// Has the program of `job` print `text` on its standard error. It is kept with the lines of `task`.
+    /// Has the program of `job` print `text` on its standard error. It is kept with the lines of
+    /// `task`.
     pub(in crate::dispatch) fn queue_notice(
         &mut self,
         job: JobId,
@@ -143,7 +146,8 @@ impl TaskMessages {
 }
 
 impl Dispatcher {
-    /// Stores and forwards messages from a worker's tasks. From tasks that are not open on that worker, only findings are accepted.
+    /// Stores and forwards messages from a worker's tasks. From tasks that are not open on that
+    /// worker, only findings are accepted.
     pub(in crate::dispatch) fn handle_notes(
         &mut self,
         now: Instant,
@@ -169,7 +173,8 @@ impl Dispatcher {
             let session = state.jobs.get(&job).map(|job| job.session);
             let Some(session) = session.filter(|_| !note.is_copy()) else { continue };
             let Some(message_budget) = self.clients.message_budget(session) else { continue };
-            // A `Dropped` note is short, and is never dropped itself. Executors limit their findings themselves.
+            // A `Dropped` note is short, and is never dropped itself. Executors limit their
+            // findings themselves.
             let is_exempt = matches!(note.said, TaskMessage::Dropped(_)) || note.is_finding();
             if !is_exempt && !message_budget.admit(now, note.bytes()) {
                 let before = message_budget.dropped.as_ref().map_or(0, line_count);

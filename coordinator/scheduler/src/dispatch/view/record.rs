@@ -1,11 +1,13 @@
-//! The record: what happened to tasks, and when. It is only for display and never affects scheduling.
+//! The record: what happened to tasks, and when. It is only for display and never affects
+//! scheduling.
 //!
-//! The newest [`STRETCHES_MAX`] stretches of each job are kept. A *stretch* starts as the range of an attempt, and is split
-//! where its tasks fare differently. Outcomes that arrive in order are merged, so a large range stays one stretch. Tasks of
-//! kept batches are not merged, because users tell them apart. The cost is therefore per range or report, never per task.
+//! The newest [`STRETCHES_MAX`] stretches of each job are kept. A *stretch* starts as the range of
+//! an attempt, and is split where its tasks fare differently. Outcomes that arrive in order are
+//! merged, so a large range stays one stretch. Tasks of kept batches are not merged, because users
+//! tell them apart. The cost is therefore per range or report, never per task.
 //!
-//! A record outlives its job, because users often look after the program has ended. The history, if there is one, gets an
-//! attempt's stretches when the attempt is over.
+//! A record outlives its job, because users often look after the program has ended. The history, if
+//! there is one, gets an attempt's stretches when the attempt is over.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -268,7 +270,8 @@ impl Records {
         self.merge_with_previous(attempt, range);
     }
 
-    /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have ended otherwise.
+    /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have
+    /// ended otherwise.
     pub(in crate::dispatch) fn note_given_up(&mut self, attempt: AttemptId, range: TaskRange) {
         self.note_ended(attempt, range, EndReason::GivenUp, 0, 1);
     }
@@ -339,7 +342,8 @@ impl Records {
         self.jobs.get(&job)
     }
 
-    /// Applies `change` to an attempt's unfinished stretches within `range`, splitting them at its ends.
+    /// Applies `change` to an attempt's unfinished stretches within `range`, splitting them at its
+    /// ends.
     fn update_unfinished(
         &mut self,
         attempt: AttemptId,

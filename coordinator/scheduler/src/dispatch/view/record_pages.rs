@@ -22,7 +22,8 @@ const STRETCH_BYTES: usize = 400;
 const EDGE_BYTES: usize = 32;
 
 impl Dispatcher {
-    /// One page of a job's record, from stretch `from` on. `None` if the job neither exists nor has a record.
+    /// One page of a job's record, from stretch `from` on. `None` if the job neither exists nor has
+    /// a record.
     pub fn record_page(&self, now: Instant, state: &State, job: JobId, from: u64) -> Option<Page> {
         let record = self.records.get(job);
         if record.is_none() && !state.jobs.contains_key(&job) {
@@ -61,7 +62,8 @@ impl Dispatcher {
         Some(page)
     }
 
-    /// A job's unassigned tasks, from at most `batches_max` batches, and the number of stretches that are left out.
+    /// A job's unassigned tasks, from at most `batches_max` batches, and the number of stretches
+    /// that are left out.
     pub(super) fn waiting_stretches(
         &self,
         state: &State,

@@ -1,4 +1,5 @@
-//! The running tasks and their resource usage, as workers have last reported them. A new leader starts empty.
+//! The running tasks and their resource usage, as workers have last reported them. A new leader
+//! starts empty.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -192,7 +193,8 @@ impl Dispatcher {
         )
     }
 
-    /// How many attempts of a job run a straggler. `None` if any of the job's running tasks is not a straggler.
+    /// How many attempts of a job run a straggler. `None` if any of the job's running tasks is not
+    /// a straggler.
     pub(in crate::dispatch) fn straggling_ranges(
         &self,
         now: Instant,
@@ -230,13 +232,15 @@ impl Dispatcher {
             })?;
             let batch = state.batches.get(&attempt.batch)?;
             let measured = self.backlog.cost(state, attempt.batch, batch).task_ns;
-            // The peers may have ended under an earlier leader. Then a needless copy is better than a job that hangs.
-            // A call that a task submits is a batch of its own, which does not show its peers.
+            // The peers may have ended under an earlier leader. Then a needless copy is better than
+            // a job that hangs. A call that a task submits is a batch of its own, which does not
+            // show its peers.
             let is_inherited_single_call = batch.tasks == 1 && running.attempt.term < self.term();
             let may_have_peers = batch.ended_count() > 0 || is_inherited_single_call;
             let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);
             let peers_us = measured.or(unmeasured).map(|ns| ns / 1000);
-            // The report's own age does not count: the task may have ended, with its outcome on the way.
+            // The report's own age does not count: the task may have ended, with its outcome on the
+            // way.
             let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_FACTOR);
             let peers_us = peers_us.filter(|us| running.age_ms >= least_ms(*us));
             let report_age_ms = now.since(list.at).as_millis() as u64;

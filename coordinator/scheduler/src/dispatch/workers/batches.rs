@@ -1,4 +1,6 @@
-//! Which workers hold something of a batch: its shared part (`Order::Batch`), or large results. A worker holds both until it is told to forget the batch, so it stays listed until then, or until it registers again.
+//! Which workers hold something of a batch: its shared part (`Order::Batch`), or large results. A
+//! worker holds both until it is told to forget the batch, so it stays listed until then, or until
+//! it registers again.
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::limit::WORKER_RESULTS_MAX;
@@ -38,7 +40,8 @@ impl Workers {
         }
     }
 
-    /// Lists a worker as a holder of a batch. Returns the flag that says whether it has the batch's shared part.
+    /// Lists a worker as a holder of a batch. Returns the flag that says whether it has the batch's
+    /// shared part.
     fn add_holder(&mut self, id: WorkerId, batch: BatchId) -> Option<&mut bool> {
         Some(self.by_id.get_mut(&id)?.batches.entry(batch).or_insert_with(|| {
             self.batch_holders.entry(batch).or_default().push(id);

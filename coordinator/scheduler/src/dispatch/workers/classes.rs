@@ -1,4 +1,5 @@
-//! Classes: workers indexed by what they can run, and by load. A *class* is a program with the resources that its tasks need.
+//! Classes: workers indexed by what they can run, and by load. A *class* is a program with the
+//! resources that its tasks need.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -1,8 +1,10 @@
-//! Ranges that wait for their program to start. They count against their own job on that worker, and against no other.
+//! Ranges that wait for their program to start. They count against their own job on that worker,
+//! and against no other.
 //!
-//! A worker is *warm* for a job once it has run one of its tasks. Ranges that wait on a cold worker move to idle warm ones, so
-//! that a job does not wait for its slowest download or installation. They never leave a warm worker for that reason: a task
-//! that is slow to start everywhere would visit every worker.
+//! A worker is *warm* for a job once it has run one of its tasks. Ranges that wait on a cold worker
+//! move to idle warm ones, so that a job does not wait for its slowest download or installation.
+//! They never leave a warm worker for that reason: a task that is slow to start everywhere would
+//! visit every worker.
 
 use allhands_common::id::{AttemptId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;

@@ -1,6 +1,8 @@
-//! A worker whose disk is faulty is *quarantined*: it gets no tasks and keeps no new blobs, like one that drains.
+//! A worker whose disk is faulty is *quarantined*: it gets no tasks and keeps no new blobs, like
+//! one that drains.
 //!
-//! Such a worker can still run many tasks, and an overloaded disk cannot be told from one that hangs. So it is reinstated for tasks that no other worker can run, which would otherwise fail.
+//! Such a worker can still run many tasks, and an overloaded disk cannot be told from one that
+//! hangs. So it is reinstated for tasks that no other worker can run, which would otherwise fail.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -41,7 +43,8 @@ impl Workers {
         self.get(&id).and_then(Worker::disk_fault).is_some_and(|fault| fault.hangs)
     }
 
-    /// Reinstates the quarantined workers that can run a class, if no other worker can. Returns whether there were any.
+    /// Reinstates the quarantined workers that can run a class, if no other worker can. Returns
+    /// whether there were any.
     pub(in crate::dispatch) fn reinstate_for(&mut self, now: Instant, id: ClassId) -> bool {
         let Some(class) = self.class(id).filter(|class| class.eligible.is_empty()) else {
             return false;

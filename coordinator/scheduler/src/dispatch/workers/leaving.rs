@@ -1,4 +1,5 @@
-//! Idle workers that want to leave. Unlike draining ones they still take tasks, and keep a blob until another worker has it.
+//! Idle workers that want to leave. Unlike draining ones they still take tasks, and keep a blob
+//! until another worker has it.
 //!
 //! If all want to leave, one counts as staying. The blobs gather there, and the others can go.
 

@@ -193,7 +193,8 @@ impl AttemptHandler<'_> {
             self.task_handler().return_to_pending(origin.batch, *range);
         }
         let mut rest = open.iter();
-        // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
+        // Only a running task can have caused the loss. The range's progress is unknown, so its
+        // first task is charged.
         if let Some(first) = rest.next() {
             self.charge_loss(origin, first.start, out);
             self.task_handler()

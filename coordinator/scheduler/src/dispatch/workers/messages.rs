@@ -132,7 +132,8 @@ impl Dispatcher {
                     let batch = child.batch;
                     let refusal = refusal_reason(&child.spec);
                     out.push(Action::Propose(Command::Call { worker: id, child }));
-                    // The caller learns of a refusal as an outcome, so the batch is opened and then stopped.
+                    // The caller learns of a refusal as an outcome, so the batch is opened and then
+                    // stopped.
                     if let Some(message) = refusal {
                         let cause = Cause::Unplaceable { message };
                         let remaining_failure =
@@ -150,14 +151,16 @@ impl Dispatcher {
             }
             FromWorker::Draining => {
                 self.workers.update(id, |worker| worker.draining = true);
-                // Any worker may be needed for its blobs. The next heartbeats decide anew who can leave.
+                // Any worker may be needed for its blobs. The next heartbeats decide anew who can
+                // leave.
                 self.workers.leaving.clear();
                 self.blob_handler().replan_worker_blobs(id);
             }
         }
     }
 
-    /// Handles the part that all heartbeats have in common. Returns `false` if a newer heartbeat has already arrived.
+    /// Handles the part that all heartbeats have in common. Returns `false` if a newer heartbeat
+    /// has already arrived.
     fn accept_heartbeat(
         &mut self,
         now: Instant,
@@ -177,7 +180,8 @@ impl Dispatcher {
             self.workers.mark_for_flush(id);
         }
         self.workers.forget_starting(id);
-        // This precedes the inventory, so that tasks that still wait for a sent outcome are answered again.
+        // This precedes the inventory, so that tasks that still wait for a sent outcome are
+        // answered again.
         self.workers.forget_processed_outcomes(id, processed);
         self.workers.expire_refusals(now, id);
         self.expire_disk_fault(id);

@@ -1,4 +1,5 @@
-//! Orders to workers. Those of one step travel together, and what a worker was sent is not sent again.
+//! Orders to workers. Those of one step travel together, and what a worker was sent is not sent
+//! again.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -22,7 +23,8 @@ const DELAYED_ORDERS_MAX: usize = 64;
 /// Weighted size of a short order, whose header takes about 60 bytes. See [`Workers::order_sized`].
 const ORDER_BYTES: usize = 4 * 60;
 
-/// Whether an order stays queued while its worker is absent. Orders that release data are never repeated, and must not overtake an order to keep it.
+/// Whether an order stays queued while its worker is absent. Orders that release data are never
+/// repeated, and must not overtake an order to keep it.
 const fn is_kept_for_absent_worker(order: &Order) -> bool {
     matches!(
         order,
@@ -36,8 +38,8 @@ impl Workers {
         self.order_sized(id, order, ORDER_BYTES);
     }
 
-    /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the head count four times,
-    /// because a message's head may be only a quarter of its bulk.
+    /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the
+    /// head count four times, because a message's head may be only a quarter of its bulk.
     pub(in crate::dispatch) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let worker = self.by_id.get_mut(&id);
         let Some(worker) =
@@ -65,7 +67,8 @@ impl Workers {
         }
     }
 
-    /// Sends the queued orders, in one message per worker if they fit. Non-urgent orders wait briefly for others.
+    /// Sends the queued orders, in one message per worker if they fit. Non-urgent orders wait
+    /// briefly for others.
     pub(in crate::dispatch) fn flush_orders(
         &mut self,
         timers: &mut Timers,
@@ -117,22 +120,24 @@ impl Workers {
         self.get(&worker).is_some_and(|worker| worker.outcomes_in_flight.contains_key(&awaited))
     }
 
-    /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has missed it, and gets it
-    /// again.
+    /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has
+    /// missed it, and gets it again.
     pub(super) fn forget_processed_outcomes(&mut self, id: WorkerId, processed: u64) {
         if let Some(worker) = self.by_id.get_mut(&id) {
             worker.outcomes_in_flight.retain(|_, number| *number > processed);
         }
     }
 
-    /// Records that the order that was added last carries the outcome `of`. Does nothing for an absent worker, to which nothing is sent.
+    /// Records that the order that was added last carries the outcome `of`. Does nothing for an
+    /// absent worker, to which nothing is sent.
     pub(in crate::dispatch) fn note_outcome_sent(&mut self, id: WorkerId, of: Awaited) {
         if let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.present) {
             worker.outcomes_in_flight.insert(of, worker.current_message_number());
         }
     }
 
-    /// Marks a worker for flushing if it still has delayed orders. Otherwise it would get an empty message.
+    /// Marks a worker for flushing if it still has delayed orders. Otherwise it would get an empty
+    /// message.
     pub(in crate::dispatch) fn flush_delayed_orders(&mut self, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| !worker.orders.is_empty()) {
             self.mark_for_flush(id);

@@ -1,4 +1,5 @@
-//! The kinds of workers that `allhands scale` can start. Tasks that only those can run wait for them.
+//! The kinds of workers that `allhands scale` can start. Tasks that only those can run wait for
+//! them.
 
 use core::time::Duration;
 
@@ -8,7 +9,8 @@ use allhands_common::time::Instant;
 
 use super::Workers;
 
-/// How long a pool is remembered after its last request. This leaves time for a restart, or for a new tunnel.
+/// How long a pool is remembered after its last request. This leaves time for a restart, or for a
+/// new tunnel.
 const POOL_TTL: Duration = Duration::from_secs(30);
 
 impl Workers {
@@ -22,7 +24,8 @@ impl Workers {
         self.pools.insert((offer.clone(), arch.map(Into::into)), now + POOL_TTL);
     }
 
-    /// Whether a pool has the resources or the processor that all present workers lack. It is no help against other obstacles.
+    /// Whether a pool has the resources or the processor that all present workers lack. It is no
+    /// help against other obstacles.
     pub(in crate::dispatch) fn can_pool_provide(
         &self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! Keeps the replicated roster in step with the workers: their registration, their silence, and a new leader's wait for them.
+//! Keeps the replicated roster in step with the workers: their registration, their silence, and a
+//! new leader's wait for them.
 
 use alloc::vec::Vec;
 
@@ -12,8 +13,8 @@ use crate::dispatch::timers::{SilenceCheck, Timer};
 use crate::{Action, Command, State};
 
 impl Dispatcher {
-    /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be ignored: they are late, or
-    /// two daemons share an identity.
+    /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be
+    /// ignored: they are late, or two daemons share an identity.
     pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
         self.workers
             .get(&worker)

@@ -11,7 +11,8 @@ const LOG_TARGET: &str = "allhands_server::cache::service::logged";
 
 /// The longest time for which trimming blocks requests.
 const TRIM_TIME_SLICE: Duration = Duration::from_millis(20);
-/// How often files are checked again that cannot be trimmed yet, because others still have a link to them.
+/// How often files are checked again that cannot be trimmed yet, because others still have a link
+/// to them.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of the cache's hard links to the log's files.
@@ -33,7 +34,8 @@ impl LogLinks {
 }
 
 impl Service {
-    /// Keeps the `length` bytes at `extent` by linking their file. If this returns `None`, the caller must copy them.
+    /// Keeps the `length` bytes at `extent` by linking their file. If this returns `None`, the
+    /// caller must copy them.
     pub(super) fn link(&mut self, extent: &Extent, length: usize) -> Option<LogLocation> {
         let table = self.table()?;
         let file = extent.file.number;

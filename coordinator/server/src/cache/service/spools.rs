@@ -1,4 +1,5 @@
-//! Creates and removes the [spools](allhands_store::spool) of named runs, and recovers the results in those of killed programs.
+//! Creates and removes the [spools](allhands_store::spool) of named runs, and recovers the results
+//! in those of killed programs.
 
 use allhands_common::caching::{CacheSelection, Caching};
 use allhands_common::id::BatchId;
@@ -30,14 +31,16 @@ impl Service {
         for (batch, spool) in Spool::all(&self.config.directory) {
             if spool.batch().is_some_and(|(_, of)| which.includes(&of.namespace, &of.function)) {
                 spool.clear();
-                // This program's running calls began before the request, so their results do not count either.
+                // This program's running calls began before the request, so their results do not
+                // count either.
                 self.spools.remove(&batch);
             }
         }
     }
 
-    /// Writes the results that killed programs have left in their spools, and removes those. Also reads other programs' spools of
-    /// the `wanted` run: a forked child may hold the lock of a program that is dead.
+    /// Writes the results that killed programs have left in their spools, and removes those. Also
+    /// reads other programs' spools of the `wanted` run: a forked child may hold the lock of a
+    /// program that is dead.
     pub(super) fn recover_spools(&mut self, wanted: Option<&Caching>) {
         let Some(table) = self.table() else { return };
         for (batch, spool) in Spool::all(&self.config.directory) {

@@ -1,4 +1,5 @@
-//! The blobs of cached results. Only the cache of an embedded cluster has their files. In other clusters, workers keep them.
+//! The blobs of cached results. Only the cache of an embedded cluster has their files. In other
+//! clusters, workers keep them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,8 +14,9 @@ use allhands_store::table::heed::{self, RoTxn};
 use super::{Changes, ImportedBlob, Table, blobs_of};
 
 impl Table {
-    /// Saves the blobs for the result of `key` that the cache lacks. Blobs of an existing result for `key` are saved again:
-    /// that result was recomputed, perhaps because their files are corrupt.
+    /// Saves the blobs for the result of `key` that the cache lacks. Blobs of an existing result
+    /// for `key` are saved again: that result was recomputed, perhaps because their files are
+    /// corrupt.
     ///
     /// # Errors
     /// A blob cannot be read or written.
@@ -43,7 +45,8 @@ impl Table {
         import.collect()
     }
 
-    /// [Writes](Self::write) results along with their imported blobs. Writes nothing and returns `false` if a blob is missing.
+    /// [Writes](Self::write) results along with their imported blobs. Writes nothing and returns
+    /// `false` if a blob is missing.
     pub(in crate::cache) fn write_with_blobs(
         &self,
         changes: &Changes,

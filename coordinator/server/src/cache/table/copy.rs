@@ -17,7 +17,8 @@ use super::{Table, read_function};
 /// Approximate size of a page. Reading or writing one takes a few milliseconds.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// The note that records the progress: the last copied key, or empty when complete. It is absent before the first page.
+/// The note that records the progress: the last copied key, or empty when complete. It is absent
+/// before the first page.
 const CATCH_UP_CURSOR_KEY: &[u8] = b"copied";
 
 /// A page of encoded results.

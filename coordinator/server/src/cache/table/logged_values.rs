@@ -1,7 +1,8 @@
 //! The values that a coordinator's cache leaves in the [log's files](crate::extent).
 //!
-//! `logged/` has a hard link to each such file, and a table lists the places that results use. Once nobody else has the file, holes
-//! are punched into the rest of it. So the cache takes only the space of its results, and never moves one.
+//! `logged/` has a hard link to each such file, and a table lists the places that results use. Once
+//! nobody else has the file, holes are punched into the rest of it. So the cache takes only the
+//! space of its results, and never moves one.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -22,7 +23,8 @@ use crate::segments::SEGMENT_BYTES_MAX;
 #[derive(Debug)]
 pub(super) struct LoggedValues {
     directory: PathBuf,
-    /// Each key is a [`LogLocation`] followed by the key of its result, because equal values of one segment share a location.
+    /// Each key is a [`LogLocation`] followed by the key of its result, because equal values of one
+    /// segment share a location.
     locations: Database<Bytes, Unit>,
     /// The files that may have unused space.
     untrimmed: Mutex<BTreeSet<u64>>,
@@ -54,7 +56,8 @@ impl LoggedValues {
         self.locations.delete(txn, &[&place.to_bytes(), key].concat()).map(drop)
     }
 
-    /// An encoded result with its value, which may have to be read into `buffer`. It is not checked.
+    /// An encoded result with its value, which may have to be read into `buffer`. It is not
+    /// checked.
     pub(super) fn with_value<'a>(
         &self,
         bytes: &'a [u8],
@@ -78,7 +81,8 @@ impl LoggedValues {
 }
 
 impl Table {
-    /// Creates the directory for links to the log's files. Fails if its file system cannot punch holes.
+    /// Creates the directory for links to the log's files. Fails if its file system cannot punch
+    /// holes.
     pub(in crate::cache) fn prepare_links(&self) -> io::Result<()> {
         fs::create_dir_all(&self.logged.directory)?;
         let probe = self.logged.directory.join("probe");
@@ -87,13 +91,15 @@ impl Table {
         file.free(0..PAGE_BYTES)
     }
 
-    /// Keeps a file of the log through a hard link. The results that use it must be written before it is [trimmed](Self::trim).
+    /// Keeps a file of the log through a hard link. The results that use it must be written before
+    /// it is [trimmed](Self::trim).
     pub(in crate::cache) fn link(&self, file: &LogFile) -> io::Result<()> {
         let path = self.logged.path(file.number);
         self.logged.untrimmed().insert(file.number);
         match fs::hard_link(&file.path, &path) {
             Ok(()) => RealDisk.sync_directory(&self.logged.directory),
-            // The link may exist already. Its inode is compared, because a restored backup has two separate files.
+            // The link may exist already. Its inode is compared, because a restored backup has two
+            // separate files.
             Err(_) if fs::metadata(&path)?.ino() == fs::metadata(&file.path)?.ino() => Ok(()),
             Err(error) => Err(error),
         }
@@ -104,7 +110,8 @@ impl Table {
         self.logged.untrimmed().range(from..).next().copied()
     }
 
-    /// Frees the parts of a file that no written result uses, unless the log or a snapshot still links to the file.
+    /// Frees the parts of a file that no written result uses, unless the log or a snapshot still
+    /// links to the file.
     pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
         self.logged.untrimmed().remove(&number);
         let txn = self.env.read_txn()?;

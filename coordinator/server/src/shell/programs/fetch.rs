@@ -16,7 +16,8 @@ use super::PROGRAM_BYTES_MAX;
 use crate::peers::OtherCoordinators;
 
 impl OtherCoordinators {
-    /// Fetches a program into `dir` from the coordinator `from`, or from the first that has it if `from` is `None`. Returns its manifest, or `None` if no coordinator delivers it.
+    /// Fetches a program into `dir` from the coordinator `from`, or from the first that has it if
+    /// `from` is `None`. Returns its manifest, or `None` if no coordinator delivers it.
     ///
     /// # Errors
     /// The program cannot be stored.

@@ -1,7 +1,8 @@
 //! Serves stored programs to workers.
 //!
-//! The manifest comes with the holders of the chunks: a worker that has asked earlier ([`Tree`](super::tree::Tree)), and the
-//! relay. Only workers that reach neither ask for chunks here.
+//! The manifest comes with the holders of the chunks: a worker that has asked earlier
+//! ([`Tree`](super::tree::Tree)), and the relay. Only workers that reach neither ask for chunks
+//! here.
 
 use std::fs::File;
 use std::io;
@@ -17,11 +18,13 @@ use tokio::task::spawn_blocking;
 
 use crate::shell::Shell;
 
-/// Chunks that are being read or sent, over all links of workers. They share the socket with Raft, so they go only as fast as
-/// workers acknowledge them. Eight keep a network busy even if some go to slow workers.
+/// Chunks that are being read or sent, over all links of workers. They share the socket with Raft,
+/// so they go only as fast as workers acknowledge them. Eight keep a network busy even if some go
+/// to slow workers.
 pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 8;
 
-/// Sending a program of up to this size, such as a script, costs less than opening a connection between two workers.
+/// Sending a program of up to this size, such as a script, costs less than opening a connection
+/// between two workers.
 const SMALL_PROGRAM_BYTES_MAX: u64 = 64 << 10;
 
 /// A chunk that holds its permit until QUIC drops it, which is when the worker has acknowledged it.

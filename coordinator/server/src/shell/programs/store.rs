@@ -1,7 +1,7 @@
 //! The files of programs, each named by the hash of its chunks.
 //!
-//! A file gets its name only after it is synced. A file found at start is served only after its hash was checked, so neither a
-//! crash nor an outside change can make the store serve wrong bytes.
+//! A file gets its name only after it is synced. A file found at start is served only after its
+//! hash was checked, so neither a crash nor an outside change can make the store serve wrong bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -52,7 +52,8 @@ impl Store {
                 None => fs::remove_file(entry.path())?,
             }
         }
-        // Uses before this process started are unknown, so modification times approximate their order.
+        // Uses before this process started are unknown, so modification times approximate their
+        // order.
         found.sort();
         let mut store = Self { dir, bytes_max, programs: BTreeMap::new(), clock: 0 };
         for (_, id, bytes) in found {
@@ -121,7 +122,8 @@ impl Store {
     }
 }
 
-/// Reads a piece of a program in `dir` for another coordinator, which verifies it; `None` if it is not there. Blocks.
+/// Reads a piece of a program in `dir` for another coordinator, which verifies it; `None` if it is
+/// not there. Blocks.
 pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     // A file has this name only once it is complete and synced.
     let file = File::open(program::path(dir, id)).ok()?;

@@ -1,6 +1,8 @@
-//! Forwards direct links between a client and a worker that it cannot reach. Both have dialled the relay.
+//! Forwards direct links between a client and a worker that it cannot reach. Both have dialled the
+//! relay.
 //!
-//! One message each way is held at a time, so the slower side slows the other through QUIC's flow control.
+//! One message each way is held at a time, so the slower side slows the other through QUIC's flow
+//! control.
 
 use std::error::Error;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The store that the relay serves from. It appears to have every blob in full, and fetches each chunk on request.
+//! The store that the relay serves from. It appears to have every blob in full, and fetches each
+//! chunk on request.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
