@@ -1,8 +1,10 @@
-//! The data that tasks on this machine map: blobs in a chunk store, and files of in-process clients that are used in place.
+//! The data that tasks on this machine map: blobs in a chunk store, and files of in-process clients
+//! that are used in place.
 //!
-//! Executors ask for data over their blob socket and get file descriptors (`fetch`, then `lend`). The embedded cluster's client
-//! puts its arrays straight into the same store, and registers its files in place. Its store is opened on first use, because
-//! most programs never need it. `results` holds the blobs that tasks produce, and `kept` those that the leader wants kept.
+//! Executors ask for data over their blob socket and get file descriptors (`fetch`, then `lend`).
+//! The embedded cluster's client puts its arrays straight into the same store, and registers its
+//! files in place. Its store is opened on first use, because most programs never need it. `results`
+//! holds the blobs that tasks produce, and `kept` those that the leader wants kept.
 
 mod kept;
 mod results;
@@ -38,7 +40,8 @@ pub struct Blobs(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     store_slot: LazyStore,
-    /// Fetches remote blobs and announces local ones. `None` in an embedded cluster, whose client claims results directly.
+    /// Fetches remote blobs and announces local ones. `None` in an embedded cluster, whose client
+    /// claims results directly.
     fetcher: Option<Fetcher>,
     results: Mutex<Results>,
     kept: Mutex<KeptBlobs>,
@@ -47,7 +50,8 @@ struct Inner {
     store_full: watch::Sender<()>,
 }
 
-/// Files of in-process clients that are used in place. Closed ones are removed when another is registered.
+/// Files of in-process clients that are used in place. Closed ones are removed when another is
+/// registered.
 #[derive(Debug, Default)]
 struct Files {
     open: BTreeMap<FileRef, Weak<FileInPlace>>,
@@ -95,7 +99,8 @@ impl StoreConfig {
 }
 
 impl Blobs {
-    /// For the worker of an embedded cluster. The store opens at `place` on first use, and deletes unheld blobs at once.
+    /// For the worker of an embedded cluster. The store opens at `place` on first use, and deletes
+    /// unheld blobs at once.
     pub fn embedded(place: StoreConfig) -> Self {
         Self::with_store(LazyStore::Unopened(place, Mutex::default()), None)
     }
@@ -117,7 +122,8 @@ impl Blobs {
         blobs
     }
 
-    /// Hooks into the store: executors are notified when it is full, and writers wait if space will be freed soon.
+    /// Hooks into the store: executors are notified when it is full, and writers wait if space will
+    /// be freed soon.
     fn install_hooks(&self, store: &Store) {
         let store_full = self.0.store_full.clone();
         store.set_full_callback(move || store_full.send_replace(()));
@@ -159,7 +165,8 @@ impl Blobs {
         }
     }
 
-    /// Makes `file` available for lending while its owner holds it, also under the id `blob` if that is known.
+    /// Makes `file` available for lending while its owner holds it, also under the id `blob` if
+    /// that is known.
     pub fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
         let identity = file.identity();
         let mut files = self.files();
@@ -173,7 +180,8 @@ impl Blobs {
         files.by_blob_id.extend(names.map(|name| (name, identity)));
     }
 
-    /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned hold until they are lent.
+    /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned hold
+    /// until they are lent.
     pub(crate) async fn fetch(
         &self,
         content: Content,
@@ -198,8 +206,9 @@ impl Blobs {
         }
     }
 
-    /// Lends the bytes `range` of `content` for an executor to map, widened to their window if that is available at once.
-    /// Blocks on the disk: chunks found at startup are hashed before they are first lent.
+    /// Lends the bytes `range` of `content` for an executor to map, widened to their window if that
+    /// is available at once. Blocks on the disk: chunks found at startup are hashed before they are
+    /// first lent.
     pub(crate) fn lend(&self, content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
         match content {
             Content::Blob { id, .. } => self.lend_blob(id, range),
@@ -238,7 +247,8 @@ impl Blobs {
         let _in_use = blob.protect(range.clone());
         let window = window::size_for_quota(store.quota_bytes());
         let wide = window::around(&range, blob.manifest().bytes(), window);
-        // The rest of the window may be evicted at any moment. Lend it only if it is verified, so that no task waits for that.
+        // The rest of the window may be evicted at any moment. Lend it only if it is verified, so
+        // that no task waits for that.
         if blob.has_verified(wide.clone())
             && let Ok(lent) = lend(wide)
         {

@@ -1,5 +1,6 @@
-//! Direct links: those that clients and other workers open to this worker's bulk endpoint, and those that it opens to the replicas
-//! of resident values. Each has a task on the thread that transfers chunks.
+//! Direct links: those that clients and other workers open to this worker's bulk endpoint, and
+//! those that it opens to the replicas of resident values. Each has a task on the thread that
+//! transfers chunks.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -227,7 +228,8 @@ impl Dialler {
         worker: WorkerId,
         address: &Holder,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        // Always dial: workers may share a certificate, so an existing connection with the same name may lead to another worker.
+        // Always dial: workers may share a certificate, so an existing connection with the same
+        // name may lead to another worker.
         let connection = self.transfer.dial(&self.endpoint, address).await?;
         let (link, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
         let tell =

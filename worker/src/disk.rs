@@ -1,4 +1,5 @@
-//! Finds out whether the worker's disks hang, are full or have turned read-only, by writing a small file now and then.
+//! Finds out whether the worker's disks hang, are full or have turned read-only, by writing a small
+//! file now and then.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,13 +16,15 @@ use tokio::time::{sleep, timeout};
 /// The pause between two probes.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// A probe that takes longer than this counts as hung. A disk that is merely overloaded may take as long, and its worker then gets no new tasks for a while.
+/// A probe that takes longer than this counts as hung. A disk that is merely overloaded may take as
+/// long, and its worker then gets no new tasks for a while.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The data that a probe writes. It is more than a file system stores in a file's inode.
 const PROBE_DATA: [u8; 4096] = [0; 4096];
 
-/// Probes the directory of `store` and `scratch`, and reports each change until the receiver is dropped.
+/// Probes the directory of `store` and `scratch`, and reports each change until the receiver is
+/// dropped.
 pub(crate) fn watch(store: Store, scratch: PathBuf) -> mpsc::Receiver<Option<DiskFault>> {
     let (changes, receiver) = mpsc::channel(1);
     let data = store.dir().parent().unwrap_or_else(|| store.dir()).to_owned();
@@ -45,12 +48,14 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Writes a file in `directory`, and reports it meanwhile if that hangs. On a full disk, `store` evicts what nobody needs.
+    /// Writes a file in `directory`, and reports it meanwhile if that hangs. On a full disk,
+    /// `store` evicts what nobody needs.
     async fn probe(&mut self, directory: &Path, store: Option<Store>) -> Option<DiskFault> {
         let (done, mut written) = oneshot::channel();
         let file = directory.join("probe");
         let evicts = move || store.as_ref().is_some_and(Store::evict_one);
-        // A hung write on the runtime's blocking pool would keep the process from exiting, so use a dedicated thread.
+        // A hung write on the runtime's blocking pool would keep the process from exiting, so use a
+        // dedicated thread.
         let thread = thread::Builder::new().name("allhands-probe".into());
         thread.spawn(move || _ = done.send(write(&file, evicts))).ok()?;
         let directory = directory.display();

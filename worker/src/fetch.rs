@@ -1,4 +1,5 @@
-//! Fetches blobs from other machines: finds the holders of missing chunks, and transfers the chunks.
+//! Fetches blobs from other machines: finds the holders of missing chunks, and transfers the
+//! chunks.
 //!
 //! ```text
 //!             Fetcher::fetch            ask, hear            the leader's directory
@@ -11,9 +12,12 @@
 //!                   └─ reporter: what has come and gone ─► shell ─► the leader's directory
 //! ```
 //!
-//! [`start`] returns a [`Fetcher`], for code that needs bytes, and a [`DataPlane`], through which the worker's loop relays the fetcher's messages to and from the leader. Open requests are resent to each new leader. A fetch gives up only after a timeout ([`FetchError`]).
+//! [`start`] returns a [`Fetcher`], for code that needs bytes, and a [`DataPlane`], through which
+//! the worker's loop relays the fetcher's messages to and from the leader. Open requests are resent
+//! to each new leader. A fetch gives up only after a timeout ([`FetchError`]).
 //!
-//! After a crash the store keeps the chunks that had arrived, and the next registration reports them.
+//! After a crash the store keeps the chunks that had arrived, and the next registration reports
+//! them.
 
 mod error;
 mod holder_requests;
@@ -65,7 +69,8 @@ pub struct TransferConfig {
     pub store: Store,
     /// The directory of programs, whose chunks other workers fetch too.
     pub programs: Option<PathBuf>,
-    /// This process's temporary directory, through which other stores on this machine find this one. `None` disables that.
+    /// This process's temporary directory, through which other stores on this machine find this
+    /// one. `None` disables that.
     pub scratch: Option<PathBuf>,
 }
 
@@ -95,7 +100,8 @@ pub struct DataPlane {
     _tasks: JoinSet<()>,
 }
 
-/// Starts serving the store on the current tokio runtime, which should be [a dedicated one](allhands_transfer::node::runtime).
+/// Starts serving the store on the current tokio runtime, which should be [a dedicated
+/// one](allhands_transfer::node::runtime).
 pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
     let TransferConfig { endpoint, mut addresses, store, programs, scratch } = bulk;
     addresses.truncate(ADDRESSES_MAX);
@@ -142,11 +148,13 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
 }
 
 impl Fetcher {
-    /// Waits until the bytes `range` of a blob are in the store. They stay while the returned hold lives. `length` is the
-    /// blob's length according to its handle. Dropping the future cancels the fetch.
+    /// Waits until the bytes `range` of a blob are in the store. They stay while the returned hold
+    /// lives. `length` is the blob's length according to its handle. Dropping the future cancels
+    /// the fetch.
     ///
     /// # Errors
-    /// No holder has the bytes or delivers them; the length is wrong; the store cannot keep them; there is no leader to ask.
+    /// No holder has the bytes or delivers them; the length is wrong; the store cannot keep them;
+    /// there is no leader to ask.
     pub async fn fetch(
         &self,
         blob: BlobId,
@@ -260,7 +268,8 @@ impl DataPlane {
         StoreInfo { node: String::new(), addresses, blobs, results: Vec::new() }
     }
 
-    /// Messages for a leader that has accepted the registration: changes of the store since then, and all open requests.
+    /// Messages for a leader that has accepted the registration: changes of the store since then,
+    /// and all open requests.
     pub(crate) fn messages_after_registration(&self) -> Vec<FromWorker> {
         let mut messages = self.fetcher.reporter.changes_since_registration();
         messages.extend(self.fetcher.requests.resend_all());
@@ -272,7 +281,8 @@ impl DataPlane {
         self.endpoint.identity().add_revocations(names);
     }
 
-    /// Dials a node that wants chunks and cannot dial this worker. That node then asks over the new connection.
+    /// Dials a node that wants chunks and cannot dial this worker. That node then asks over the new
+    /// connection.
     pub(crate) fn dial(&self, by: Holder) {
         let mut dialled = self.dialled.lock().unwrap_or_else(PoisonError::into_inner);
         let is_there = match dialled.get(&by.node.name) {

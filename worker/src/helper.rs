@@ -1,11 +1,13 @@
-//! The helper: the process that a worker daemon starts, and that replaces itself with the executor's program.
+//! The helper: the process that a worker daemon starts, and that replaces itself with the
+//! executor's program.
 //!
-//! Safe code cannot prepare a child (mounts, parent-death signal, limits) between `fork` and `exec`. So the worker starts its own
-//! binary with a hidden subcommand, which does that and then calls `exec`. The embedded cluster needs no helper: there the
-//! program does the same at the start of `init()`.
+//! Safe code cannot prepare a child (mounts, parent-death signal, limits) between `fork` and
+//! `exec`. So the worker starts its own binary with a hidden subcommand, which does that and then
+//! calls `exec`. The embedded cluster needs no helper: there the program does the same at the start
+//! of `init()`.
 //!
-//! Not done here yet: Landlock, seccomp, memory limits. An executor's only isolation is its Unix user, if the worker is root
-//! and has one configured.
+//! Not done here yet: Landlock, seccomp, memory limits. An executor's only isolation is its Unix
+//! user, if the worker is root and has one configured.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -30,7 +32,9 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
     [SUBCOMMAND.into(), std::process::id().to_string().into(), program.into(), name.into()]
 }
 
-/// Replaces this process with the program that `args` name (the arguments after the subcommand). Never returns. Without arguments it only enters its mount namespace, and its exit code shows whether that works.
+/// Replaces this process with the program that `args` name (the arguments after the subcommand).
+/// Never returns. Without arguments it only enters its mount namespace, and its exit code shows
+/// whether that works.
 #[expect(
     clippy::exit,
     clippy::disallowed_methods,

@@ -1,4 +1,5 @@
-//! Decides when a worker with an idle timeout leaves. It never does so with a blob or a result that only it has.
+//! Decides when a worker with an idle timeout leaves. It never does so with a blob or a result that
+//! only it has.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use tokio::time::Instant;
 /// The longest pause between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a worker stays after its last blob has gone. The worker that took the blob may have begun to drain meanwhile, and
-/// then the leader gives it back.
+/// How long a worker stays after its last blob has gone. The worker that took the blob may have
+/// begun to drain meanwhile, and then the leader gives it back.
 const HANDOVER_GRACE: Duration = Duration::from_secs(1);
 
 /// What currently keeps a worker from leaving its cluster.

@@ -6,11 +6,12 @@
 //!                          programs  blobs, fetch ⇄ workers, clients
 //! ```
 //!
-//! The [`Agent`](allhands_agent::Agent) decides what runs, in which order, and what is reported; this crate does the I/O.
-//! [`run`] gets its environment from the caller. The daemon passes QUIC links and a program store; the embedded cluster passes
-//! a channel and the program itself.
+//! The [`Agent`](allhands_agent::Agent) decides what runs, in which order, and what is reported;
+//! this crate does the I/O. [`run`] gets its environment from the caller. The daemon passes QUIC
+//! links and a program store; the embedded cluster passes a channel and the program itself.
 //!
-//! Invariants: no user code runs in this process; no executor outlives it; only the pool's spawner thread starts processes.
+//! Invariants: no user code runs in this process; no executor outlives it; only the pool's spawner
+//! thread starts processes.
 
 pub mod blobs;
 mod direct;

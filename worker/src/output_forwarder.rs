@@ -1,4 +1,5 @@
-//! Forwards the output of executors to their program, and waits until it is printed. So a task that prints too fast has to wait.
+//! Forwards the output of executors to their program, and waits until it is printed. So a task that
+//! prints too fast has to wait.
 //!
 //! On a cluster the output goes over the [direct link](crate::direct) of its job.
 
@@ -17,13 +18,16 @@ use tokio::time::{Instant, timeout};
 /// How often a program without a link is asked to dial.
 const DIAL_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a program that is connected may take to dial. It may have to try several addresses, and then the relay.
+/// How long a program that is connected may take to dial. It may have to try several addresses, and
+/// then the relay.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a program may be away, unless its job is detached. The job usually ends sooner, with the program's lease.
+/// How long a program may be away, unless its job is detached. The job usually ends sooner, with
+/// the program's lease.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How many links may fail while they carry one piece of output. After that, the program is assumed to be unable to read it.
+/// How many links may fail while they carry one piece of output. After that, the program is assumed
+/// to be unable to read it.
 const SEND_TRIES_MAX: u32 = 4;
 
 /// Forwards the output of a worker's executors to their programs' standard output and error.
@@ -97,7 +101,8 @@ impl OutputForwarder {
 }
 
 impl Links {
-    /// Sends `piece` as soon as there is a link. The returned receiver gets its acknowledgement, or fails if that link ends.
+    /// Sends `piece` as soon as there is a link. The returned receiver gets its acknowledgement, or
+    /// fails if that link ends.
     async fn send(
         &self,
         to: &JobClient,

@@ -1,16 +1,18 @@
 //! The executor pool: processes of users' programs, started, fed, watched and ended.
 //!
-//! The worker's loop calls [`Pool`]'s methods, none of which waits, and gets events through one bounded channel. Each executor
-//! has a *supervisor*, a task that owns its process and socket, and a *handle*, the state that pool and supervisor share.
-//! Everything runs on the loop's thread, so there are no locks. [`Pool::flush`] writes queued messages to the sockets.
+//! The worker's loop calls [`Pool`]'s methods, none of which waits, and gets events through one
+//! bounded channel. Each executor has a *supervisor*, a task that owns its process and socket, and
+//! a *handle*, the state that pool and supervisor share. Everything runs on the loop's thread, so
+//! there are no locks. [`Pool::flush`] writes queued messages to the sockets.
 //!
-//! * `spawner` is the one thread that starts processes, `command` builds their command, `echo` passes what they
-//!   print to their program, and `output` to the worker's log.
+//! * `spawner` is the one thread that starts processes, `command` builds their command, `echo`
+//!   passes what they print to their program, and `output` to the worker's log.
 //! * `blob_socket` lends executors the data that they map, and stores their large results.
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
 //! * `temporary` has the directories for their temporary files.
-//! * `timeouts` reads the cell to find tasks that run too long, `meter` measures what they use, and `stacks` finds out where they are.
+//! * `timeouts` reads the cell to find tasks that run too long, `meter` measures what they use, and
+//!   `stacks` finds out where they are.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
 
@@ -57,8 +59,8 @@ use spawner::Spawner;
 use template::Templates;
 use temporary::JobDirectories;
 
-/// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets fill, then the executors
-/// block: a slow loop slows only its own executors.
+/// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets
+/// fill, then the executors block: a slow loop slows only its own executors.
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
@@ -67,7 +69,8 @@ const _: () = assert!(
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 
-/// How long an executor that was told to stop may take before it is killed. An interpreter runs its exit handlers.
+/// How long an executor that was told to stop may take before it is killed. An interpreter runs its
+/// exit handlers.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -76,7 +79,8 @@ pub struct PoolConfig {
     pub worker: WorkerId,
     /// How a program is started.
     pub launch: Launch,
-    /// The directory for sockets and scratch directories. Keep it short: a socket's path has at most 107 bytes.
+    /// The directory for sockets and scratch directories. Keep it short: a socket's path has at
+    /// most 107 bytes.
     pub directory: PathBuf,
     /// Receives what executors print, unless their program prints it.
     pub output: mpsc::Sender<output::OutputLines>,
@@ -169,8 +173,8 @@ impl Pool {
         self.jobs.retain(jobs);
     }
 
-    /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding. A load for a dead
-    /// executor is dropped: `Died` is on its way.
+    /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are
+    /// outstanding. A load for a dead executor is dropped: `Died` is on its way.
     pub fn load(&mut self, executor: ExecutorId, load: Load) {
         if let Some(handle) = self.handles.get(&executor) {
             handle.load(load);
@@ -184,7 +188,8 @@ impl Pool {
         }
     }
 
-    /// Takes back unstarted tasks from the end of a load. Returns `TakenBack` with their range, which may be empty.
+    /// Takes back unstarted tasks from the end of a load. Returns `TakenBack` with their range,
+    /// which may be empty.
     pub fn take_back(
         &mut self,
         executor: ExecutorId,
@@ -204,7 +209,8 @@ impl Pool {
         self.config.blobs.forget(batch);
     }
 
-    /// The batches that wait for [`Self::forget`]: those with large results here, then those that only executors know.
+    /// The batches that wait for [`Self::forget`]: those with large results here, then those that
+    /// only executors know.
     pub fn batches(&self) -> Vec<BatchId> {
         let results = self.config.blobs.batches();
         let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();
@@ -221,7 +227,8 @@ impl Pool {
         }
     }
 
-    /// Takes the stacks of an executor's running tasks, unless that is under way. A `Stack` follows for each that gives one.
+    /// Takes the stacks of an executor's running tasks, unless that is under way. A `Stack` follows
+    /// for each that gives one.
     pub fn take_stacks(&self, executor: ExecutorId) {
         let Some(handle) = self.handles.get(&executor).map(Rc::clone) else { return };
         if handle.stack_file.try_lock().is_err() {
@@ -247,12 +254,14 @@ impl Pool {
         self.send(executor, ToExecutor::NotReady { awaited });
     }
 
-    /// Tells an executor that this many more of its tasks' calls are committed, with the next [`Pool::flush`].
+    /// Tells an executor that this many more of its tasks' calls are committed, with the next
+    /// [`Pool::flush`].
     pub fn notify_calls_committed(&mut self, executor: ExecutorId, batches: u32) {
         self.send(executor, ToExecutor::BatchesCommitted { batches });
     }
 
-    /// Notifies an attempt's started tasks on an executor that they are cancelled, with the next [`Pool::flush`].
+    /// Notifies an attempt's started tasks on an executor that they are cancelled, with the next
+    /// [`Pool::flush`].
     pub fn cancel(&mut self, executor: ExecutorId, attempt: AttemptId) {
         let begun = self.handles.get(&executor).map(|handle| handle.started_tasks(attempt));
         for task in begun.unwrap_or_default() {
@@ -266,7 +275,8 @@ impl Pool {
         }
     }
 
-    /// Asks an idle executor to exit; kills it if it does not. `Died` follows, with nothing running.
+    /// Asks an idle executor to exit; kills it if it does not. `Died` follows, with nothing
+    /// running.
     pub fn stop(&mut self, executor: ExecutorId) {
         if let Some(handle) = self.handles.get(&executor) {
             handle.stop(STOP_GRACE);

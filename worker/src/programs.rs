@@ -1,6 +1,7 @@
 //! The program store: executables by id, which is a hash over their chunks.
 //!
-//! Each missing program has a task, its [`download`]. The worker's loop carries the messages between those tasks and the leader.
+//! Each missing program has a task, its [`download`]. The worker's loop carries the messages
+//! between those tasks and the leader.
 
 mod download;
 mod reachability;
@@ -31,7 +32,8 @@ pub(crate) struct Programs {
     platform: Platform,
     fetcher: Option<Fetcher>,
     reachability: Reachability,
-    /// The channel to each download. It stays short, since the leader sends at most two messages for a request.
+    /// The channel to each download. It stays short, since the leader sends at most two messages
+    /// for a request.
     downloads: BTreeMap<ProgramId, UnboundedSender<LeaderMessage>>,
     /// The channel from the downloads. Each has one open request at a time.
     steps: (UnboundedSender<Step>, UnboundedReceiver<Step>),
@@ -52,8 +54,8 @@ pub(crate) enum Step {
 }
 
 impl Programs {
-    /// Opens the store, and creates `directory`. Without a directory, every program is this process's own. Without a `fetcher`,
-    /// all chunks come from the leader.
+    /// Opens the store, and creates `directory`. Without a directory, every program is this
+    /// process's own. Without a `fetcher`, all chunks come from the leader.
     pub(crate) fn open(
         directory: Option<PathBuf>,
         platform: Platform,

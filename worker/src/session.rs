@@ -1,8 +1,8 @@
 //! Links to the coordinators, and which of them leads.
 //!
-//! A worker keeps a link to *every* coordinator, so that any live one can announce a new leader at once.
-//! Waiting for a dead leader's connection to time out would stall the cluster for too long. The worker
-//! registers only with the leader of the highest term.
+//! A worker keeps a link to *every* coordinator, so that any live one can announce a new leader at
+//! once. Waiting for a dead leader's connection to time out would stall the cluster for too long.
+//! The worker registers only with the leader of the highest term.
 
 mod leader;
 pub(crate) mod link;
@@ -54,8 +54,8 @@ pub(crate) struct Peer(pub(crate) usize);
 #[derive(Debug)]
 pub(crate) struct Session {
     tracker: LeaderTracker,
-    /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that it was given: heartbeats,
-    /// and one report for each outcome that it still keeps.
+    /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that
+    /// it was given: heartbeats, and one report for each outcome that it still keeps.
     send_queues: BTreeMap<Peer, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
     /// `None` in an embedded cluster.
@@ -145,8 +145,8 @@ impl Session {
         }
     }
 
-    /// Sends `message` to the leader. Without a leader it is dropped: everything important is resent to the next one, with the
-    /// registration or after it.
+    /// Sends `message` to the leader. Without a leader it is dropped: everything important is
+    /// resent to the next one, with the registration or after it.
     pub(crate) fn send(&self, message: FromWorker) {
         let out = self.tracker.current().and_then(|peer| self.send_queues.get(&peer));
         if out.is_some_and(|out| out.send(message).is_err()) {

@@ -1,7 +1,8 @@
-//! The worker's loop. Events from links, executors, the program store and the clock go into the agent. The resulting actions
-//! are carried out, in order, before the next events.
+//! The worker's loop. Events from links, executors, the program store and the clock go into the
+//! agent. The resulting actions are carried out, in order, before the next events.
 //!
-//! Nothing here needs to survive a crash: running tasks die with the worker, and unacknowledged outcomes are recomputed elsewhere. Only programs and their trees stay.
+//! Nothing here needs to survive a crash: running tasks die with the worker, and unacknowledged
+//! outcomes are recomputed elsewhere. Only programs and their trees stay.
 
 use std::fmt;
 use std::io;
@@ -58,12 +59,13 @@ pub struct Config {
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
-    /// Receives what executors print, unless their program prints it. The program of an embedded cluster always does.
+    /// Receives what executors print, unless their program prints it. The program of an embedded
+    /// cluster always does.
     pub output: mpsc::Sender<OutputLines>,
     /// The data that tasks map.
     pub blobs: Blobs,
-    /// The connection to the fetcher; see [`fetch::start`](crate::fetch::start). `None` in an embedded cluster,
-    /// where all blobs are local.
+    /// The connection to the fetcher; see [`fetch::start`](crate::fetch::start). `None` in an
+    /// embedded cluster, where all blobs are local.
     pub data_plane: Option<DataPlane>,
     /// How long a draining worker without a leader waits for one to take its outcomes.
     pub leaderless_timeout: Duration,
@@ -96,7 +98,8 @@ pub enum RunError {
     /// Its program store cannot be opened.
     #[error("cannot open the folder in which the worker stores executables")]
     Programs(#[source] io::Error),
-    /// All coordinators refuse the worker for good, for example because its identity has expired or is of another cluster.
+    /// All coordinators refuse the worker for good, for example because its identity has expired or
+    /// is of another cluster.
     #[error("no coordinator accepts this worker, and retrying will not help{}", Lines(causes))]
     Refused {
         /// Each coordinator's reason.
@@ -113,8 +116,8 @@ impl fmt::Display for Lines<'_> {
     }
 }
 
-/// Runs a worker until it has drained after `shutdown`, or until all its links have ended for good, which happens only in an
-/// embedded cluster. Must be awaited where `spawn_local` works.
+/// Runs a worker until it has drained after `shutdown`, or until all its links have ended for good,
+/// which happens only in an embedded cluster. Must be awaited where `spawn_local` works.
 ///
 /// # Errors
 /// When it cannot be started, or no coordinator will ever take it.
@@ -421,7 +424,8 @@ impl Shell {
         ControlFlow::Continue(())
     }
 
-    /// Whether a drained worker may exit: its blobs are no longer needed, there is no leader, or it has waited long enough.
+    /// Whether a drained worker may exit: its blobs are no longer needed, there is no leader, or it
+    /// has waited long enough.
     fn may_leave(&mut self) -> bool {
         if !self.blobs.has_blobs_to_serve() || !self.session.has_leader() {
             return true;
@@ -632,7 +636,8 @@ impl Shell {
                         let paths = self.paths.clone().map(Measurement::Paths);
                         self.session.send(FromWorker::Measured(paths.into_iter().collect()));
                     }
-                    // Report the batches again, because the registration may not have had room for all.
+                    // Report the batches again, because the registration may not have had room for
+                    // all.
                     ToWorker::Reader(ToReader::Allow) => {
                         for some in self.pool.batches().chunks(WORKER_RESULTS_MAX) {
                             self.session.send(FromWorker::HoldsResults(some.to_vec()));
@@ -667,7 +672,8 @@ impl Shell {
         }
     }
 
-    /// Carries out the part of an order that concerns blobs and samples. The agent handles the rest.
+    /// Carries out the part of an order that concerns blobs and samples. The agent handles the
+    /// rest.
     fn apply_order(&mut self, order: &Order) {
         match order {
             Order::Forget { batch } => self.pool.forget(*batch),

@@ -50,7 +50,9 @@ use download::Download;
 /// The most responses that may wait for the downloads. A dropped one is requested again.
 const RESPONSES_MAX: usize = 64;
 
-/// How long a tree that this worker cannot use is not tried again for the same job. Finding that out may take longer than the leader remembers a refusal, so a task could otherwise move between workers for ever.
+/// How long a tree that this worker cannot use is not tried again for the same job. Finding that
+/// out may take longer than the leader remembers a refusal, so a task could otherwise move between
+/// workers for ever.
 const UNUSABLE_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The trees of a worker.
@@ -109,7 +111,8 @@ enum TreeError {
     Unusable(String),
     #[error("{0}")]
     Failed(String),
-    /// The program cannot send the tree. This is no fault of the worker, and does not affect other trees.
+    /// The program cannot send the tree. This is no fault of the worker, and does not affect other
+    /// trees.
     #[error("{0}")]
     SendFailed(String),
 }
@@ -192,7 +195,8 @@ impl Trees {
                 Some(_) if is_laid_out => PathStyle::Original,
                 Some(_) | None => PathStyle::Relocated,
             };
-            // With outputs, an equal local copy will not do: what tasks write there would not reach the program.
+            // With outputs, an equal local copy will not do: what tasks write there would not reach
+            // the program.
             let may_be_equal = variable != FILES_TREE || spawn.options.outputs.is_none();
             let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
             let find = self.locate(spawn, listing, stamp, style, may_be_equal);
@@ -278,7 +282,8 @@ impl Trees {
         }
         let mut download = Download::new(self, spawn, tree);
         let listing = Arc::new(download.listing(kept).await?);
-        // The key includes the owner, so that no user's program can put files into another's tree. Only `user` may read the tree.
+        // The key includes the owner, so that no user's program can put files into another's tree.
+        // Only `user` may read the tree.
         let key = digest(&(&spawn.owner, user, &*listing));
         let key = if style == PathStyle::Relocated { key } else { digest(&(key, style)) };
         // Another job may be fetching the same.
@@ -347,7 +352,8 @@ impl Trees {
     }
 }
 
-/// The variables that tell an executor where a tree is. `in_place` is the library path if it has no copy.
+/// The variables that tell an executor where a tree is. `in_place` is the library path if it has no
+/// copy.
 fn variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(String, String); 3] {
     let (root, copy, libraries) = match copied {
         None => (String::new(), String::new(), in_place),

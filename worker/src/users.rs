@@ -1,7 +1,9 @@
-//! Chooses the Unix user that tasks run as. With a range of ids, each client identity has a user and a group of its own.
+//! Chooses the Unix user that tasks run as. With a range of ids, each client identity has a user
+//! and a group of its own.
 //!
-//! The search for an identity's id starts at a hash of its name, so workers nearly always agree, as a shared file system needs.
-//! An id is never given to another identity: files in `/tmp` may still belong to it.
+//! The search for an identity's id starts at a hash of its name, so workers nearly always agree, as
+//! a shared file system needs. An id is never given to another identity: files in `/tmp` may still
+//! belong to it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -63,7 +65,8 @@ impl Users {
         Ok(Self::PerIdentity(Arc::new(UserIds { range, file, is_in_use, assigned })))
     }
 
-    /// The user of the tasks of `owner`. `None` is the worker's own. The first call for an identity blocks on the disk.
+    /// The user of the tasks of `owner`. `None` is the worker's own. The first call for an identity
+    /// blocks on the disk.
     ///
     /// # Errors
     /// No id is left, or the new one cannot be written down.

@@ -1,5 +1,6 @@
-//! An executor's *workspace*: the private directory in which its tasks run if the worker lacks the program's directory, and the
-//! mounts that give the program's files their own paths. It ends with the executor.
+//! An executor's *workspace*: the private directory in which its tasks run if the worker lacks the
+//! program's directory, and the mounts that give the program's files their own paths. It ends with
+//! the executor.
 //!
 //! ```text
 //! DIR/work/NAME/root/        stands for `/`: the directories that the worker lacks, or that must be private
@@ -11,7 +12,8 @@
 //! DIR/work/NAME/covered/     the worker's own Python packages, where those of the program have their path
 //! ```
 //!
-//! Without a mount namespace the worker *relocates*: tasks run inside `root`, where only relative paths are right. [`requirements`] says what must be at which path, and [`layout`] puts it there.
+//! Without a mount namespace the worker *relocates*: tasks run inside `root`, where only relative
+//! paths are right. [`requirements`] says what must be at which path, and [`layout`] puts it there.
 
 mod layout;
 mod requirements;
@@ -48,7 +50,8 @@ pub(crate) struct Workspace {
 
 /// What a workspace is made of.
 struct Plan {
-    /// The directories that must be private, starting with the program's. Empty if the workspace is not private.
+    /// The directories that must be private, starting with the program's. Empty if the workspace is
+    /// not private.
     private: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
     copies: Vec<TreeCopy>,
@@ -59,7 +62,8 @@ struct Plan {
 }
 
 impl Workspace {
-    /// Makes the workspace of an executor in `workspace_dir`, if it needs one. The `worker_directories` must stay visible.
+    /// Makes the workspace of an executor in `workspace_dir`, if it needs one. The
+    /// `worker_directories` must stay visible.
     pub(crate) async fn make(
         workspace_dir: PathBuf,
         spawn: &Spawn,
@@ -159,7 +163,8 @@ impl Workspace {
             let libraries = command_libraries(copies, &directory.join("libraries"))?;
             self.set(COMMAND_LIBRARIES, &libraries);
         }
-        // Grant the tasks' user access only now, so that root cannot have followed a link that this user has planted.
+        // Grant the tasks' user access only now, so that root cannot have followed a link that this
+        // user has planted.
         if let Some((_, group)) = user {
             chown(&directory, None, Some(*group))?;
             fs::set_permissions(&directory, Permissions::from_mode(0o710))?;
@@ -218,8 +223,8 @@ fn covered_packages(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
     })
 }
 
-/// The library path of the commands that tasks start. They keep the system libraries of this machine, and get those that it
-/// lacks by links in the new directory `links`.
+/// The library path of the commands that tasks start. They keep the system libraries of this
+/// machine, and get those that it lacks by links in the new directory `links`.
 fn command_libraries(copies: &[TreeCopy], links: &Path) -> io::Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     for TreeCopy { item, listing, .. } in copies {

@@ -12,7 +12,8 @@ use super::{Agent, AgentAction, Share};
 /// Remaining run time below which a running piece is not worth splitting.
 const STEAL_NS_MIN: u64 = 1_000_000;
 
-/// How long an executor may be silent before its piece is split. Also the pause after a steal that got nothing.
+/// How long an executor may be silent before its piece is split. Also the pause after a steal that
+/// got nothing.
 pub(crate) const STEAL_DELAY: Duration = Duration::from_millis(5);
 
 impl Agent {
@@ -65,7 +66,8 @@ impl Agent {
                 if rest_ns < STEAL_NS_MIN && !is_queued {
                     continue;
                 }
-                // A short queued piece starts soon, unless the one before it takes unexpectedly long.
+                // A short queued piece starts soon, unless the one before it takes unexpectedly
+                // long.
                 if executor.changed_at + STEAL_DELAY > now && (!is_queued || rest_ns < STEAL_NS_MIN)
                 {
                     check_again = true;

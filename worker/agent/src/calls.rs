@@ -1,7 +1,8 @@
 //! Tasks that call other tasks, and tasks that wait for those calls.
 //!
-//! A call is resent until the leader confirms its commit. A task's outcome is held back until all its calls are committed.
-//! Otherwise a worker's death could leave a finished task whose calls were never recorded.
+//! A call is resent until the leader confirms its commit. A task's outcome is held back until all
+//! its calls are committed. Otherwise a worker's death could leave a finished task whose calls were
+//! never recorded.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -23,7 +24,8 @@ use super::{Agent, AgentAction};
 /// A call is resent after this many heartbeats without a response.
 const RESEND_HEARTBEATS: u64 = 4;
 
-/// A leader is assumed to have committed a cancel after this many heartbeats. Until then, a new leader gets it again.
+/// A leader is assumed to have committed a cancel after this many heartbeats. Until then, a new
+/// leader gets it again.
 const CANCEL_HEARTBEATS: u64 = 8;
 
 /// The most calls in one message. Each takes some 200 bytes of the head, besides its specification.
@@ -64,7 +66,8 @@ struct Call {
     executor: ExecutorId,
     /// The heartbeat count when it was sent in this registration.
     sent_at_heartbeat: Option<u64>,
-    /// The owner of a task that has cancelled this call. The cancel is sent once the call is committed.
+    /// The owner of a task that has cancelled this call. The cancel is sent once the call is
+    /// committed.
     cancelled_by: Option<String>,
     /// Whether a response about the call's outcome was dropped while the call was uncommitted.
     has_dropped_response: bool,
@@ -200,7 +203,8 @@ impl Agent {
         }
     }
 
-    /// Sends a task's cancel, and keeps it for the next leader. A group cancel is kept only until it has been sent.
+    /// Sends a task's cancel, and keeps it for the next leader. A group cancel is kept only until
+    /// it has been sent.
     pub(crate) fn send_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
         if self.registration.is_accepted() {
             // Earlier calls go first, so that the cancel covers them.
@@ -227,8 +231,8 @@ impl Agent {
         while self.cancels.pop_front_if(is_old).is_some() {}
     }
 
-    /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and cancels keep their order, so that
-    /// a cancel covers earlier calls and no later ones.
+    /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and
+    /// cancels keep their order, so that a cancel covers earlier calls and no later ones.
     pub(crate) fn resend_cancels(&mut self, out: &mut Vec<AgentAction>) {
         for PendingCancel { calls_before, message, .. } in core::mem::take(&mut self.cancels) {
             self.flush_calls_before(calls_before, out);
@@ -296,14 +300,15 @@ impl Agent {
         self.attempts.get(&attempt).is_some_and(|attempt| attempt.chained)
     }
 
-    /// Whether the outcomes of `range` must wait: for the tasks' uncommitted calls or, in a chain, for earlier outcomes,
-    /// without which the leader rejects them.
+    /// Whether the outcomes of `range` must wait: for the tasks' uncommitted calls or, in a chain,
+    /// for earlier outcomes, without which the leader rejects them.
     pub(crate) fn is_held_back(&self, id: AttemptId, range: TaskRange) -> bool {
         let mut before = self.deferred.range((id, 0)..(id, range.start));
         self.calls.has_any_of(id, range) || self.is_chained(id) && before.next().is_some()
     }
 
-    /// Reports the outcomes of `range`, or defers them while they are [held back](Self::is_held_back).
+    /// Reports the outcomes of `range`, or defers them while they are [held
+    /// back](Self::is_held_back).
     pub(crate) fn complete_or_defer(
         &mut self,
         id: AttemptId,
@@ -322,8 +327,8 @@ impl Agent {
         }
     }
 
-    /// Suspends a task that waits for others, which frees its slot. The unstarted rest of its range returns to the leader, to
-    /// run after the awaited tasks.
+    /// Suspends a task that waits for others, which frees its slot. The unstarted rest of its range
+    /// returns to the leader, to run after the awaited tasks.
     pub(crate) fn block(
         &mut self,
         executor: ExecutorId,
@@ -388,7 +393,8 @@ impl Agent {
         self.reports.push(RangeReport { attempt, batch, range, how: RangeEnd::Resumed });
     }
 
-    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
+    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`,
+    /// only to that owner's executors.
     pub(crate) fn deliver_outcome(
         &mut self,
         owner: Option<&str>,
@@ -396,7 +402,8 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         if let Some(call) = self.calls.find(given.awaited.task.batch) {
-            // This response says "unknown task", and is about an earlier try of the same call. The next inventory makes the leader respond again.
+            // This response says "unknown task", and is about an earlier try of the same call. The
+            // next inventory makes the leader respond again.
             call.has_dropped_response = true;
             return;
         }

@@ -63,7 +63,8 @@ impl Agent {
         self.check_pieces()
     }
 
-    /// Checks that deferred outcomes are really held back, and that tasks with an unacknowledged outcome are not open.
+    /// Checks that deferred outcomes are really held back, and that tasks with an unacknowledged
+    /// outcome are not open.
     fn check_calls(&self) -> Result<(), Violation> {
         if !self.calls.is_consistent() {
             return violation("calls are counted by who made them", format!("{:?}", self.calls));

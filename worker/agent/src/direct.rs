@@ -1,9 +1,11 @@
 //! Direct links: the agent fetches arguments from clients, and delivers large outcomes to them.
 //!
-//! Outcomes are delivered first and reported afterwards, as a stub. So the client has the bytes of every committed stub,
-//! and a worker that is lost in between costs what any lost worker costs: its tasks run again.
+//! Outcomes are delivered first and reported afterwards, as a stub. So the client has the bytes of
+//! every committed stub, and a worker that is lost in between costs what any lost worker costs: its
+//! tasks run again.
 //!
-//! No task depends on a link. Without one, outcomes go through the log, and the leader passes the arguments on.
+//! No task depends on a link. Without one, outcomes go through the log, and the leader passes the
+//! arguments on.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -25,11 +27,13 @@ use super::{Agent, AgentAction};
 /// How often a client that has not dialled is asked again.
 const DIAL_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The delay before a request for arguments through the leader is first resent. It then doubles, since that route may be slow.
+/// The delay before a request for arguments through the leader is first resent. It then doubles,
+/// since that route may be slow.
 const RESEND_DELAY: Duration = Duration::from_secs(2);
 const RESEND_DELAY_MAX: Duration = Duration::from_secs(16);
 
-/// While more bytes than this are in flight to a client, its finished ranges keep their slots. A slow link therefore throttles the tasks instead of filling the worker's memory.
+/// While more bytes than this are in flight to a client, its finished ranges keep their slots. A
+/// slow link therefore throttles the tasks instead of filling the worker's memory.
 const DELIVERING_BYTES_MAX: usize = 8 << 20;
 
 /// The client at the other end of a direct link.
@@ -164,8 +168,8 @@ impl Agent {
         }
     }
 
-    /// Puts arguments in place of their stub. An empty answer leaves the stub, whose tasks have ended elsewhere. The other
-    /// stubs of the attempt are still waited for.
+    /// Puts arguments in place of their stub. An empty answer leaves the stub, whose tasks have
+    /// ended elsewhere. The other stubs of the attempt are still waited for.
     pub(crate) fn receive_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
         let attempt = self.attempts.get_mut(&wanted.attempt);
         let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == wanted.batch)
@@ -198,7 +202,8 @@ impl Agent {
         )
     }
 
-    /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The rest is reported to the leader, which must read the errors.
+    /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The
+    /// rest is reported to the leader, which must read the errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         // The client is not the only reader of a kept batch's outcomes.
         let is_for_client =
@@ -277,7 +282,8 @@ impl Agent {
         }
     }
 
-    /// Sends the pending work of each link that is up. If a link does not come up, its work goes through the leader.
+    /// Sends the pending work of each link that is up. If a link does not come up, its work goes
+    /// through the leader.
     pub(crate) fn flush_links(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let mut links = core::mem::take(&mut self.direct.links);
         for (client, link) in links.iter_mut() {
@@ -327,7 +333,8 @@ impl Agent {
         out.push(AgentAction::Send(FromWorker::WantLink { job }));
     }
 
-    /// Reports outcomes to the leader, and asks it for arguments, unless they should wait for the link.
+    /// Reports outcomes to the leader, and asks it for arguments, unless they should wait for the
+    /// link.
     fn fall_back_to_leader(&mut self, now: Instant, link: &mut Link, out: &mut Vec<AgentAction>) {
         let is_awaited = link.dial_deadline.is_some();
         link.outcomes.retain(|(attempt, _), delivery| {
@@ -355,7 +362,8 @@ impl Agent {
         }
     }
 
-    /// Frees the slots of attempts that have only their delivery left, so that no slot waits for a round trip.
+    /// Frees the slots of attempts that have only their delivery left, so that no slot waits for a
+    /// round trip.
     fn announce_deliveries(&mut self, link: &mut Link) {
         let bytes: usize = link.outcomes.values().map(|one| one.outcomes.segment.len()).sum();
         if bytes > DELIVERING_BYTES_MAX {

@@ -1,7 +1,8 @@
 //! Draining: a worker that was told to stop returns unstarted tasks and finishes running ones.
 //!
-//! If all remaining tasks are blocked, they may wait for ever for tasks that only this worker could run. After a while they are
-//! returned too, and run again elsewhere. Tasks that must not run twice stay.
+//! If all remaining tasks are blocked, they may wait for ever for tasks that only this worker could
+//! run. After a while they are returned too, and run again elsewhere. Tasks that must not run twice
+//! stay.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -91,7 +92,8 @@ impl Agent {
         (unacknowledged, open)
     }
 
-    /// Kills the executors of a draining worker whose remaining tasks have all been blocked for too long.
+    /// Kills the executors of a draining worker whose remaining tasks have all been blocked for too
+    /// long.
     pub(crate) fn drain_blocked(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let busy = self.executors.values().any(|executor| executor.is_busy());
         let idle = self.draining.is_active()

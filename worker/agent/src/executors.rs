@@ -28,10 +28,12 @@ use super::{Agent, AgentAction, ExecutorEvent};
 /// How long an executor may be idle before it is stopped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The idle timeout while there are too many executors, as after tasks have blocked in processes of their own, or after slow starts.
+/// The idle timeout while there are too many executors, as after tasks have blocked in processes of
+/// their own, or after slow starts.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most executors that blocked tasks may reserve because their threads make calls. Each takes some MiB and six file descriptors.
+/// The most executors that blocked tasks may reserve because their threads make calls. Each takes
+/// some MiB and six file descriptors.
 const RESERVED_MAX: usize = 256;
 
 /// A process that runs a program.
@@ -39,7 +41,8 @@ const RESERVED_MAX: usize = 256;
 pub(crate) struct Executor {
     pub(crate) kind: ExecutorKind,
     pub(crate) phase: Phase,
-    /// Whether its tasks are notified of cancellation: always with several threads, otherwise once a task has blocked or asked.
+    /// Whether its tasks are notified of cancellation: always with several threads, otherwise once
+    /// a task has blocked or asked.
     pub(crate) is_notified: bool,
     /// Indices of the GPUs that it sees.
     pub(crate) gpus: Vec<u32>,
@@ -59,7 +62,9 @@ pub(crate) struct Executor {
     pub(crate) resumed: SortedSet<TaskKey>,
     /// Resources that it needs while it has work.
     pub(crate) required: Resources,
-    /// Resources subtracted from `Agent::free` for it. Less than `required` if a task resumed while too little was free, or while it lends its slots. Custom resources stay allocated while a task is blocked.
+    /// Resources subtracted from `Agent::free` for it. Less than `required` if a task resumed while
+    /// too little was free, or while it lends its slots. Custom resources stay allocated while a
+    /// task is blocked.
     pub(crate) allocated: Resources,
     pub(crate) footprint: Footprint,
     /// What samples have shown of its running tasks.
@@ -70,7 +75,8 @@ pub(crate) struct Executor {
     pub(crate) no_steal_until: Instant,
     /// Whether it was told to stop.
     pub(crate) is_stopping: bool,
-    /// The job that the executor was started for. That job's program sends the files that the executor needs to start.
+    /// The job that the executor was started for. That job's program sends the files that the
+    /// executor needs to start.
     first_job: JobId,
     /// Whether the only job that it serves has ended.
     has_job_ended: bool,
@@ -186,7 +192,8 @@ impl Executor {
         self.works_on(attempt) || self.has_blocked_or_resumed(attempt)
     }
 
-    /// Whether it has started an attempt. It runs its loads in order, so only the first counts as started.
+    /// Whether it has started an attempt. It runs its loads in order, so only the first counts as
+    /// started.
     pub(crate) fn has_begun(&self, attempt: AttemptId) -> bool {
         self.loads.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
             || self.has_blocked_or_resumed(attempt)
@@ -202,7 +209,8 @@ impl Executor {
         !self.loads.is_empty() || !self.resumed.is_empty()
     }
 
-    /// Whether it is free for new work. While it holds custom resources, it is reserved for the blocked task that has them.
+    /// Whether it is free for new work. While it holds custom resources, it is reserved for the
+    /// blocked task that has them.
     pub(crate) fn is_idle(&self) -> bool {
         !self.is_busy()
             && !self.is_stopping
@@ -358,7 +366,8 @@ impl Agent {
             }
             ExecutorEvent::OutOfMemory => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    // If other executors held memory too, a death during the start does not count against the program.
+                    // If other executors held memory too, a death during the start does not count
+                    // against the program.
                     executor.is_stopping |= executor.footprint.others_hold_memory;
                     executor.footprint.kill_reason.get_or_insert(KillReason::OutOfMemory);
                 }
@@ -379,8 +388,9 @@ impl Agent {
         self.release_if_idle(id);
     }
 
-    /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. The leader accounts
-    /// for blocked tasks' memory: it hands out only the rest, except to the tasks that they wait for.
+    /// Frees the resources of an executor without work, except the custom resources of its blocked
+    /// tasks. The leader accounts for blocked tasks' memory: it hands out only the rest, except to
+    /// the tasks that they wait for.
     pub(crate) fn release_if_idle(&mut self, id: ExecutorId) {
         let Some(executor) =
             self.executors.get_mut(&id).filter(|executor_state| !executor_state.is_busy())
@@ -433,8 +443,8 @@ impl Agent {
         }
     }
 
-    /// Handles an executor's death. If exactly one task ran, that task is charged; if several ran, the culprit is unknown.
-    /// Unstarted tasks go to another executor of this worker.
+    /// Handles an executor's death. If exactly one task ran, that task is charged; if several ran,
+    /// the culprit is unknown. Unstarted tasks go to another executor of this worker.
     fn handle_executor_death(
         &mut self,
         id: ExecutorId,
@@ -445,7 +455,8 @@ impl Agent {
     ) {
         let Some(executor) = self.executors.remove(&id) else { return };
         self.free.add(&executor.allocated);
-        // If the executor has no tasks of its first job, that job may have ended before sending its files. The failed start then does not count against other jobs.
+        // If the executor has no tasks of its first job, that job may have ended before sending its
+        // files. The failed start then does not count against other jobs.
         let mut batches = executor.loads.iter().filter_map(|one| self.batch_of(one.piece.attempt));
         let has_first_job = batches.any(|batch| batch.shared.job == executor.first_job);
         if !executor.phase.has_started() && !executor.is_stopping && has_first_job {

@@ -1,4 +1,5 @@
-//! GPU assignment: an executor sees as many GPUs as its tasks ask for, and shares none with another executor.
+//! GPU assignment: an executor sees as many GPUs as its tasks ask for, and shares none with another
+//! executor.
 
 use alloc::vec::Vec;
 
@@ -17,8 +18,8 @@ pub(crate) fn count(resources: &Resources) -> u32 {
 }
 
 impl Agent {
-    /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the longest-idle executor that has GPUs.
-    /// Those are free once it has exited.
+    /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the
+    /// longest-idle executor that has GPUs. Those are free once it has exited.
     pub(crate) fn pick_free_gpus(
         &mut self,
         wanted: u32,

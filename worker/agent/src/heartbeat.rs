@@ -1,7 +1,7 @@
 //! When a heartbeat is due, and what it says.
 //!
-//! The inventory lets the leader repair whatever a lost order has caused. With thousands of blocked tasks it would keep both
-//! sides busy, so such a worker sends it only while there is a reason.
+//! The inventory lets the leader repair whatever a lost order has caused. With thousands of blocked
+//! tasks it would keep both sides busy, so such a worker sends it only while there is a reason.
 
 use alloc::vec::Vec;
 use core::time::Duration;

@@ -62,7 +62,8 @@ pub(crate) struct Attempt {
     pub(crate) cancelled: bool,
     /// Whether it was granted the grace period for tasks that are notified of cancellation.
     pub(crate) had_cancel_grace: bool,
-    /// Whether it was already considered for the longer grace period that protects other tasks in its process.
+    /// Whether it was already considered for the longer grace period that protects other tasks in
+    /// its process.
     pub(crate) had_long_grace: bool,
     /// How many tasks the leader still wants back.
     pub(crate) tasks_to_return: u32,
@@ -117,7 +118,8 @@ impl UnacknowledgedOutcomes {
 }
 
 impl Agent {
-    /// Sends the inventory in parts, and returns the last part for the caller's message. Usually there is only one part.
+    /// Sends the inventory in parts, and returns the last part for the caller's message. Usually
+    /// there is only one part.
     pub(crate) fn send_inventory(
         &self,
         now: Instant,
@@ -174,7 +176,8 @@ impl Agent {
         held
     }
 
-    /// All uncommitted outcomes with their attempts, whether they were reported, or are being gathered, delivered or copied.
+    /// All uncommitted outcomes with their attempts, whether they were reported, or are being
+    /// gathered, delivered or copied.
     pub(crate) fn all_unacknowledged(
         &self,
     ) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
@@ -184,7 +187,8 @@ impl Agent {
             .chain(self.residents.copies.waiting())
     }
 
-    /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues their report.
+    /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues
+    /// their report.
     pub(crate) fn end_range(&mut self, id: AttemptId, range: TaskRange, how: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
@@ -261,8 +265,8 @@ impl Attempt {
         stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.tasks()))
     }
 
-    /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only the leader
-    /// knows when that exists.
+    /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only
+    /// the leader knows when that exists.
     pub(crate) const fn starts_mid_chain(&self, range: TaskRange) -> bool {
         self.chained && range.start > self.range.start
     }

@@ -1,12 +1,16 @@
-//! The worker's half of the protocol: the tasks that it holds and runs, and their unacknowledged outcomes.
+//! The worker's half of the protocol: the tasks that it holds and runs, and their unacknowledged
+//! outcomes.
 //!
-//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that works on the range. It starts executors as needed, and reports. It keeps every outcome until the leader acknowledges the commit, across any number of leaders and connections.
+//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that
+//! works on the range. It starts executors as needed, and reports. It keeps every outcome until the
+//! leader acknowledges the commit, across any number of leaders and connections.
 //!
-//! An executor has a current piece and a next one, so that it never waits; very short pieces queue up to [`PIECES_MAX`](allhands_common::limit::PIECES_MAX). Idle
-//! executors steal from busy ones: queued pieces first, then half of the unstarted tasks of a current piece.
+//! An executor has a current piece and a next one, so that it never waits; very short pieces queue
+//! up to [`PIECES_MAX`](allhands_common::limit::PIECES_MAX). Idle executors steal from busy ones:
+//! queued pieces first, then half of the unstarted tasks of a current piece.
 //!
-//! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and threads out, so that the
-//! simulator drives the same code as `allhands-worker`.
+//! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and
+//! threads out, so that the simulator drives the same code as `allhands-worker`.
 #![no_std]
 #![forbid(unsafe_code)]
 
@@ -113,13 +117,15 @@ pub enum AgentEvent {
     Peer(PeerLink, ToReplica),
     /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
-    /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
+    /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still
+    /// takes tasks.
     Leaving(bool),
     /// The current fault of the disk, if it has one. The leader decides how to react.
     Disk(Option<DiskFault>),
     /// What the executors use now; see [`Agent::wants_samples`].
     Sampled(Sample),
-    /// Sets the number of slots. An increase applies at once, and a decrease when the worker is idle.
+    /// Sets the number of slots. An increase applies at once, and a decrease when the worker is
+    /// idle.
     Slots(u32),
 }
 
@@ -128,7 +134,8 @@ pub enum AgentEvent {
 pub enum ExecutorEvent {
     /// The executor has completed its handshake and accepts loads.
     Ready,
-    /// A task has asked to be notified of cancellation. From now on all tasks of this executor are notified.
+    /// A task has asked to be notified of cancellation. From now on all tasks of this executor are
+    /// notified.
     SubscribedToCancel,
     /// Tasks of a load have ended.
     Outcomes {
@@ -143,9 +150,11 @@ pub enum ExecutorEvent {
     },
     /// A load is done. All its outcomes were reported earlier.
     Finished { attempt: AttemptId },
-    /// The response to [`AgentAction::TakeBack`]: these tasks were taken back unstarted. The range may be empty.
+    /// The response to [`AgentAction::TakeBack`]: these tasks were taken back unstarted. The range
+    /// may be empty.
     TakenBack { attempt: AttemptId, range: TaskRange },
-    /// A started task waits for the outcomes of others. Outcomes of its load's finished tasks were reported earlier.
+    /// A started task waits for the outcomes of others. Outcomes of its load's finished tasks were
+    /// reported earlier.
     Blocked {
         attempt: AttemptId,
         index: u32,
@@ -156,11 +165,13 @@ pub enum ExecutorEvent {
         /// How long the task ran before it blocked, in microseconds, if known.
         run_us: Option<u64>,
     },
-    /// A task that is about to block wants the process to itself until it ends, because its threads may make calls.
+    /// A task that is about to block wants the process to itself until it ends, because its threads
+    /// may make calls.
     ReservesProcess {
         attempt: AttemptId,
         index: u32,
-        /// Whether the task's threads have already made calls. If not, a lower limit on reserved processes applies.
+        /// Whether the task's threads have already made calls. If not, a lower limit on reserved
+        /// processes applies.
         is_needed: bool,
     },
     /// A blocked task goes on. Its outcome comes as `Outcomes`.
@@ -186,7 +197,8 @@ pub enum ExecutorEvent {
         /// Shown to the user.
         reason: String,
     },
-    /// The stack of a running task: after [`AgentAction::TakeStacks`], or before its timeout kills it.
+    /// The stack of a running task: after [`AgentAction::TakeStacks`], or before its timeout kills
+    /// it.
     Stack { attempt: AttemptId, index: u32, text: String },
     /// The kernel has killed the executor for lack of memory. `Died` follows.
     OutOfMemory,
@@ -239,9 +251,11 @@ pub enum AgentAction {
     CallsCommitted { executor: ExecutorId, batches: u32 },
     /// Notify the started tasks of an attempt that they were cancelled.
     Cancel { executor: ExecutorId, attempt: AttemptId },
-    /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
+    /// These tasks ended without an outcome, and all their calls are committed: release the blobs
+    /// that they stored here.
     ReleaseBlobs { attempt: AttemptId, range: TaskRange },
-    /// Capture the stacks of an executor's running tasks. Respond with `Stack` for each that was captured.
+    /// Capture the stacks of an executor's running tasks. Respond with `Stack` for each that was
+    /// captured.
     TakeStacks { executor: ExecutorId },
     /// Write a warning into the worker's log.
     Warn(String),
@@ -326,7 +340,8 @@ pub struct Agent {
     residents: Residents,
     /// Calls made by tasks here that are not known to be committed.
     calls: Calls,
-    /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
+    /// For each polled outcome: the executors that poll, and the heartbeat count when the leader
+    /// was asked.
     polls: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
     /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
     cancels: VecDeque<PendingCancel>,
@@ -370,8 +385,8 @@ impl Agent {
         }
     }
 
-    /// Handles all events of one step together, because work is placed and reports are sent once per step. Appends the
-    /// resulting actions to `out`, in order.
+    /// Handles all events of one step together, because work is placed and reports are sent once
+    /// per step. Appends the resulting actions to `out`, in order.
     pub fn handle(
         &mut self,
         now: Instant,
@@ -499,7 +514,8 @@ impl Agent {
         }
     }
 
-    /// Applies a requested change of the number of slots. A decrease waits until no task can depend on the removed slots.
+    /// Applies a requested change of the number of slots. A decrease waits until no task can depend
+    /// on the removed slots.
     fn resize(&mut self, out: &mut Vec<AgentAction>) {
         let Some(slots) = self.wanted_slots.filter(|_| self.registration.is_accepted()) else {
             return;

@@ -1,7 +1,9 @@
-//! Manages undeclared memory use: estimates what tasks need, decides which may start, and evicts some when memory runs out.
+//! Manages undeclared memory use: estimates what tasks need, decides which may start, and evicts
+//! some when memory runs out.
 //!
-//! A function's need is learned from samples. A task that is *evicted* runs again without a failed try, and is given twice what it
-//! had. So it soon has the worker to itself, and only then can it fail.
+//! A function's need is learned from samples. A task that is *evicted* runs again without a failed
+//! try, and is given twice what it had. So it soon has the worker to itself, and only then can it
+//! fail.
 
 use alloc::format;
 use alloc::string::String;
@@ -23,7 +25,8 @@ use super::{Agent, AgentAction};
 const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
-/// A task is not blamed for running out of memory if earlier tasks have left more than the total memory divided by this in its process.
+/// A task is not blamed for running out of memory if earlier tasks have left more than the total
+/// memory divided by this in its process.
 const LEAK_DIVISOR: u64 = 16;
 
 /// The most functions whose memory need is remembered.
@@ -49,9 +52,11 @@ pub(crate) struct Footprint {
     pub(crate) bytes: u64,
     /// The most that it held since its last outcome.
     pub(crate) peak_bytes: u64,
-    /// The least memory that the executor has held since it began `batch`. This is attributed to earlier batches.
+    /// The least memory that the executor has held since it began `batch`. This is attributed to
+    /// earlier batches.
     base_bytes: u64,
-    /// The least memory that the executor has held since its last outcome. This is attributed to earlier tasks.
+    /// The least memory that the executor has held since its last outcome. This is attributed to
+    /// earlier tasks.
     leftover_bytes: u64,
     batch: Option<BatchId>,
     /// The largest need among its pieces.
@@ -119,7 +124,8 @@ impl Footprint {
 }
 
 impl Executor {
-    /// The memory that the executor holds, or will hold soon. A spare executor counts as 0, because it can be stopped at any time.
+    /// The memory that the executor holds, or will hold soon. A spare executor counts as 0, because
+    /// it can be stopped at any time.
     fn claim_bytes(&self) -> u64 {
         let Footprint { bytes, base_bytes, need_bytes, .. } = self.footprint;
         match self.is_busy() {
@@ -157,7 +163,8 @@ impl Agent {
         learned.max(self.grant_of(piece).unwrap_or(0))
     }
 
-    /// Whether there is memory for `piece`. There always is if nothing runs, so that every task gets its turn.
+    /// Whether there is memory for `piece`. There always is if nothing runs, so that every task
+    /// gets its turn.
     pub(crate) fn has_memory_for(&mut self, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
         if self.memory.total_bytes == 0 || !self.executors.values().any(Executor::is_busy) {
             return true;
@@ -188,7 +195,8 @@ impl Agent {
         Some(self.config.resources.memory_bytes).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
     }
 
-    /// Decays a function's need towards the peak of the task that has ended, so that one large task is soon forgotten.
+    /// Decays a function's need towards the peak of the task that has ended, so that one large task
+    /// is soon forgotten.
     pub(crate) fn decay_memory_need(&mut self, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         let growth = executor.footprint.growth_bytes();
@@ -237,7 +245,8 @@ impl Agent {
             excess = excess.saturating_sub(self.kill_for_memory(victim, KillReason::Evicted, out));
         }
         self.evict_idle(excess, |it| it.footprint.bytes >= reserve, out);
-        // Kill first, because the kernel may kill the whole control group. With swap the task may still finish, so it is spared.
+        // Kill first, because the kernel may kill the whole control group. With swap the task may
+        // still finish, so it is spared.
         if sample.free_bytes < reserve / 2 && !sample.may_swap {
             let fills = |(_, it): &(&ExecutorId, &Executor)| {
                 !it.is_stopping
@@ -276,7 +285,8 @@ impl Agent {
         }
     }
 
-    /// Kills spare executors for which `may_evict` holds, the largest first, until `excess` bytes are free. Returns the bytes that they held.
+    /// Kills spare executors for which `may_evict` holds, the largest first, until `excess` bytes
+    /// are free. Returns the bytes that they held.
     fn evict_idle(
         &mut self,
         excess: u64,
@@ -301,7 +311,8 @@ impl Agent {
         freed
     }
 
-    /// The executor with the youngest tasks that may run again. The last one that runs is spared, so that work goes on.
+    /// The executor with the youngest tasks that may run again. The last one that runs is spared,
+    /// so that work goes on.
     fn eviction_victim(&self, now: Instant) -> Option<ExecutorId> {
         let staying = || self.executors.iter().filter(|(_, it)| !it.is_stopping && !it.is_spare());
         let busy = || staying().filter(|(_, it)| it.is_busy()).map(|(_, it)| it);
@@ -338,7 +349,8 @@ impl Agent {
         !others_hold_memory && peak_bytes >= self.memory.total_bytes / 4 * 3
     }
 
-    /// Decides whether the tasks that were `running` in an executor that was killed for memory fail. Returns the cause of their failure, or `None` if they are only evicted.
+    /// Decides whether the tasks that were `running` in an executor that was killed for memory
+    /// fail. Returns the cause of their failure, or `None` if they are only evicted.
     pub(crate) fn classify_memory_kill(
         &mut self,
         executor: &Executor,
@@ -391,7 +403,8 @@ impl Agent {
     }
 }
 
-/// The failure of a task for which other processes have left too little memory, or which must not run again.
+/// The failure of a task for which other processes have left too little memory, or which must not
+/// run again.
 fn out_of_memory_cause(cause: &Cause, took: MemorySize, total: MemorySize) -> Cause {
     let output = match cause {
         Cause::ExecutorDied { stderr_tail, .. } => stderr_tail,

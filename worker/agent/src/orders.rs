@@ -17,7 +17,8 @@ use super::executors::{Executor, LoadedPiece};
 use super::holdings::{Attempt, Batch, Piece};
 use super::{Agent, AgentAction, Share};
 
-/// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves their executor.
+/// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves
+/// their executor.
 const UNNOTIFIED_GRACE: Duration = Duration::from_millis(50);
 
 /// Grace period of a cancelled task that is notified. Then its executor is killed.
@@ -51,7 +52,8 @@ impl Agent {
                     self.forget_batch(batch);
                 }
             }
-            // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the leader what arrived.
+            // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the
+            // leader what arrived.
             ToWorker::Orders { term, number, orders }
                 if self.registration.is_new_message(term, number) =>
             {
@@ -191,7 +193,8 @@ impl Agent {
             first = first.saturating_add(tasks);
         }
         if first != range.end {
-            // Some tasks were cancelled while the order was built, and their arguments are gone. The others are placed again.
+            // Some tasks were cancelled while the order was built, and their arguments are gone.
+            // The others are placed again.
             return refuse(self, RangeEnd::Returned);
         }
         if let Some(batch_state) = self.batches.get_mut(&batch) {
@@ -277,7 +280,8 @@ impl Agent {
             let piece = &mut self.waiting[at];
             let all = attempt.tasks_to_return == ALL_TASKS;
             let tasks = attempt.tasks_to_return.min(piece.range.len());
-            // A range of fixed length returns whole: otherwise the leader would cut the rest differently.
+            // A range of fixed length returns whole: otherwise the leader would cut the rest
+            // differently.
             if fixed && !all && (tasks < piece.range.len() || piece.range != attempt.range) {
                 return;
             }
@@ -293,7 +297,8 @@ impl Agent {
         }
     }
 
-    /// Ends a retraction after an executor has responded. A retraction of all tasks continues, because other executors may still respond.
+    /// Ends a retraction after an executor has responded. A retraction of all tasks continues,
+    /// because other executors may still respond.
     pub(crate) fn end_retraction(&mut self, id: AttemptId) {
         if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return != ALL_TASKS)
         {

@@ -1,4 +1,5 @@
-//! Decides when outcomes are reported. The values of a long-running range wait for the next heartbeat and are joined meanwhile, so that the leader's cost is per range and not per task.
+//! Decides when outcomes are reported. The values of a long-running range wait for the next
+//! heartbeat and are joined meanwhile, so that the leader's cost is per range and not per task.
 
 mod gathered;
 mod queue;
@@ -30,7 +31,8 @@ impl Agent {
         }
     }
 
-    /// Tells the leader what the history should keep. Only the first call of a range is urgent: it shows when the range began.
+    /// Tells the leader what the history should keep. Only the first call of a range is urgent: it
+    /// shows when the range began.
     pub(crate) fn report_observation(
         &mut self,
         id: AttemptId,
@@ -41,7 +43,8 @@ impl Agent {
         match &what {
             _ if !self.registration.is_accepted() => {}
             Observation::Call { task, .. } if Some(task.index) != first => {
-                // Spread ranges skip this, because their purpose is to avoid a message for each slot.
+                // Spread ranges skip this, because their purpose is to avoid a message for each
+                // slot.
                 if self.attempts.get(&id).is_none_or(|attempt| attempt.slots == 1) {
                     self.reports.push_observation(id, what);
                 }
@@ -62,7 +65,8 @@ impl Agent {
         }
     }
 
-    /// Whether the values of an attempt may wait for the next message. They may not if other tasks could wait for them, or if they have a deadline.
+    /// Whether the values of an attempt may wait for the next message. They may not if other tasks
+    /// could wait for them, or if they have a deadline.
     fn may_delay_report(&self, attempt: &Attempt) -> bool {
         let run_ns = attempt.task_ns.unwrap_or(0).saturating_mul(attempt.range.len().into());
         (run_ns > RANGE_MS * 1_000_000 || attempt.slots > 1)
@@ -71,7 +75,8 @@ impl Agent {
             && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.keeps_outcomes)
     }
 
-    /// Sends the queued reports. Gathered outcomes go with another report of their attempt, at its end, or with `all`.
+    /// Sends the queued reports. Gathered outcomes go with another report of their attempt, at its
+    /// end, or with `all`.
     pub(crate) fn flush_reports(&mut self, all: bool, out: &mut Vec<AgentAction>) {
         self.reports.queue_gathered(|id, due_heartbeat| {
             all && due_heartbeat <= self.heartbeats.count() || !self.attempts.contains_key(&id)

@@ -6,7 +6,8 @@
 //! | getting a new value a second replica before its outcome is reported | [`copies`] |
 //! | fetching the values that tasks here need | [`inputs`] |
 //!
-//! This file routes the messages. Executors know nothing of all this: they return and receive plain outcomes.
+//! This file routes the messages. Executors know nothing of all this: they return and receive plain
+//! outcomes.
 
 mod copies;
 mod inputs;
@@ -78,7 +79,8 @@ impl Agent {
         self.residents.store.bytes()
     }
 
-    /// Whether the worker is registered with a leader that understands the messages about resident values.
+    /// Whether the worker is registered with a leader that understands the messages about resident
+    /// values.
     pub(crate) const fn leader_supports_residents(&self) -> bool {
         self.registration.is_accepted() && self.residents.is_allowed
     }
@@ -141,7 +143,8 @@ impl Agent {
                 out.extend(self.values(ids, None).map(FromReplica::Value).map(respond));
             }
             ToReplica::Keep { owner, value } => {
-                // Refuse a value from a newer term: this worker's leader may not know its batch, and would order it dropped.
+                // Refuse a value from a newer term: this worker's leader may not know its batch,
+                // and would order it dropped.
                 let may_keep =
                     !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
                 let store = &mut self.residents.store;
@@ -195,7 +198,8 @@ impl Agent {
         }));
     }
 
-    /// Tells the leader which new batches have values here, so that it can order those values dropped with their batch.
+    /// Tells the leader which new batches have values here, so that it can order those values
+    /// dropped with their batch.
     pub(crate) fn report_held_batches(&mut self, out: &mut Vec<AgentAction>) {
         if self.leader_supports_residents() {
             let batches = self.residents.store.take_unreported_batches();

@@ -22,7 +22,8 @@ use super::{Agent, AgentAction};
 /// Memory needs below this do not affect placement, and are not sent to the leader.
 const NEED_BYTES_MIN: u64 = 32 << 20;
 
-/// The interval over which an executor's CPU usage is averaged, and at which running tasks are reported.
+/// The interval over which an executor's CPU usage is averaged, and at which running tasks are
+/// reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a captured stack is kept for its requester.
@@ -178,7 +179,9 @@ impl Agent {
         }
     }
 
-    /// The outcome of a task that was killed by its timeout, if its stack was captured. The released layout of `Cause` has no field for a stack, so it goes into the outcome's description.
+    /// The outcome of a task that was killed by its timeout, if its stack was captured. The
+    /// released layout of `Cause` has no field for a stack, so it goes into the outcome's
+    /// description.
     pub(crate) fn timeout_outcome_with_stack(
         &self,
         sampled: &SampledTasks,

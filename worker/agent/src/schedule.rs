@@ -15,21 +15,23 @@ use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
 use super::{Agent, AgentAction, Load, Spawn, gpus};
 
-/// Pieces queue at one executor up to this expected run time, which is about the cost of a few messages.
+/// Pieces queue at one executor up to this expected run time, which is about the cost of a few
+/// messages.
 const QUEUED_NS_MAX: u64 = 1_000_000;
 
 /// Warm executors allowed beyond one per slot, for programs that take turns.
 pub(crate) const SPARE_EXECUTORS: usize = 4;
 
-/// No piece is given to an executor while more bytes of outcomes than this wait for their commit. Otherwise a slow log would
-/// fill the worker's memory.
+/// No piece is given to an executor while more bytes of outcomes than this wait for their commit.
+/// Otherwise a slow log would fill the worker's memory.
 const UNACKNOWLEDGED_BYTES_MAX: usize = 32 << 20;
 
 impl Agent {
     /// Gives waiting pieces to executors.
     pub(crate) fn schedule(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let mut kept = VecDeque::new();
-        // A task that waits for much memory would never get it if the rest of its batch kept starting.
+        // A task that waits for much memory would never get it if the rest of its batch kept
+        // starting.
         let mut held_up = None;
         while let Some(piece) = self.waiting.pop_front() {
             let batch = self.attempts.get(&piece.attempt).map(|attempt| attempt.batch);
@@ -73,12 +75,13 @@ impl Agent {
         }
         let custom = !need.custom.is_empty();
         if need.fits(&self.free) && !self.is_reserving_slots() {
-            // A task with custom resources gets an executor to itself, so that it alone keeps them while it is blocked.
+            // A task with custom resources gets an executor to itself, so that it alone keeps them
+            // while it is blocked.
             let is_free = |e: &Executor| if custom { e.is_spare() } else { e.is_idle() };
             let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
             let idle = idle.min_by_key(|(_, e)| (e.phase.lends_slots(), !e.suspended.is_empty()));
-            // A timeout kills the process with all its blocked tasks. Any task may also crash beside one that
-            // must not run twice.
+            // A timeout kills the process with all its blocked tasks. Any task may also crash
+            // beside one that must not run twice.
             let may_be_killed = self.may_be_killed(piece);
             let spares = |e: &Executor| {
                 let is_at_risk =
@@ -118,7 +121,8 @@ impl Agent {
         true
     }
 
-    /// Whether a busy executor can queue `piece`. A second piece always fits; more only if all together are very short.
+    /// Whether a busy executor can queue `piece`. A second piece always fits; more only if all
+    /// together are very short.
     fn has_room(&self, executor: &Executor, piece: Piece) -> bool {
         match executor.loads().len() {
             1 => true,
@@ -138,7 +142,8 @@ impl Agent {
         Some(task_ns.saturating_mul(piece.range.len().into()))
     }
 
-    /// The time per task of an attempt, in nanoseconds: as measured here, or else as the leader estimates.
+    /// The time per task of an attempt, in nanoseconds: as measured here, or else as the leader
+    /// estimates.
     pub(crate) fn task_ns(&self, attempt: &Attempt) -> Option<u64> {
         let measured = self.batches.get(&attempt.batch).and_then(|batch| batch.task_ns);
         measured.or(attempt.task_ns)
@@ -150,8 +155,8 @@ impl Agent {
         self.batches.get(&attempt.batch).map(|batch| &batch.shared)
     }
 
-    /// Whether only one executor at a time may work on an attempt. This holds if the call limits `n_jobs` or needs more than
-    /// slots, because the leader then accounts per range.
+    /// Whether only one executor at a time may work on an attempt. This holds if the call limits
+    /// `n_jobs` or needs more than slots, because the leader then accounts per range.
     pub(crate) fn needs_single_executor(&self, attempt: AttemptId) -> bool {
         let batch = self
             .attempts
@@ -170,7 +175,8 @@ impl Agent {
         let policy = &shared.spec.policy;
         let threads = if attempt.runs_alone { 1 } else { attempt.threads };
         let cpus = match policy.prefer {
-            // A threaded executor takes all slots, even for a suspect that runs alone, because `n_jobs` counts threads.
+            // A threaded executor takes all slots, even for a suspect that runs alone, because
+            // `n_jobs` counts threads.
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
@@ -204,7 +210,8 @@ impl Agent {
         false
     }
 
-    /// Whether the piece's tasks have a timeout or deadline, which is enforced by killing their process.
+    /// Whether the piece's tasks have a timeout or deadline, which is enforced by killing their
+    /// process.
     fn may_be_killed(&self, piece: Piece) -> bool {
         self.batch_data_of(piece).is_some_and(|shared| {
             let policy = &shared.spec.policy;
@@ -234,7 +241,8 @@ impl Agent {
         let program = shared.program.clone();
         let first_job = shared.job;
         if !self.has_room_for_executors() {
-            // Without a spare executor to stop, the limit may be exceeded in two cases: blocked tasks may be waiting for this piece, or a slow start has lent it the slots.
+            // Without a spare executor to stop, the limit may be exceeded in two cases: blocked
+            // tasks may be waiting for this piece, or a slow start has lent it the slots.
             let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends_slots();
             let oldest = self.executors.iter_mut().filter(|(_, e)| e.is_spare());
             if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.changed_at) {

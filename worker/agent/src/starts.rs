@@ -1,7 +1,8 @@
 //! Executors that are slow to start lend their slots to others.
 //!
-//! A start may install dependencies for minutes. The executor keeps its pieces, memory and GPUs meanwhile. Once it has started,
-//! it is first in line for slots, and gets its pieces only when it has them.
+//! A start may install dependencies for minutes. The executor keeps its pieces, memory and GPUs
+//! meanwhile. Once it has started, it is first in line for slots, and gets its pieces only when it
+//! has them.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -16,16 +17,21 @@ use super::holdings::Piece;
 use super::schedule::SPARE_EXECUTORS;
 use super::{Agent, AgentAction};
 
-/// A starting executor holds its slots for this long. An ordinary start is over by then, and has used their cores.
+/// A starting executor holds its slots for this long. An ordinary start is over by then, and has
+/// used their cores.
 const START_SLOT_HOLD: Duration = Duration::from_millis(500);
 
-/// How long a starting executor holds its slots if the worker also has executors of another identity. Their calls could keep a lent slot for hours, although this executor has waited its turn.
+/// How long a starting executor holds its slots if the worker also has executors of another
+/// identity. Their calls could keep a lent slot for hours, although this executor has waited its
+/// turn.
 const SHARED_START_SLOT_HOLD: Duration = Duration::from_secs(3);
 
-/// How long free slots are reserved for an executor that needs several. The time is limited, because the tasks on the other slots may poll for a task that has yet to begin.
+/// How long free slots are reserved for an executor that needs several. The time is limited,
+/// because the tasks on the other slots may poll for a task that has yet to begin.
 const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many executors per slot may be starting with pieces assigned. Beyond that, only a few kinds may start one each.
+/// How many executors per slot may be starting with pieces assigned. Beyond that, only a few kinds
+/// may start one each.
 const STARTS_PER_SLOT: usize = 2;
 
 /// How far an executor's start has come.
@@ -35,7 +41,8 @@ pub(crate) enum Phase {
     Starting(Instant),
     /// The executor is still starting, and has lent its slots.
     StartingSlowly,
-    /// The executor has started, and waits for slots. Free ones are reserved for it until this time, if there is one.
+    /// The executor has started, and waits for slots. Free ones are reserved for it until this
+    /// time, if there is one.
     Parked(Option<Instant>),
     /// It runs the pieces that it is given.
     Ready,
@@ -86,7 +93,8 @@ impl Agent {
         }
     }
 
-    /// Frees the slots of starts that take long, and gives free slots to executors that have started.
+    /// Frees the slots of starts that take long, and gives free slots to executors that have
+    /// started.
     pub(crate) fn advance_starts(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         for executor in self.executors.values_mut() {
             match executor.phase {
@@ -124,7 +132,8 @@ impl Agent {
         self.executors.values().any(|executor| matches!(executor.phase, Phase::Parked(Some(_))))
     }
 
-    /// Whether another executor of `kind` may start. A kind does not use the slots that it has lent itself.
+    /// Whether another executor of `kind` may start. A kind does not use the slots that it has lent
+    /// itself.
     pub(crate) fn may_start(&self, kind: &ExecutorKind, need: &Resources) -> bool {
         let unready = || self.executors.values().filter(|one| !one.is_ready() && one.is_busy());
         let alike = || unready().filter(|one| one.kind == *kind);

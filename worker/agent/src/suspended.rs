@@ -1,4 +1,5 @@
-//! An executor's blocked tasks, indexed by the outcomes that they wait for. Nested calls can block thousands.
+//! An executor's blocked tasks, indexed by the outcomes that they wait for. Nested calls can block
+//! thousands.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,4 +1,5 @@
-//! Each message of a worker fits a frame however many outcomes are unacknowledged, and all of them are sent.
+//! Each message of a worker fits a frame however many outcomes are unacknowledged, and all of them
+//! are sent.
 
 use alloc::vec;
 
@@ -53,7 +54,8 @@ fn step(agent: &mut Agent, event: AgentEvent) -> Vec<AgentAction> {
     out
 }
 
-/// The reports among `actions`. Each fits a frame; one that is made of several is not beyond a bundle.
+/// The reports among `actions`. Each fits a frame; one that is made of several is not beyond a
+/// bundle.
 fn reports(actions: Vec<AgentAction>) -> Vec<Vec<RangeReport>> {
     let sent = actions.into_iter().filter_map(|action| match action {
         AgentAction::Send(message @ FromWorker::Report { .. }) => Some(message),
@@ -89,8 +91,8 @@ fn run(index: u32, segments: Vec<Bytes>) -> Order {
     })
 }
 
-/// A worker that has a leader's orders for `outcomes.len()` attempts of one task and has run them all, each
-/// with an outcome of so many bytes. What it said meanwhile.
+/// A worker that has a leader's orders for `outcomes.len()` attempts of one task and has run them
+/// all, each with an outcome of so many bytes. What it said meanwhile.
 fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
     let mut agent = agent(1);
     step(&mut agent, AgentEvent::Connected { term: TERM });

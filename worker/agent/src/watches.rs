@@ -1,4 +1,6 @@
-//! Outcomes that tasks watch or poll for without blocking. The leader responds to a watch when the outcome exists, and to a poll at once. Responses can be lost, so all open requests are resent after a registration, and a few at each heartbeat.
+//! Outcomes that tasks watch or poll for without blocking. The leader responds to a watch when the
+//! outcome exists, and to a poll at once. Responses can be lost, so all open requests are resent
+//! after a registration, and a few at each heartbeat.
 
 use alloc::vec::Vec;
 
@@ -14,7 +16,8 @@ use super::{Agent, AgentAction};
 /// The most watches that are resent per heartbeat and executor. They take 5 KiB.
 const RESENT_WATCHES_MAX: usize = 256;
 
-/// A poll is repeated after this many heartbeats without a response, because its task waits for that answer.
+/// A poll is repeated after this many heartbeats without a response, because its task waits for
+/// that answer.
 const RESEND_HEARTBEATS: u64 = 2;
 
 impl Agent {

@@ -1,7 +1,9 @@
-//! Calls that a task makes, and their outcomes, as bytes. The worker forwards the calls and delivers the outcomes.
+//! Calls that a task makes, and their outcomes, as bytes. The worker forwards the calls and
+//! delivers the outcomes.
 //!
 //! * [`caller`] takes the calls; `children` are those of a `Parallel`.
-//! * `outcomes` delivers an outcome while the task waits for it; `prefetch` requests those that it will probably want next.
+//! * `outcomes` delivers an outcome while the task waits for it; `prefetch` requests those that it
+//!   will probably want next.
 
 mod children;
 mod outcomes;
@@ -26,7 +28,8 @@ use crate::tasks::{self, CallBatch, TaskCallError};
 use children::Children;
 pub use outcomes::{park, poll_outcome, when_done};
 
-/// How long a polling task yields its slot, and how long a task with too many open calls waits for one group of them.
+/// How long a polling task yields its slot, and how long a task with too many open calls waits for
+/// one group of them.
 const YIELD_TIME: Duration = Duration::from_millis(50);
 
 /// The worker of this executor.
@@ -68,8 +71,8 @@ impl Caller for Worker {
     }
 }
 
-/// Blocks this thread's task while too many of its calls are unfinished. Some may never finish, so each group is waited for
-/// only briefly, and no call is reported as a dependency of the task.
+/// Blocks this thread's task while too many of its calls are unfinished. Some may never finish, so
+/// each group is waited for only briefly, and no call is reported as a dependency of the task.
 fn wait_for_calls() -> Result<(), TaskCallError> {
     loop {
         let promises =

@@ -1,6 +1,9 @@
 //! Buffers outcomes and sends them to the worker.
 //!
-//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, and at the end of a load if the oldest has waited for [`HOLD_TIME`]. Otherwise a flush thread sends them as their [`Urgency`] demands, even while a task runs for hours. Only outcomes that wait for other tasks wake that thread, so a single task neither waits for it nor pays for it.
+//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, and at the end
+//! of a load if the oldest has waited for [`HOLD_TIME`]. Otherwise a flush thread sends them as
+//! their [`Urgency`] demands, even while a task runs for hours. Only outcomes that wait for other
+//! tasks wake that thread, so a single task neither waits for it nor pays for it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +23,8 @@ use crate::link::Writer;
 use crate::watch;
 use crate::workspace::LookupLists;
 
-/// Buffered bytes that trigger a send: enough to amortize a frame, and a quarter of a control connection's window.
+/// Buffered bytes that trigger a send: enough to amortize a frame, and a quarter of a control
+/// connection's window.
 const FLUSH_BYTES: usize = 256 << 10;
 
 /// How long the outcomes of a finished load wait for those of the next: twice the cost of a send.
@@ -29,7 +33,8 @@ const HOLD_TIME: Duration = Duration::from_micros(100);
 /// How long an outcome may wait for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// The outcome may wait until its range is expected to end, because each send wakes the worker, the leader and the program.
+    /// The outcome may wait until its range is expected to end, because each send wakes the worker,
+    /// the leader and the program.
     WithRange,
     /// Other tasks, or a decision of the leader, may depend on the outcome.
     Soon,
@@ -91,7 +96,8 @@ struct State {
     lookups: LookupLists,
     /// When the oldest entry of `ready` was added.
     ready_since: Option<Instant>,
-    /// The highest urgency among the buffered outcomes, and when the flushing thread must send them.
+    /// The highest urgency among the buffered outcomes, and when the flushing thread must send
+    /// them.
     due: Option<(Urgency, Instant)>,
     /// When the flushing thread next wakes without being unparked.
     flusher_wakes_at: Option<Instant>,
@@ -172,7 +178,8 @@ impl Collector {
         }
     }
 
-    /// Adds the outcome of task `index` of load `sequence`. `run_us` is used only with several lanes.
+    /// Adds the outcome of task `index` of load `sequence`. `run_us` is used only with several
+    /// lanes.
     #[inline]
     #[expect(clippy::too_many_arguments, reason = "who, where, what and how long of one outcome")]
     pub(super) fn push(
@@ -194,7 +201,8 @@ impl Collector {
         if !named.is_empty() {
             load.add_dependencies(index, &named);
         }
-        // No other outcome would join that of a slow task, so waking the flush thread would only delay it.
+        // No other outcome would join that of a slow task, so waking the flush thread would only
+        // delay it.
         let is_slow =
             state.due.is_none() && index + 1 < load.tasks && load.has_run_for(urgency.max_delay());
         if urgency == Urgency::AtOnce || is_slow || load.bytes + load.builder.bytes() >= FLUSH_BYTES
@@ -248,8 +256,8 @@ impl Collector {
         self.send_message(FromExecutor::LateOutcome { task, part });
     }
 
-    /// Marks load `sequence` as finished, with its last outcomes. With `may_wait` they may be held for those of the next load;
-    /// the caller must then `send` before it blocks.
+    /// Marks load `sequence` as finished, with its last outcomes. With `may_wait` they may be held
+    /// for those of the next load; the caller must then `send` before it blocks.
     pub(super) fn finish(&self, sequence: u32, may_wait: bool) {
         let mut state = self.shared.lock();
         let Some(at) = state.loads.iter().position(|load| load.sequence == sequence) else {
@@ -363,7 +371,8 @@ impl LoadOutcomes {
         }
     }
 
-    /// The run time of the current task so far. Known only with one lane, if the open part is empty.
+    /// The run time of the current task so far. Known only with one lane, if the open part is
+    /// empty.
     fn current_task_us(&self) -> Option<u64> {
         match self.clock {
             Clock::Since(before) if self.open.is_empty() => {

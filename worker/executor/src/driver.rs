@@ -1,4 +1,5 @@
-//! The background runtime that drives timers and sockets of `async` tasks, whichever thread polls the tasks.
+//! The background runtime that drives timers and sockets of `async` tasks, whichever thread polls
+//! the tasks.
 
 use std::sync::OnceLock;
 use std::thread;

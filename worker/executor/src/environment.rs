@@ -1,6 +1,8 @@
-//! Gives tasks the calling program's working directory, locale, time zone, log level, and the variables that it has set.
+//! Gives tasks the calling program's working directory, locale, time zone, log level, and the
+//! variables that it has set.
 //!
-//! These travel as environment variables. Executors of an embedded cluster get the program's whole [`SnapshotId`] instead.
+//! These travel as environment variables. Executors of an embedded cluster get the program's whole
+//! [`SnapshotId`] instead.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -32,7 +34,8 @@ const STACK_VARIABLE: &str = "ALLHANDS_STACK";
 /// The stack where `ulimit -s` sets no limit, in bytes. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 
-/// Variables that are always forwarded from the program. Any other may be a secret, and travels only if the program sets or names it.
+/// Variables that are always forwarded from the program. Any other may be a secret, and travels
+/// only if the program sets or names it.
 const FORWARDED_VARIABLES: [&str; 17] = [
     "LANG",
     "LANGUAGE",
@@ -75,14 +78,16 @@ fn zone_of(link: &Path) -> Option<String> {
     Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned())
 }
 
-/// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main` works in a task.
+/// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main`
+/// works in a task.
 pub(crate) fn stack_bytes() -> usize {
     let setting =
         [STACK_VARIABLE, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
     setting.into_iter().flatten().fold(*MAIN_STACK_BYTES, usize::max)
 }
 
-/// The extra environment variables of executors. `is_remote` means that they are not children of this process.
+/// The extra environment variables of executors. `is_remote` means that they are not children of
+/// this process.
 pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     // A task's calls inherit the task's environment.
     if crate::is_executor() {
@@ -162,8 +167,8 @@ pub(crate) fn directory() -> Option<PathBuf> {
     std::env::var_os(DIRECTORY).or_else(in_hex).map(PathBuf::from)
 }
 
-/// Takes the program's copies of system libraries out of the library path, which the loader has read by now. Commands that tasks
-/// start have to use the worker's.
+/// Takes the program's copies of system libraries out of the library path, which the loader has
+/// read by now. Commands that tasks start have to use the worker's.
 fn hide_libraries() {
     let variable = |name: &str| std::env::var(name).ok();
     let ours = variable(&libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());

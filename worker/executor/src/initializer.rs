@@ -1,11 +1,14 @@
 //! Runs the function that prepares a process for the tasks of a `Parallel`.
 //!
-//! The initializer's call is encoded in an environment variable of the batch. So a worker of any release keeps tasks with different initializers in different processes, and the calls of tasks inherit it.
+//! The initializer's call is encoded in an environment variable of the batch. So a worker of any
+//! release keeps tasks with different initializers in different processes, and the calls of tasks
+//! inherit it.
 //!
 //! ```text
 //! scope | module | offset | arguments | label        with spaces between them
 //! ```
-//! The scope only keeps processes apart. The arguments are a segment of one row in hexadecimal, or `@` and the blob that holds it.
+//! The scope only keeps processes apart. The arguments are a segment of one row in hexadecimal, or
+//! `@` and the blob that holds it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,7 +29,8 @@ use crate::{last_error, panics};
 /// The variable that holds the function that prepares an executor, with its arguments.
 pub(crate) const INITIALIZER: &str = "ALLHANDS_INITIALIZER";
 
-/// The result of the initializer's last run, and the batch that it ran for. Other tasks wait for this lock while it runs.
+/// The result of the initializer's last run, and the batch that it ran for. Other tasks wait for
+/// this lock while it runs.
 static LAST_RESULT: Mutex<Option<(BatchId, Result<(), Cause>)>> = Mutex::new(None);
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
@@ -38,7 +42,8 @@ pub enum Arguments<'a> {
     Stored(BlobRef),
 }
 
-/// The variable that has executors call the function `name`, which is shown as `label`. `scope` must have no space.
+/// The variable that has executors call the function `name`, which is shown as `label`. `scope`
+/// must have no space.
 pub fn variable(
     scope: &str,
     name: FunctionName,
@@ -52,12 +57,14 @@ pub fn variable(
     (INITIALIZER.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
 }
 
-/// Whether a task's calls inherit this variable. Calls made by an initializer do not inherit the initializer, or they would wait for it.
+/// Whether a task's calls inherit this variable. Calls made by an initializer do not inherit the
+/// initializer, or they would wait for it.
 pub(crate) fn is_inherited(variable: &str) -> bool {
     variable != INITIALIZER || !IS_RUNNING.load(Ordering::SeqCst)
 }
 
-/// Runs the initializer that the variable's `value` describes, unless it has succeeded, or has failed for this `batch`.
+/// Runs the initializer that the variable's `value` describes, unless it has succeeded, or has
+/// failed for this `batch`.
 ///
 /// # Errors
 /// The initializer has failed.

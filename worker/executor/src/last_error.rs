@@ -1,5 +1,5 @@
-//! Holds the text of the error that a task's function returned. It is formatted only if dependent tasks or the history may show
-//! it.
+//! Holds the text of the error that a task's function returned. It is formatted only if dependent
+//! tasks or the history may show it.
 
 use std::cell::{Cell, RefCell};
 
@@ -26,13 +26,15 @@ pub fn record(text: impl FnOnce() -> String) {
     }
 }
 
-/// Sets the text of the error that the running task is about to return, in place of the encoded error's.
+/// Sets the text of the error that the running task is about to return, in place of the encoded
+/// error's.
 pub fn record_verbatim(text: String) {
     ERROR.set(text);
     IS_FINAL.set(true);
 }
 
-/// Names the call that the running task is about to fail in, in place of the task's own function and arguments.
+/// Names the call that the running task is about to fail in, in place of the task's own function
+/// and arguments.
 pub fn note_failed_call(text: &str) {
     // A description's first line is its call.
     CALL.set(Some(text.replace('\n', " ")));

@@ -1,21 +1,29 @@
-//! The executor: a process of the user's program that a worker has started to run tasks instead of `main`.
+//! The executor: a process of the user's program that a worker has started to run tasks instead of
+//! `main`.
 //!
-//! [`enter_if_executor`], called before anything else, connects to the worker, checks the protocol version and maps the cell.
-//! It then runs loads until the worker says stop or is gone, and never returns. A *load* is a range of tasks given to this
-//! executor; a *lane* is the right to run one task at a time. No user type is known here: functions are found by name in the
-//! [`Program`], and take and return bytes.
+//! [`enter_if_executor`], called before anything else, connects to the worker, checks the protocol
+//! version and maps the cell. It then runs loads until the worker says stop or is gone, and never
+//! returns. A *load* is a range of tasks given to this executor; a *lane* is the right to run one
+//! task at a time. No user type is known here: functions are found by name in the [`Program`], and
+//! take and return bytes.
 //!
 //! * `link` is the socket, `watch` the thread that ends everything when the worker dies.
 //! * `run` is the main loop with its lanes; [`tasks`] is a running task's interface to the cluster.
 //! * [`calls`] submits the calls that tasks make, and delivers their outcomes.
 //! * `collect` buffers outcomes and decides when to send them.
-//! * `panics` turns a panic into a cause, `predicates` runs the user's retry predicates, `last_error` holds the text of a task's error.
-//! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
-//! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
+//! * `panics` turns a panic into a cause, `predicates` runs the user's retry predicates,
+//!   `last_error` holds the text of a task's error.
+//! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and
+//!   sockets of all `async` tasks.
+//! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have
+//!   killed one.
 //! * `initializer` runs the program's function that prepares the process.
-//! * `environment` gives the process the directory, locale and log level of the calling program. [`workspace`] manages the files of tasks on a worker that lacks that directory. `stdout` flushes what they have printed.
+//! * `environment` gives the process the directory, locale and log level of the calling program.
+//!   [`workspace`] manages the files of tasks on a worker that lacks that directory. `stdout`
+//!   flushes what they have printed.
 //!
-//! Only spooled results survive a crash. The worker reads from the cell which tasks a dead executor had taken.
+//! Only spooled results survive a crash. The worker reads from the cell which tasks a dead executor
+//! had taken.
 
 pub mod calls;
 mod collect;
@@ -54,22 +62,24 @@ const EXIT_NOT_INITIALIZED: i32 = 70;
 
 static IS_EXECUTOR: AtomicBool = AtomicBool::new(false);
 
-/// Runs as an executor, and never returns, if a worker started this process as one. Otherwise does nothing. Functions are
-/// looked up in `program`.
+/// Runs as an executor, and never returns, if a worker started this process as one. Otherwise does
+/// nothing. Functions are looked up in `program`.
 pub fn enter_if_executor(program: &'static dyn Program) {
     if enter(program, threads::run_on_new_thread) {
         exit_with(0, "");
     }
 }
 
-/// Like [`enter_if_executor`], but tasks start on this thread unless a task is blocked on it. Interpreters allow some things
-/// only on their main thread. Returns `true` when the executor has ended, so that the interpreter can end in order.
+/// Like [`enter_if_executor`], but tasks start on this thread unless a task is blocked on it.
+/// Interpreters allow some things only on their main thread. Returns `true` when the executor has
+/// ended, so that the interpreter can end in order.
 pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
     enter(program, threads::run_here)
 }
 
-/// Lets an interpreter write the stacks of its tasks, in place of the native ones. Call it before entering. Returns the file, and
-/// the signals that ask for a stack. The interpreter's handlers must call the ones that they replace.
+/// Lets an interpreter write the stacks of its tasks, in place of the native ones. Call it before
+/// entering. Returns the file, and the signals that ask for a stack. The interpreter's handlers
+/// must call the ones that they replace.
 pub fn leave_stacks_to_interpreter() -> Option<(RawFd, [i32; 2])> {
     Some((
         stacks::serve_requests(&parent_worker()?.1, None)?,
@@ -125,8 +135,8 @@ pub fn is_executor() -> bool {
     IS_EXECUTOR.load(Ordering::Relaxed)
 }
 
-/// Exits if this process was started as an executor but uses the cluster API without having entered: its `main` is running a
-/// second time.
+/// Exits if this process was started as an executor but uses the cluster API without having
+/// entered: its `main` is running a second time.
 pub fn refuse_cluster_api() {
     if !is_executor() && parent_worker().is_some() {
         exit_with(
@@ -138,8 +148,8 @@ pub fn refuse_cluster_api() {
     }
 }
 
-/// The worker's pid and socket, if a worker started this process as an executor. Processes that a task starts inherit the
-/// variable, so it counts only in direct children of that worker.
+/// The worker's pid and socket, if a worker started this process as an executor. Processes that a
+/// task starts inherit the variable, so it counts only in direct children of that worker.
 fn parent_worker() -> Option<(Pid, PathBuf)> {
     let value = std::env::var(SOCKET_VARIABLE).ok()?;
     let (worker, socket) = value.split_once(':')?;
@@ -148,7 +158,8 @@ fn parent_worker() -> Option<(Pid, PathBuf)> {
         return Some((worker, socket.into()));
     }
     if rustix::process::test_kill_process(worker).is_err() {
-        // The worker has already died. This process must not continue as a second run of the program.
+        // The worker has already died. This process must not continue as a second run of the
+        // program.
         exit_with(0, "");
     }
     None

@@ -22,10 +22,12 @@ use rustix::net::sockopt::set_socket_send_buffer_size;
 /// Size of one read, in bytes. Most frames fit.
 const READ_BYTES: usize = 16 << 10;
 
-/// Reads up to this size are copied. Otherwise each outcome that a task keeps would pin a whole buffer.
+/// Reads up to this size are copied. Otherwise each outcome that a task keeps would pin a whole
+/// buffer.
 const COPIED_BYTES_MAX: usize = 1 << 10;
 
-/// The socket buffer holds a few flushes of large outcomes. The default holds less than one, so each flush would stop the tasks until the worker reads it.
+/// The socket buffer holds a few flushes of large outcomes. The default holds less than one, so
+/// each flush would stop the tasks until the worker reads it.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// A connection to the worker, after the handshake.
@@ -102,7 +104,8 @@ impl Reader {
         }
     }
 
-    /// Like [`Reader::next`], but a signal ends the wait with [`io::ErrorKind::Interrupted`] if nothing has come.
+    /// Like [`Reader::next`], but a signal ends the wait with [`io::ErrorKind::Interrupted`] if
+    /// nothing has come.
     pub(super) fn next_or_signal(&mut self) -> io::Result<Option<ToExecutor>> {
         if !self.fill(HEADER_BYTES)? {
             return Ok(None);

@@ -1,6 +1,8 @@
 //! Catches panics of tasks, with their message, location and backtrace.
 //!
-//! Only the panic hook sees the location, so it stores it in a thread-local. Outside of tasks it defers to the previous hook. A panic that cannot unwind, as under `panic = "abort"`, is printed as the fatal error of the process, which the task's error quotes.
+//! Only the panic hook sees the location, so it stores it in a thread-local. Outside of tasks it
+//! defers to the previous hook. A panic that cannot unwind, as under `panic = "abort"`, is printed
+//! as the fatal error of the process, which the task's error quotes.
 
 use std::any::Any;
 use std::backtrace::Backtrace;
@@ -13,7 +15,8 @@ use allhands_common::failure::Cause;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_os::abort_message;
 
-/// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and repeats add nothing.
+/// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and
+/// repeats add nothing.
 const BACKTRACES_MAX: u32 = 32;
 
 /// Kept length of a backtrace and of a message, in bytes.
@@ -39,7 +42,8 @@ pub fn install() {
     INSTALLED.call_once(|| {
         let before = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            // On another thread of a task, a long backtrace may push the message out of the quoted output.
+            // On another thread of a task, a long backtrace may push the message out of the quoted
+            // output.
             if IN_TASK.get() || crate::is_executor() {
                 abort_message::record(&summary(info), STDERR_TAIL_BYTES_MAX);
             }

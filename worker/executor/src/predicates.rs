@@ -1,11 +1,13 @@
-//! Runs the user's predicates on a finished task: whether to retry a failure, and whether a result is final. They run right after the task, and the cluster learns only their verdict.
+//! Runs the user's predicates on a finished task: whether to retry a failure, and whether a result
+//! is final. They run right after the task, and the cluster learns only their verdict.
 
 use allhands_common::failure::Cause;
 
 use crate::panics;
 use crate::program::{CallFn, CallStatus, Codec};
 
-/// First argument of a retry predicate if the function returned `Err`. The second is the whole `Result`.
+/// First argument of a retry predicate if the function returned `Err`. The second is the whole
+/// `Result`.
 pub const RETURNED: &[u8] = b"returned";
 /// First argument of a retry predicate if the function panicked. The second is the panic's message.
 pub const PANICKED: &[u8] = b"panicked";
@@ -27,7 +29,8 @@ pub fn declines_retry(
     !matches!(verdict, Ok(CallStatus::Done))
 }
 
-/// Passes the result in `out`, if there is one, through `recurs`, which returns the task's value or asks for another run.
+/// Passes the result in `out`, if there is one, through `recurs`, which returns the task's value or
+/// asks for another run.
 ///
 /// # Errors
 /// A user's `Deserialize` panicked.

@@ -13,11 +13,13 @@ use allhands_common::id::{BatchId, TaskId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Codec {
-    /// bincode with integers of fixed size. Python's extension uses it, and releases up to 0.1.1 stored Rust's values in it.
+    /// bincode with integers of fixed size. Python's extension uses it, and releases up to 0.1.1
+    /// stored Rust's values in it.
     Bincode = 1,
     /// CBOR, in which releases up to 0.1.1 stored the values that bincode cannot hold.
     Cbor = 2,
-    /// The canonical form of a value, for the cache key of a call. It is never sent and cannot be decoded.
+    /// The canonical form of a value, for the cache key of a call. It is never sent and cannot be
+    /// decoded.
     Canonical = 3,
     /// The self-describing encoding of Rust values.
     Described = 4,
@@ -40,12 +42,12 @@ impl Codec {
     }
 }
 
-/// Runs a function: reads one byte string per argument, calls it on this thread, appends its encoded
-/// result to `out`. It does not catch panics.
+/// Runs a function: reads one byte string per argument, calls it on this thread, appends its
+/// encoded result to `out`. It does not catch panics.
 pub type CallFn = fn(codec: Codec, args: &[&[u8]], out: &mut Vec<u8>) -> CallStatus;
 
-/// Creates the future of a call that any thread may poll. It reads one byte string per argument and does not poll. It does not
-/// catch panics.
+/// Creates the future of a call that any thread may poll. It reads one byte string per argument and
+/// does not poll. It does not catch panics.
 pub type FutureConstructor = Arc<dyn Fn(Codec, &[&[u8]]) -> CallFuture + Send + Sync>;
 
 /// The future of a call. It yields the status and the encoded result.
@@ -56,12 +58,13 @@ pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>
 pub enum CallStatus {
     /// `out` holds the result.
     Done,
-    /// [`store_pieces`](crate::store_pieces) has stored the result with the worker; `out` holds its reference.
+    /// [`store_pieces`](crate::store_pieces) has stored the result with the worker; `out` holds its
+    /// reference.
     Stored,
     /// The function returned `Err`; `out` holds the whole `Result`.
     Failed,
-    /// The function returned an execution, or an `Ok` of one; `out` holds the whole result. The outcome of the given task
-    /// becomes the outcome of the call.
+    /// The function returned an execution, or an `Ok` of one; `out` holds the whole result. The
+    /// outcome of the given task becomes the outcome of the call.
     Forwarded(TaskId),
     /// There is no result yet: the task must run again.
     Again,
@@ -90,12 +93,14 @@ pub trait Program: fmt::Debug + Sync {
     /// Drops cached arguments: `batch` has ended, so no task that shares them will follow soon.
     fn forget_arguments(&self, batch: BatchId);
 
-    /// Calls `tasks`, which runs many short tasks in a row. An interpreter takes its lock once for all of them.
+    /// Calls `tasks`, which runs many short tasks in a row. An interpreter takes its lock once for
+    /// all of them.
     fn run_many(&self, tasks: &mut dyn FnMut()) {
         tasks();
     }
 
-    /// The directories of the interpreter and its packages. `None` if the program is no interpreter.
+    /// The directories of the interpreter and its packages. `None` if the program is no
+    /// interpreter.
     fn installation(&self) -> Option<Vec<PathBuf>> {
         None
     }
@@ -109,7 +114,8 @@ pub trait Callable: fmt::Debug + Sync {
     /// The constructor of the function's future, if that future may move between threads.
     fn future_constructor(&'static self) -> Option<FutureConstructor>;
 
-    /// Formats a call's arguments for display, in parentheses. `stand_ins` has one bit for each argument that is a stand-in.
+    /// Formats a call's arguments for display, in parentheses. `stand_ins` has one bit for each
+    /// argument that is a stand-in.
     fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
 }
 

@@ -2,10 +2,12 @@
 //!
 //! * `threads` is the main loop; `lanes` decides which threads may run tasks.
 //! * `load` and `call` run tasks; `stand_ins` resolves arguments that are stored elsewhere.
-//! * `tasks` is a running task's interface to the cluster; `waiters` tracks what tasks wait for; `futures` lets `async` tasks
-//!   wait without a thread.
-//! * `seats` has the state that a task's threads share; `stalls` frees the slot of a task that is stuck behind a blocked one.
-//! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the history.
+//! * `tasks` is a running task's interface to the cluster; `waiters` tracks what tasks wait for;
+//!   `futures` lets `async` tasks wait without a thread.
+//! * `seats` has the state that a task's threads share; `stalls` frees the slot of a task that is
+//!   stuck behind a blocked one.
+//! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the
+//!   history.
 
 pub(crate) mod call;
 mod futures;

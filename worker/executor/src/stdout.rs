@@ -1,4 +1,5 @@
-//! Flushes the unfinished line that a Rust task may have left in std's buffer. On a cluster nobody waits for the executor's end.
+//! Flushes the unfinished line that a Rust task may have left in std's buffer. On a cluster nobody
+//! waits for the executor's end.
 //!
 //! A dedicated thread flushes, because another thread may hold std's lock for ever.
 
@@ -10,7 +11,8 @@ use std::time::Duration;
 
 use allhands_os::own_threads;
 
-/// How long to wait for a flush. After a timeout, no new flush is requested until that one has ended.
+/// How long to wait for a flush. After a timeout, no new flush is requested until that one has
+/// ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 struct Flusher {

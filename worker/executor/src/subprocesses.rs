@@ -1,8 +1,9 @@
 //! Notices that the kernel may have killed a task's subprocess for lack of memory.
 //!
-//! Such a task often returns a truncated result as if all were well. The kernel does not say whom it has killed, so every
-//! executor that had a subprocess at the time is suspect. It kills itself before it sends an outcome or a call. Its worker
-//! then treats it like one that the kernel has killed.
+//! Such a task often returns a truncated result as if all were well. The kernel does not say whom
+//! it has killed, so every executor that had a subprocess at the time is suspect. It kills itself
+//! before it sends an outcome or a call. Its worker then treats it like one that the kernel has
+//! killed.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -14,13 +15,16 @@ use rustix::time::{ClockId, clock_gettime};
 /// Reading the count of kills takes up to this long.
 const KILL_COUNT_READ_TIME: Duration = Duration::from_micros(100);
 
-/// How often the kill count is read while there is no subprocess. A stale count can only make tasks run again needlessly.
+/// How often the kill count is read while there is no subprocess. A stale count can only make tasks
+/// run again needlessly.
 const RECOUNT_MS: i64 = 2000;
 
 /// The kernel's counters, as of the last check.
 pub(crate) struct Subprocesses {
     checked_ms: AtomicI64,
-    /// Until this time, the kill count is read before searching for children. That search visits every thread, and each blocked task has one. A slow search sets this a hundred times its duration ahead.
+    /// Until this time, the kill count is read before searching for children. That search visits
+    /// every thread, and each blocked task has one. A slow search sets this a hundred times its
+    /// duration ahead.
     slow_until_ms: AtomicI64,
     counts: Mutex<Counts>,
 }
@@ -50,14 +54,16 @@ impl Subprocesses {
 
     /// Whether the kernel has killed a process since the last check, while this one had a child.
     ///
-    /// Short tasks pay for no system call: no process starts, fills the memory and dies within one tick of the clock.
+    /// Short tasks pay for no system call: no process starts, fills the memory and dies within one
+    /// tick of the clock.
     #[inline]
     pub(crate) fn may_be_killed(&self) -> bool {
         let now_ms = coarse_ms();
         now_ms != self.checked_ms.load(Ordering::Relaxed) && self.check(now_ms)
     }
 
-    /// Whether [`Self::may_be_killed`] would check now. Other work that is too costly for every short task uses the same schedule.
+    /// Whether [`Self::may_be_killed`] would check now. Other work that is too costly for every
+    /// short task uses the same schedule.
     #[inline]
     pub(crate) fn is_due(&self) -> bool {
         coarse_ms() != self.checked_ms.load(Ordering::Relaxed)

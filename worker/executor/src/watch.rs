@@ -1,9 +1,10 @@
 //! Ends the executor when its worker dies, by two independent means.
 //!
-//! Until the watch thread runs, the kernel sends SIGKILL when the parent dies. From then on the thread waits for the socket to
-//! close *or* the worker's process to end (a child that the worker forked may hold the socket open), and kills the whole
-//! process group. The kernel's signal is then switched off: it would kill only the executor, often before the socket closes,
-//! and leave behind the processes that tasks have started.
+//! Until the watch thread runs, the kernel sends SIGKILL when the parent dies. From then on the
+//! thread waits for the socket to close *or* the worker's process to end (a child that the worker
+//! forked may hold the socket open), and kills the whole process group. The kernel's signal is then
+//! switched off: it would kill only the executor, often before the socket closes, and leave behind
+//! the processes that tasks have started.
 
 use std::fs::File;
 use std::io;
@@ -25,9 +26,11 @@ use crate::KILL_SIGNAL;
 static WORKER: OnceLock<Pid> = OnceLock::new();
 static STATUS: OnceLock<Option<File>> = OnceLock::new();
 
-/// Whether the worker is known to be in good health. Ends this process if a signal is killing the worker.
+/// Whether the worker is known to be in good health. Ends this process if a signal is killing the
+/// worker.
 ///
-/// A large process takes long enough to die that tasks see its children die and its sockets close before it is gone.
+/// A large process takes long enough to die that tasks see its children die and its sockets close
+/// before it is gone.
 pub(super) fn is_worker_alive() -> bool {
     let open = || proc::status(WORKER.get()?.as_raw_pid());
     let mut status = [0; 8 << 10];
@@ -40,7 +43,8 @@ pub(super) fn is_worker_alive() -> bool {
     status.contains("\nVmSize:")
 }
 
-/// Whether a process's `status` shows a fatal signal. Such a signal stays pending until the process is gone.
+/// Whether a process's `status` shows a fatal signal. Such a signal stays pending until the process
+/// is gone.
 fn is_being_killed(status: &str) -> bool {
     let mask = |name| {
         let digits = status.split_once(name).and_then(|(_, rest)| rest.lines().next());

@@ -1,11 +1,13 @@
-//! The files of tasks on another machine than their program's. The worker has made them a private directory, the *workspace*,
-//! unless it sees the program's directory.
+//! The files of tasks on another machine than their program's. The worker has made them a private
+//! directory, the *workspace*, unless it sees the program's directory.
 //!
 //! * `outputs` takes what a task has written into the named outputs, for its outcome.
-//! * `strays` finds files that tasks have left elsewhere, and `lookups` finds files that they have searched for without success. Both become warnings in the program. `budget` limits how many lookups are sent, and `lists` joins them.
+//! * `strays` finds files that tasks have left elsewhere, and `lookups` finds files that they have
+//!   searched for without success. Both become warnings in the program. `budget` limits how many
+//!   lookups are sent, and `lists` joins them.
 //!
-//! Paths are those of the program. A file is at that path below the workspace's root, and where the worker does not relocate,
-//! also at the path itself.
+//! Paths are those of the program. A file is at that path below the workspace's root, and where the
+//! worker does not relocate, also at the path itself.
 
 mod budget;
 mod lists;
@@ -83,7 +85,8 @@ pub(crate) struct Warning {
     text: String,
 }
 
-/// Mounts the program's files at their original paths, in a process that was forked from a template. For other processes the worker's helper does this.
+/// Mounts the program's files at their original paths, in a process that was forked from a
+/// template. For other processes the worker's helper does this.
 ///
 /// # Errors
 /// As [`view::enter`].
@@ -160,7 +163,8 @@ pub fn note_miss(path: &Path) {
     (!path.contains(&0)).then(|| observe_call(Call::Reads(path)));
 }
 
-/// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless it is absolute.
+/// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless
+/// it is absolute.
 pub fn note_pattern(directory: &Path, pattern: &Path) {
     if let Some(own) = current() {
         own.lookups.note_pattern(&own.site, directory, pattern);
@@ -174,7 +178,8 @@ pub fn note_command() {
     }
 }
 
-/// Writes a module of the program to its path, if that is in a private directory and does not exist yet. The file is not attributed to any task.
+/// Writes a module of the program to its path, if that is in a private directory and does not exist
+/// yet. The file is not attributed to any task.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -200,7 +205,8 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
         .try_for_each(|directory| fs::create_dir(under_root(root, directory)))?;
     let mut file = File::create_new(under_root(root, path))?;
     file.write_all(text)?;
-    // Bytecode and numba's cache are reused if the modification time is equal. So the time is derived from the text's hash, between 1980 and 2014.
+    // Bytecode and numba's cache are reused if the modification time is equal. So the time is
+    // derived from the text's hash, between 1980 and 2014.
     let [a, b, c, d, ..] = *blake3::hash(text).as_bytes();
     let seconds = 315_705_600 + u64::from(u32::from_le_bytes([a, b, c, d]) >> 2);
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))?;
@@ -230,7 +236,8 @@ impl Site {
 }
 
 impl Workspace {
-    /// Whether something is to be done at the end of the running task, even if others follow at once.
+    /// Whether something is to be done at the end of the running task, even if others follow at
+    /// once.
     #[inline]
     pub(crate) fn is_due(&self) -> bool {
         self.outputs.is_some() || self.lookups.has_new_records()
@@ -241,19 +248,22 @@ impl Workspace {
         self.lookups.enter(batch);
     }
 
-    /// Records that the running task has made calls. `is_single` means that it need not wait for them.
+    /// Records that the running task has made calls. `is_single` means that it need not wait for
+    /// them.
     pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
         for outputs in &self.outputs {
             lock(outputs).record_calls(batch, is_single);
         }
     }
 
-    /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the outcomes if that changes them.
+    /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the
+    /// outcomes if that changes them.
     pub(crate) fn receive(&self, given: &OutcomeReply) -> Option<OutcomeReply> {
         unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
-    /// Ends a task. Returns its outputs if they are to be sent, and adds the findings for the program to `lookups` and `lines`.
+    /// Ends a task. Returns its outputs if they are to be sent, and adds the findings for the
+    /// program to `lookups` and `lines`.
     pub(crate) fn end_task(
         &self,
         end: TaskEnd<'_>,

@@ -1,14 +1,16 @@
-//! Blobs that the leader tells this worker to keep: for sessions' handles, detached jobs, calls of tasks, or the result cache.
-//! In an embedded cluster this includes the client's files.
+//! Blobs that the leader tells this worker to keep: for sessions' handles, detached jobs, calls of
+//! tasks, or the result cache. In an embedded cluster this includes the client's files.
 //!
-//! Blobs that only the cache needs never displace others. They are fetched only if there is space, and evicted if there is no
-//! other. The leader is then told, and has the result recomputed on demand.
+//! Blobs that only the cache needs never displace others. They are fetched only if there is space,
+//! and evicted if there is no other. The leader is then told, and has the result recomputed on
+//! demand.
 //!
-//! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs move. A leader sends the
-//! list to each worker that registers. The previous leader's list holds for
-//! [`PIN_GRACE_MS`](allhands_common::limit::PIN_GRACE_MS), so that sessions can reconnect and report their handles. A
-//! detached job's blobs are synced to disk, and stay pinned across a restart until a leader has sent its list. After a restart,
-//! the other kept blobs are ordinary blobs of the store.
+//! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs
+//! move. A leader sends the list to each worker that registers. The previous leader's list holds
+//! for [`PIN_GRACE_MS`](allhands_common::limit::PIN_GRACE_MS), so that sessions can reconnect and
+//! report their handles. A detached job's blobs are synced to disk, and stay pinned across a
+//! restart until a leader has sent its list. After a restart, the other kept blobs are ordinary
+//! blobs of the store.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -28,10 +30,12 @@ use tokio::time::{sleep, timeout};
 use super::Blobs;
 use crate::fetch::Fetcher;
 
-/// Limits concurrent fetches of kept blobs. They use bandwidth and, while they wait for space, threads that tasks need.
+/// Limits concurrent fetches of kept blobs. They use bandwidth and, while they wait for space,
+/// threads that tasks need.
 static FETCH_PERMITS: Semaphore = Semaphore::const_new(64);
 
-/// A fetch gives up its permit after this long: it may be waiting for an absent holder, and must not block others.
+/// A fetch gives up its permit after this long: it may be waiting for an absent holder, and must
+/// not block others.
 const PERMIT_HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// How often syncing a blob is tried while the process has too many open files.
@@ -148,7 +152,8 @@ impl Blobs {
         task.abort_handle()
     }
 
-    /// Removes a blob's entry after the calling task failed to fetch it. Returns `false` if the entry is no longer that task's.
+    /// Removes a blob's entry after the calling task failed to fetch it. Returns `false` if the
+    /// entry is no longer that task's.
     fn remove_failed(&self, blob: &BlobId) -> bool {
         let mut kept = self.kept();
         let state = kept.blobs.get(blob).map(|entry| &entry.state);
@@ -207,7 +212,8 @@ impl Blobs {
         }
     }
 
-    /// Starts a round: a leader has accepted the registration, and will send its list of blobs to keep.
+    /// Starts a round: a leader has accepted the registration, and will send its list of blobs to
+    /// keep.
     pub(crate) fn begin_round(&self) {
         self.kept().round += 1;
     }
@@ -227,7 +233,8 @@ impl Blobs {
         for (blob, entry) in gone {
             self.release_entry(&blob, entry);
         }
-        // Also release job pins from before this process started, if the job has ended or keeps the blob elsewhere.
+        // Also release job pins from before this process started, if the job has ended or keeps the
+        // blob elsewhere.
         let Ok(store) = self.store() else { return };
         for BlobInfo { id, owners, .. } in store.list() {
             let is_kept = |owner: &Owner| kept.blobs.get(&id).is_some_and(|it| it.owner == *owner);
@@ -255,7 +262,8 @@ async fn with_permit<T>(fetching: impl Future<Output = T>) -> T {
     }
 }
 
-/// Syncs a detached job's blob to disk in the background, so that it survives a crash of the machine.
+/// Syncs a detached job's blob to disk in the background, so that it survives a crash of the
+/// machine.
 fn sync_in_background(store: &Store, blob: BlobId, owner: Owner) {
     if !matches!(owner, Owner::Job(_)) {
         return;

@@ -1,9 +1,10 @@
 //! Blobs that tasks have produced here: large results, and arrays that they have put or written.
 //!
-//! A blob stays until the leader has decided on its task's outcome, because the task's calls may need it. By then the leader
-//! has said which blobs to [keep](super::kept) for those calls. A blob that the outcome refers to stays longer, whichever task
-//! produced it: until the client has fetched it, or the batch is forgotten. These records do not survive the process. The blobs
-//! do, until the store evicts them.
+//! A blob stays until the leader has decided on its task's outcome, because the task's calls may
+//! need it. By then the leader has said which blobs to [keep](super::kept) for those calls. A blob
+//! that the outcome refers to stays longer, whichever task produced it: until the client has
+//! fetched it, or the batch is forgotten. These records do not survive the process. The blobs do,
+//! until the store evicts them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
@@ -24,7 +25,8 @@ use rustix::process::geteuid;
 
 use super::Blobs;
 
-/// How many forgotten batches are remembered. Cancelled tasks run on for a while, and their late results must be dropped.
+/// How many forgotten batches are remembered. Cancelled tasks run on for a while, and their late
+/// results must be dropped.
 const FORGOTTEN_MAX: usize = 1024;
 
 /// The blobs held on behalf of tasks.
@@ -69,7 +71,8 @@ impl Results {
         }
     }
 
-    /// Removes a task's blobs, except those that `stay`. Drop the result after unlocking, because that closes files.
+    /// Removes a task's blobs, except those that `stay`. Drop the result after unlocking, because
+    /// that closes files.
     fn take(
         &mut self,
         key: (AttemptId, u32),
@@ -100,10 +103,12 @@ impl Results {
 }
 
 impl Blobs {
-    /// Stores a large result: the first `bytes` bytes of a file. It stays until it is claimed or no longer needed. The leader learns that this worker holds it.
+    /// Stores a large result: the first `bytes` bytes of a file. It stays until it is claimed or no
+    /// longer needed. The leader learns that this worker holds it.
     pub(crate) fn keep(&self, of: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
-        // Without seals the executor could change the bytes after they are hashed. An executor that runs as the worker's user needs none, since it could change any file of the store anyway.
+        // Without seals the executor could change the bytes after they are hashed. An executor that
+        // runs as the worker's user needs none, since it could change any file of the store anyway.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
         let is_like_a_blob = matches_store_files(&file, bytes);
         if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
@@ -122,7 +127,8 @@ impl Blobs {
         Ok(self.hold_new(of, stored.map_err(|error| store_failure(&error))?))
     }
 
-    /// Like [`Self::keep`], for a result that only the program reads. In an embedded cluster it never travels, and needs no hash.
+    /// Like [`Self::keep`], for a result that only the program reads. In an embedded cluster it
+    /// never travels, and needs no hash.
     pub(crate) fn keep_for_program(
         &self,
         of: Producer,
@@ -136,7 +142,8 @@ impl Blobs {
         }
     }
 
-    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array stays as long as a [large result](Self::keep) does.
+    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished
+    /// array is discarded. The array stays as long as a [large result](Self::keep) does.
     pub(crate) fn stream(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| store_failure(&error))?;
         let streamed = store.put_single_threaded(PiecesReader::new(File::from(pipe)));
@@ -153,8 +160,9 @@ impl Blobs {
         BlobRef { id, bytes }
     }
 
-    /// Marks the tasks of `outcomes` as ended, starting at `first`, and holds the blobs that the outcomes refer to. Other tasks
-    /// may have produced those blobs, and their batches may be forgotten first.
+    /// Marks the tasks of `outcomes` as ended, starting at `first`, and holds the blobs that the
+    /// outcomes refer to. Other tasks may have produced those blobs, and their batches may be
+    /// forgotten first.
     pub(crate) fn mark_ended(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
         let tasks = (attempt, first.index)..(attempt, first.index + outcomes.tasks());
         for (_, held) in self.results().by_task.range_mut(tasks) {
@@ -183,8 +191,9 @@ impl Blobs {
         }
     }
 
-    /// Releases these tasks' blobs, except those that their outcomes refer to. Called once the outcomes are decided, or there
-    /// are none, and the leader has said what to keep for the tasks' calls.
+    /// Releases these tasks' blobs, except those that their outcomes refer to. Called once the
+    /// outcomes are decided, or there are none, and the leader has said what to keep for the tasks'
+    /// calls.
     pub(crate) fn release_unreferenced(&self, attempt: AttemptId, tasks: TaskRange) {
         let mut results = self.results();
         let theirs = results.by_task.range((attempt, tasks.start)..(attempt, tasks.end));
@@ -202,8 +211,8 @@ impl Blobs {
         results.by_task.values().any(goes)
     }
 
-    /// Takes over a blob of task `task` of `batch`. It then lives as long as the returned handle. Other tasks that produced
-    /// equal bytes keep their own holds.
+    /// Takes over a blob of task `task` of `batch`. It then lives as long as the returned handle.
+    /// Other tasks that produced equal bytes keep their own holds.
     pub fn claim(&self, batch: BatchId, task: u32, id: &BlobId) -> Option<Blob> {
         let mut results = self.results();
         let theirs = results.keys_of(&batch, TaskRange::new(task, task.saturating_add(1)));

@@ -1,8 +1,9 @@
-//! How much is lent at once. An executor gets a *window* around one task's bytes, so it need not ask again for the next task's.
+//! How much is lent at once. An executor gets a *window* around one task's bytes, so it need not
+//! ask again for the next task's.
 //!
-//! A map costs the same whatever its length, and untouched pages cost nothing. But mapped bytes cannot be
-//! evicted, and an executor limits its cached maps by length (`common/calls/src/arrays/cache.rs`). So windows are
-//! bounded, and small in a small store.
+//! A map costs the same whatever its length, and untouched pages cost nothing. But mapped bytes
+//! cannot be evicted, and an executor limits its cached maps by length
+//! (`common/calls/src/arrays/cache.rs`). So windows are bounded, and small in a small store.
 
 use std::ops::Range;
 

@@ -1,6 +1,7 @@
 //! Blobs that this worker waits for, and the leader's responses about their holders.
 //!
-//! All waiters for one blob share one request. It is sent for the first waiter, to each new leader, and again if the named holders fail.
+//! All waiters for one blob share one request. It is sent for the first waiter, to each new leader,
+//! and again if the named holders fail.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -114,7 +115,8 @@ impl HolderRequests {
 }
 
 impl BlobWaiter {
-    /// Resolves when the blob's source file is known to have changed. That ends the fetch at any stage.
+    /// Resolves when the blob's source file is known to have changed. That ends the fetch at any
+    /// stage.
     pub(super) fn wait_for_source_change(&self) -> impl Future<Output = FetchError> + use<> {
         let blob = self.blob.id;
         let mut changed = self.changed.clone();

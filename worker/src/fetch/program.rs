@@ -20,10 +20,12 @@ pub(crate) struct ProgramFetch {
 }
 
 impl Fetcher {
-    /// Returns `None` if the same bytes are being fetched as data: the node fetches a blob to one place at a time.
+    /// Returns `None` if the same bytes are being fetched as data: the node fetches a blob to one
+    /// place at a time.
     pub(crate) fn program(&self, assembly: &Arc<Assembly>) -> Option<ProgramFetch> {
         let blob = BlobRef { id: assembly.manifest().id(), bytes: assembly.manifest().bytes() };
-        // Register before checking for a data fetch of the same blob. That fetch does the same, so at least one of the two yields.
+        // Register before checking for a data fetch of the same blob. That fetch does the same, so
+        // at least one of the two yields.
         let _arrival = self.programs.receive(Arc::clone(assembly));
         let transfer = self.transfer.clone();
         (!self.requests.has(blob.id)).then_some(ProgramFetch { transfer, blob, _arrival })

@@ -1,7 +1,7 @@
 //! Reports to the leader which blobs have entered and left the store.
 //!
-//! The store is scanned periodically, because it evicts on its own. It is also scanned as soon as a fetch ends, because another
-//! node may be waiting for a holder.
+//! The store is scanned periodically, because it evicts on its own. It is also scanned as soon as a
+//! fetch ends, because another node may be waiting for a holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,7 +27,8 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The blobs reported so far, and in the next registration: pinned ones first, then the most recently used.
+    /// The blobs reported so far, and in the next registration: pinned ones first, then the most
+    /// recently used.
     reported: Vec<(BlobRef, bool)>,
     /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
@@ -47,7 +48,8 @@ impl BlobReporter {
         state.reported.clone()
     }
 
-    /// The changes since the accepted registration was built. A coordinator that did not lead yet has missed their reports.
+    /// The changes since the accepted registration was built. A coordinator that did not lead yet
+    /// has missed their reports.
     pub(super) fn changes_since_registration(&self) -> Vec<FromWorker> {
         let state = self.state();
         changes(&state.registered, &state.reported, &BTreeSet::new())
@@ -95,7 +97,8 @@ impl BlobReporter {
     }
 }
 
-/// The messages that update the leader from `reported` to `listed`. The blobs in `forced` are reported even if unchanged.
+/// The messages that update the leader from `reported` to `listed`. The blobs in `forced` are
+/// reported even if unchanged.
 fn changes(
     reported: &[(BlobRef, bool)],
     listed: &[(BlobRef, bool)],

@@ -1,7 +1,8 @@
-//! An executor's blob socket. Over it the executor's threads borrow data to map, and hand in large results and arrays. The worker also uses it to ask the executor to drop cached maps.
+//! An executor's blob socket. Over it the executor's threads borrow data to map, and hand in large
+//! results and arrays. The worker also uses it to ask the executor to drop cached maps.
 //!
-//! Each request (`BlobRequest`) carries its own reply socket, so one that waits for the disk or the network delays no other.
-//! The serving task ends with the executor.
+//! Each request (`BlobRequest`) carries its own reply socket, so one that waits for the disk or the
+//! network delays no other. The serving task ends with the executor.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -37,7 +38,8 @@ use crate::blobs::{Blobs, LentRange, Producer};
 /// Requests in progress: one per lane, since each lane waits for its response.
 const REQUESTS_MAX: usize = LANES_MAX as usize;
 
-/// Arrays that one executor may write at a time, including those being abandoned. Each occupies a thread until it is written.
+/// Arrays that one executor may write at a time, including those being abandoned. Each occupies a
+/// thread until it is written.
 const STREAMS_MAX: usize = 2 * WRITERS_MAX;
 
 /// Shorter waits for data are not recorded in the history.
@@ -227,7 +229,8 @@ async fn reply_when_stored<E: Display>(
     stored.map_or_else(Reply::Refused, Reply::Stored)
 }
 
-/// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's limited blocking pool.
+/// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's
+/// limited blocking pool.
 async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
     // Sending fails only if the executor is gone.

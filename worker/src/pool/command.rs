@@ -22,8 +22,8 @@ use crate::helper;
 use crate::users::{NOBODY, Users};
 use crate::workspace::{self, Workspace};
 
-/// Variables that tell libraries how many threads to start. They are set to the task's cpus; otherwise every executor would
-/// start a thread per core.
+/// Variables that tell libraries how many threads to start. They are set to the task's cpus;
+/// otherwise every executor would start a thread per core.
 const THREAD_VARIABLES: [&str; 10] = [
     "RAYON_NUM_THREADS",
     "OMP_NUM_THREADS",
@@ -40,7 +40,8 @@ const THREAD_VARIABLES: [&str; 10] = [
 /// How long a program may take from its start to `init()`.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The variable by which a program asks for more seconds: a script may have to install its dependencies first.
+/// The variable by which a program asks for more seconds: a script may have to install its
+/// dependencies first.
 const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
@@ -94,7 +95,8 @@ impl ExecutorCommand {
 /// Which variables an executor gets besides its job's and the pool's.
 #[derive(Debug, Clone)]
 pub enum Environment {
-    /// The variables of this process at the time of the call. Test runners and `LD_LIBRARY_PATH` rely on that.
+    /// The variables of this process at the time of the call. Test runners and `LD_LIBRARY_PATH`
+    /// rely on that.
     Inherited,
     /// Only these variables.
     Cleared(Vec<(OsString, OsString)>),
@@ -125,7 +127,8 @@ pub struct DaemonLaunch {
 }
 
 impl PoolConfig {
-    /// The command of an executor that is to connect to `socket` and keeps its temporary files in `tmpdir`, or else where this process does.
+    /// The command of an executor that is to connect to `socket` and keeps its temporary files in
+    /// `tmpdir`, or else where this process does.
     pub(super) fn command(
         &self,
         spawn: &Spawn,
@@ -201,7 +204,8 @@ impl DaemonLaunch {
         self.programs.with_file_name("work")
     }
 
-    /// Finds out whether executors can have a mount namespace, by starting a process that enters one. Blocks.
+    /// Finds out whether executors can have a mount namespace, by starting a process that enters
+    /// one. Blocks.
     pub fn probe(&self) -> PathMode {
         let directory = self.workspaces().join("probe");
         let probe = || {
@@ -238,7 +242,8 @@ impl DaemonLaunch {
             command.envs([("USER", &**owner), ("LOGNAME", owner)]);
             command.env("HOME", tmpdir.unwrap_or_else(|| "/".as_ref()));
         }
-        // The lookup does not fail here, because creating the scratch directory has already needed this user.
+        // The lookup does not fail here, because creating the scratch directory has already needed
+        // this user.
         if let Some((user, group)) = self.users.of(owner).unwrap_or(Some(NOBODY)) {
             // std drops the supplementary groups first, then sets the group, then the user.
             command.uid(user).gid(group);

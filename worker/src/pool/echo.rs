@@ -1,7 +1,7 @@
 //! Passes what executors print to their program, through the worker's [`OutputForwarder`].
 //!
-//! A few lines a second also go to the leader as notes, for the history. If the program cannot be reached otherwise,
-//! it prints those.
+//! A few lines a second also go to the leader as notes, for the history. If the program cannot be
+//! reached otherwise, it prints those.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -32,7 +32,8 @@ use crate::output_forwarder::OutputForwarder;
 /// Lines that become notes, per stream and second.
 const LINES_PER_SECOND_MAX: u32 = 200;
 
-/// The capacity of a pipe by default, and after it was found full. Each round trip to the program carries at most that much.
+/// The capacity of a pipe by default, and after it was found full. Each round trip to the program
+/// carries at most that much.
 const PIPE_BYTES: [usize; 2] = [64 << 10, 1 << 20];
 
 /// Where the output of an executor goes.
@@ -148,7 +149,8 @@ impl Echo {
         }
     }
 
-    /// Waits until the lines that were printed so far have arrived. So they precede their task's outcome, and the program's end.
+    /// Waits until the lines that were printed so far have arrived. So they precede their task's
+    /// outcome, and the program's end.
     pub(super) async fn flush(&self) {
         if self.has_unprinted.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
             let (done, is_done) = oneshot::channel();
@@ -207,7 +209,8 @@ impl Echo {
 }
 
 impl Lines {
-    /// The lines that `bytes` finish, as notes of `task`. `is_copy`: the program has got them already.
+    /// The lines that `bytes` finish, as notes of `task`. `is_copy`: the program has got them
+    /// already.
     fn notes(
         &mut self,
         bytes: &[u8],
@@ -239,7 +242,8 @@ impl Lines {
             left_out += usize::from(!is_told || self.partial_line.len() == LINE_BYTES_MAX);
             self.partial_line.clear();
         }
-        // Only what the program has missed is reported, and only along with lines, so that the reports do not become a flood.
+        // Only what the program has missed is reported, and only along with lines, so that the
+        // reports do not become a flood.
         self.dropped_lines += if is_copy { 0 } else { left_out };
         let missing = (self.dropped_lines > 0 && (is_flush || is_last || !texts.is_empty())).then(|| {
             let lines = std::mem::take(&mut self.dropped_lines);

@@ -1,6 +1,8 @@
-//! Processes that a task has started and that left the process group of their executor, as `setsid` and daemons do.
+//! Processes that a task has started and that left the process group of their executor, as `setsid`
+//! and daemons do.
 //!
-//! They are recognised by the variable that names its socket, which is unique to the executor and inherited by its descendants.
+//! They are recognised by the variable that names its socket, which is unique to the executor and
+//! inherited by its descendants.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -11,7 +13,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// Kills all descendants of the executor that had `socket`.
 pub(super) fn kill_descendants(socket: &Path) {
-    // The variable has the form `NAME=PID:PATH`. The process id is ignored, since it may be the worker's or a template's.
+    // The variable has the form `NAME=PID:PATH`. The process id is ignored, since it may be the
+    // worker's or a template's.
     let [name, path] = [[SOCKET_VARIABLE.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
     let name = name.concat();
     let path = path.concat();

@@ -1,4 +1,5 @@
-//! The variables that tell an executor which GPUs it may use. It inherits all such variables of its worker, because without them it would see every GPU of the machine.
+//! The variables that tell an executor which GPUs it may use. It inherits all such variables of its
+//! worker, because without them it would see every GPU of the machine.
 
 use std::ffi::{OsStr, OsString};
 
@@ -18,7 +19,8 @@ pub(super) fn worker_variables() -> impl Iterator<Item = (&'static str, OsString
     SELECTION_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
-/// The variables that restrict an executor to the worker's GPUs with these indices. Empty if `gpus` is empty.
+/// The variables that restrict an executor to the worker's GPUs with these indices. Empty if `gpus`
+/// is empty.
 pub(super) fn restricting_variables(gpus: &[u32]) -> Vec<(&'static str, String)> {
     restricting_variables_with(gpus, |name| std::env::var(name).ok(), device_count)
 }
@@ -50,7 +52,8 @@ fn parse_device_list(value: &str) -> Vec<String> {
     names.take_while(|name| !name.is_empty() && !name.starts_with('-')).map(Into::into).collect()
 }
 
-/// The `available` devices with the indices `gpus`. Indices wrap around, so a worker that offers more GPUs than it has shares them.
+/// The `available` devices with the indices `gpus`. Indices wrap around, so a worker that offers
+/// more GPUs than it has shares them.
 fn select_devices(gpus: &[u32], available: &[String]) -> String {
     let is_chosen = |at: &usize| gpus.iter().any(|gpu| *gpu as usize % available.len() == *at);
     (0..available.len()).filter(is_chosen).map(|at| &*available[at]).collect::<Vec<_>>().join(",")
@@ -70,7 +73,8 @@ fn device_count() -> usize {
 mod tests {
     use super::*;
 
-    /// The values for an executor with `gpus`, on a worker that has the variables `set` and so many `devices`.
+    /// The values for an executor with `gpus`, on a worker that has the variables `set` and so many
+    /// `devices`.
     fn values(gpus: &[u32], set: &[(&str, &str)], devices: usize) -> Vec<String> {
         let variable = |name: &str| Some(set.iter().find(|one| one.0 == name)?.1.to_owned());
         restricting_variables_with(gpus, variable, || devices)

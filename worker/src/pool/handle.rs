@@ -1,4 +1,5 @@
-//! An executor's state as the pool and its supervisor share it: its cell, its loads, and its outgoing messages.
+//! An executor's state as the pool and its supervisor share it: its cell, its loads, and its
+//! outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -45,7 +46,8 @@ pub(super) struct ExecutorHandle {
     /// Whether its cluster has a history.
     has_history: bool,
     sequence: Cell<u32>,
-    /// Batches whose common part was sent to the executor, and whether only the program reads their results.
+    /// Batches whose common part was sent to the executor, and whether only the program reads their
+    /// results.
     batches: RefCell<BTreeMap<BatchId, bool>>,
 }
 
@@ -168,7 +170,8 @@ impl ExecutorHandle {
         }
     }
 
-    /// The next sequence number whose slot in the cell is free. With several lanes, loads can end out of order.
+    /// The next sequence number whose slot in the cell is free. With several lanes, loads can end
+    /// out of order.
     fn free_sequence(&self) -> u32 {
         let loads = self.loads.borrow();
         debug_assert!(loads.len() < self.cell.slots(), "too many loads for {}", self.executor);
@@ -191,7 +194,8 @@ impl ExecutorHandle {
         next
     }
 
-    /// Takes back unstarted tasks of `attempt`. With several loads of that attempt, the latest goes first: it would start last.
+    /// Takes back unstarted tasks of `attempt`. With several loads of that attempt, the latest goes
+    /// first: it would start last.
     pub(super) fn take_back(&self, attempt: AttemptId, share: Share) -> Option<TaskRange> {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
@@ -234,8 +238,8 @@ impl ExecutorHandle {
         }
     }
 
-    /// Kills the executor and its process group; the first reason counts. No task can start after this call, so any task found
-    /// running afterwards had started before.
+    /// Kills the executor and its process group; the first reason counts. No task can start after
+    /// this call, so any task found running afterwards had started before.
     pub(super) fn kill(&self, kill_reason: KillReason) {
         if !self.is_killed() {
             self.mark_killed(kill_reason);

@@ -1,5 +1,5 @@
-//! Frames from an executor. User code may have corrupted its memory, so frames are checked, and buffers grow
-//! only as bytes arrive.
+//! Frames from an executor. User code may have corrupted its memory, so frames are checked, and
+//! buffers grow only as bytes arrive.
 
 use std::io;
 
@@ -10,7 +10,8 @@ use bytes::BytesMut;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::OwnedReadHalf;
 
-/// The size of one read. It holds the outcomes of several small loads, and a flush of large outcomes takes a few reads.
+/// The size of one read. It holds the outcomes of several small loads, and a flush of large
+/// outcomes takes a few reads.
 const READ_BYTES: usize = 64 << 10;
 
 /// Bytes that were read and are not yet a frame.
@@ -60,7 +61,8 @@ impl Inbox {
         }
     }
 
-    /// Grows the buffer only when it is nearly full, so that small frames share one. A buffer for each frame would cost an allocation, and live as long as its outcomes.
+    /// Grows the buffer only when it is nearly full, so that small frames share one. A buffer for
+    /// each frame would cost an allocation, and live as long as its outcomes.
     fn make_room(&mut self) {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 2 {
             self.buffer.reserve(READ_BYTES);

@@ -1,4 +1,5 @@
-//! Takes samples of the memory and processor time of executors, with their descendants, and of the machine's free memory.
+//! Takes samples of the memory and processor time of executors, with their descendants, and of the
+//! machine's free memory.
 //!
 //! `/proc` is read on a blocking thread: that may stall when memory is short.
 
@@ -19,7 +20,8 @@ use super::Launch;
 use cpu_bound::CpuBoundDetector;
 use descendants::{Descendants, SEARCH_INTERVAL};
 
-/// Bounds of the pause between two samples. It is short when the executors could soon fill the memory.
+/// Bounds of the pause between two samples. It is short when the executors could soon fill the
+/// memory.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -35,7 +37,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(25);
 /// Roughly how much memory one process can allocate in a millisecond.
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
-/// The pause after a sample is at least this many times its processor time, however many processes there are.
+/// The pause after a sample is at least this many times its processor time, however many processes
+/// there are.
 const PAUSE_TO_COST_RATIO: u32 = 20;
 
 /// An executor whose figures are to be filled in, and its process.
@@ -44,7 +47,8 @@ pub(crate) type SampleTarget = (ExecutorSample, Pid);
 /// Decides when samples are taken.
 #[derive(Debug)]
 pub(crate) struct Meter {
-    /// Whether executors that compute get a lower [`priority`]. Those of an embedded cluster keep their program's, as joblib's do.
+    /// Whether executors that compute get a lower [`priority`]. Those of an embedded cluster keep
+    /// their program's, as joblib's do.
     is_daemon: bool,
     /// `None` before the first sample, and during one.
     reader: Option<Reader>,

@@ -1,4 +1,5 @@
-//! Frames on their way to an executor. They are written together at the end of a step, or later if the socket is full.
+//! Frames on their way to an executor. They are written together at the end of a step, or later if
+//! the socket is full.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -13,13 +14,15 @@ use tokio::sync::Notify;
 /// Buffers per vectored write.
 const IO_SLICES_MAX: usize = 32;
 
-/// Bulk data up to this size is copied behind the frame's head, which is cheaper than a separate buffer.
+/// Bulk data up to this size is copied behind the frame's head, which is cheaper than a separate
+/// buffer.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// Room for a load of a few short calls. The encoder would grow an empty buffer in five steps.
 const SMALL_FRAME_BYTES: usize = 256;
 
-/// The queue of frames. Bounded by what an executor may hold: its loads, and the common parts of their batches.
+/// The queue of frames. Bounded by what an executor may hold: its loads, and the common parts of
+/// their batches.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     waiting: RefCell<VecDeque<Bytes>>,
@@ -91,7 +94,8 @@ impl Outbox {
         }
     }
 
-    /// Writes without blocking. Returns `true` if the queue is then empty, also because the reader is gone.
+    /// Writes without blocking. Returns `true` if the queue is then empty, also because the reader
+    /// is gone.
     fn write(&self, stream: &OwnedWriteHalf) -> bool {
         let mut waiting = self.waiting.borrow_mut();
         while !waiting.is_empty() {

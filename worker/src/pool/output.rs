@@ -1,8 +1,9 @@
 //! What executors print, if their program does not want it.
 //!
-//! Their pipes are read on the worker's loop, in whole lines, and passed to a *sink*: a bounded channel to a writer thread. A
-//! full sink blocks only the printing executor, as a stalled terminal would; the loop goes on. The tail of standard error is
-//! kept for the error message of a task that kills its executor.
+//! Their pipes are read on the worker's loop, in whole lines, and passed to a *sink*: a bounded
+//! channel to a writer thread. A full sink blocks only the printing executor, as a stalled terminal
+//! would; the loop goes on. The tail of standard error is kept for the error message of a task that
+//! kills its executor.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -26,7 +27,8 @@ const READ_BYTES: usize = 64 << 10;
 /// Longest line; a longer one is cut into pieces.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
-/// Bytes per second that all executors together may write to the worker's log. The rest is dropped and counted.
+/// Bytes per second that all executors together may write to the worker's log. The rest is dropped
+/// and counted.
 const LOG_BYTES_PER_SECOND_MAX: usize = 1 << 20;
 
 /// Which of the two streams.
@@ -104,7 +106,8 @@ pub(super) async fn forward(
     }
 }
 
-/// The length of `bytes` up to and including the last newline. The full length if the line is too long to wait for its end.
+/// The length of `bytes` up to and including the last newline. The full length if the line is too
+/// long to wait for its end.
 fn whole_lines(bytes: &[u8]) -> usize {
     match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(at) => at + 1,

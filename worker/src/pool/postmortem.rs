@@ -16,8 +16,8 @@ use crate::helper::EXIT_HELPER_FAILED;
 /// A task of an attempt, by its index in the batch.
 type Task = (AttemptId, u32);
 
-/// The tasks that were running when the executor died, and the one that timed out, if any. Tasks whose outcome
-/// arrived do not count.
+/// The tasks that were running when the executor died, and the one that timed out, if any. Tasks
+/// whose outcome arrived do not count.
 pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     let kill_reason = handle.kill_reason.borrow();
     let mut running = Vec::new();
@@ -38,13 +38,15 @@ pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     (running, culprit)
 }
 
-/// Whether the kernel has killed the executor for lack of memory. `kills_before` is the kernel's count of such kills when the executor started.
+/// Whether the kernel has killed the executor for lack of memory. `kills_before` is the kernel's
+/// count of such kills when the executor started.
 pub(super) fn ran_out_of_memory(status: Option<ExitStatus>, kills_before: u64) -> bool {
     status.and_then(|status| status.signal()) == Some(Signal::KILL.as_raw())
         && machine::out_of_memory_kills() > kills_before
 }
 
-/// Why the executor died. `status` is `None` if it never started. `changed` finds a mapped file in place that was modified.
+/// Why the executor died. `status` is `None` if it never started. `changed` finds a mapped file in
+/// place that was modified.
 pub(super) fn cause(
     kill_reason: Option<KillReason>,
     status: Option<ExitStatus>,
@@ -97,7 +99,8 @@ pub(super) fn cause(
         "" => String::new(),
         tail => format!("its last output: {tail}"),
     };
-    // This also covers a program that does not start: the agent decides after several tries that it cannot run.
+    // This also covers a program that does not start: the agent decides after several tries that it
+    // cannot run.
     Cause::ExecutorDied {
         signal,
         exit: status.and_then(|status| status.code()),

@@ -1,7 +1,8 @@
 //! The one thread that starts processes.
 //!
-//! The kernel ties a child's death signal to the *thread* that forked it, so that thread must live as long as the worker. Also,
-//! starting a process takes a millisecond, which is too long for the loop.
+//! The kernel ties a child's death signal to the *thread* that forked it, so that thread must live
+//! as long as the worker. Also, starting a process takes a millisecond, which is too long for the
+//! loop.
 
 use std::io;
 use std::process::{Child, Command};

@@ -30,7 +30,8 @@ const THREADS_MAX: usize = 32;
 /// The most bytes that are read of one stack.
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// Creates the stack file of the executor that will connect to `socket`. As with the socket, the directory's permissions restrict who can open it.
+/// Creates the stack file of the executor that will connect to `socket`. As with the socket, the
+/// directory's permissions restrict who can open it.
 pub(super) fn create(socket: &Path) -> io::Result<File> {
     let file = File::create_new(stack::path(socket))?;
     file.set_permissions(Permissions::from_mode(0o622))?;

@@ -1,5 +1,5 @@
-//! The supervisor of one executor: starts it, does the handshake, reads its messages, enforces timeouts, and finally kills it
-//! and its descendants.
+//! The supervisor of one executor: starts it, does the handshake, reads its messages, enforces
+//! timeouts, and finally kills it and its descendants.
 
 mod messages;
 
@@ -52,10 +52,12 @@ const SOCKET: &str = "socket";
 /// How long an executor that has closed its socket may take to exit.
 const EXIT_GRACE: Duration = Duration::from_secs(1);
 
-/// How long to wait for the end of a dead executor's standard error. Another process may hold it open.
+/// How long to wait for the end of a dead executor's standard error. Another process may hold it
+/// open.
 const STDERR_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// How long a killed executor's last output may take to arrive before its end is reported. It still arrives afterwards.
+/// How long a killed executor's last output may take to arrive before its end is reported. It still
+/// arrives afterwards.
 const OUTPUT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The task that owns an executor.
@@ -215,7 +217,8 @@ impl Supervisor {
     ) -> io::Result<(UnixListener, Process)> {
         let workspace = self.workspace(spawn, provided, "x").await?;
         let listener = UnixListener::bind(socket)?;
-        // The directory's permissions restrict who can connect, and the peer's process id decides who is accepted.
+        // The directory's permissions restrict who can connect, and the peer's process id decides
+        // who is accepted.
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o666))?;
         *self.handle.stack_file.lock().await = stacks::create(socket).ok();
         let (child, (id, output)) =
@@ -238,7 +241,8 @@ impl Supervisor {
                 Ok((listener, Process { child, exit, tail, stderr, _workspace: workspace }))
             }
             Err(error) => {
-                // No descriptor is left to watch the process with. Kill and reap it, or it would stay a zombie.
+                // No descriptor is left to watch the process with. Kill and reap it, or it would
+                // stay a zombie.
                 self.handle.kill_group();
                 self.reap(child).await;
                 Err(error)
@@ -260,7 +264,8 @@ impl Supervisor {
         Workspace::make(directory, spawn, provided, user, &stored.paths, own).await
     }
 
-    /// Forks the process from the template of its kind. Returns `None` if a template is not worthwhile or has failed.
+    /// Forks the process from the template of its kind. Returns `None` if a template is not
+    /// worthwhile or has failed.
     async fn fork(
         &self,
         spawn: &Spawn,
@@ -334,7 +339,8 @@ impl Supervisor {
         Ok(tokio::task::spawn_local(output::forward(pipe, written, tail, sink)))
     }
 
-    /// Waits until the program has received the executor's output so far, or the executor is killed.
+    /// Waits until the program has received the executor's output so far, or the executor is
+    /// killed.
     async fn flush_output(&self) {
         tokio::select! {
             biased;
@@ -403,8 +409,8 @@ impl Supervisor {
         peer.is_some() && peer == self.handle.process.get()
     }
 
-    /// Sends the first frame, with the descriptors of the cell and the blob socket, and starts serving the blob socket. A fresh
-    /// socket accepts the whole frame.
+    /// Sends the first frame, with the descriptors of the cell and the blob socket, and starts
+    /// serving the blob socket. A fresh socket accepts the whole frame.
     fn welcome(&self, stream: &UnixStream) -> io::Result<()> {
         let mut head = Vec::new();
         let mut bulk = Vec::new();
@@ -493,7 +499,8 @@ impl Supervisor {
         ready
     }
 
-    /// Kills the executor for a timeout, once the overdue task has been halted and has given its stack.
+    /// Kills the executor for a timeout, once the overdue task has been halted and has given its
+    /// stack.
     async fn kill_overdue(&self, kill_reason: KillReason) {
         let culprit = match &kill_reason {
             KillReason::TimedOut { culprits, .. } => culprits.first().copied(),

@@ -1,7 +1,8 @@
-//! Executors that are forked from a *template*: a process of an interpreter that has loaded only the runner. A fork takes a
-//! tenth of the time of a start.
+//! Executors that are forked from a *template*: a process of an interpreter that has loaded only
+//! the runner. A fork takes a tenth of the time of a start.
 //!
-//! The template gets a socket as its standard input, and sends 0 when it is ready. Then it answers each request with an `i32`:
+//! The template gets a socket as its standard input, and sends 0 when it is ready. Then it answers
+//! each request with an `i32`:
 //!
 //! | request | answer |
 //! |---|---|
@@ -33,8 +34,9 @@ use super::escaped;
 use super::spawner::Spawner;
 use crate::workspace::Workspace;
 
-/// A program that can be a template sets this variable to a list, with commas, of the variables that are read only after the
-/// fork. Executors that differ only in those share a template. The worker sets it to `serve` for the template.
+/// A program that can be a template sets this variable to a list, with commas, of the variables
+/// that are read only after the fork. Executors that differ only in those share a template. The
+/// worker sets it to `serve` for the template.
 const TEMPLATE_VARIABLE: &str = "ALLHANDS_TEMPLATE";
 
 /// How long a template that is ready may take to respond.
@@ -48,7 +50,8 @@ pub(super) struct Templates(Vec<(Spawn, Weak<Template>)>);
 #[derive(Debug)]
 pub(super) struct TemplateRef {
     pub(super) template: Rc<Template>,
-    /// Whether other executors of this kind exist. For a single one, a template is not worth the extra process.
+    /// Whether other executors of this kind exist. For a single one, a template is not worth the
+    /// extra process.
     pub(super) should_fork: bool,
 }
 
@@ -60,7 +63,8 @@ enum State {
     #[default]
     Unstarted,
     Running(Server),
-    /// The template has failed. Executors are started without it, and report the cause if they fail too.
+    /// The template has failed. Executors are started without it, and report the cause if they fail
+    /// too.
     Failed,
 }
 
@@ -69,9 +73,11 @@ struct Server {
     child: Option<Child>,
     socket: AsyncFd<OwnedFd>,
     is_ready: bool,
-    /// The socket path in the template's environment. It identifies descendants that have not called `exec`.
+    /// The socket path in the template's environment. It identifies descendants that have not
+    /// called `exec`.
     marker_socket: PathBuf,
-    /// The template's workspace, in which it has found the program's environment. Each fork gets its own.
+    /// The template's workspace, in which it has found the program's environment. Each fork gets
+    /// its own.
     _workspace: Workspace,
 }
 
@@ -107,7 +113,8 @@ pub(super) fn kind_of(spawn: &Spawn) -> Spawn {
 }
 
 impl Template {
-    /// Starts the template with `command` unless it runs, and waits until it is ready. May be cancelled.
+    /// Starts the template with `command` unless it runs, and waits until it is ready. May be
+    /// cancelled.
     pub(super) async fn ready(
         &self,
         spawner: &Spawner,
@@ -127,7 +134,8 @@ impl Template {
         }
     }
 
-    /// Forks an executor that is to connect to `socket`. `None` if the template is not ready, or has failed.
+    /// Forks an executor that is to connect to `socket`. `None` if the template is not ready, or
+    /// has failed.
     pub(super) async fn fork(
         &self,
         spawn: &Spawn,

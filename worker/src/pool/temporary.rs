@@ -1,7 +1,8 @@
 //! Where tasks keep their temporary files (`TMPDIR`).
 //!
-//! Without a cluster that is the program's own. Otherwise an executor has a directory for itself, unless it serves only one job:
-//! then its files outlive it, in a directory that stays until the job and all its executors have ended.
+//! Without a cluster that is the program's own. Otherwise an executor has a directory for itself,
+//! unless it serves only one job: then its files outlive it, in a directory that stays until the
+//! job and all its executors have ended.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -22,7 +23,8 @@ use super::{Launch, PoolConfig};
 pub(super) struct JobDirectories(BTreeMap<JobId, Arc<Directory>>);
 
 impl JobDirectories {
-    /// The directory of `job`, which is made and named after the executor if need be. `None` without a cluster.
+    /// The directory of `job`, which is made and named after the executor if need be. `None`
+    /// without a cluster.
     pub(super) fn of(
         &mut self,
         job: JobId,

@@ -1,4 +1,5 @@
-//! Finds tasks that exceed their timeout. The cell records when each task started, so no messages are needed.
+//! Finds tasks that exceed their timeout. The cell records when each task started, so no messages
+//! are needed.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     let mut next = None;
     let loads = handle.loads.borrow();
     let loads = loads.iter().filter_map(|load| Some((load.sequence, load.timeout_ms?)));
-    // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its `Resumed` triggers a check.
+    // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its
+    // `Resumed` triggers a check.
     let begun = handle.once_blocked.borrow();
     let begun = handle.cell.running(handle.lanes).filter_map(|task| {
         let running =

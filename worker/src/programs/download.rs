@@ -1,8 +1,9 @@
 //! Brings one program onto this worker.
 //!
-//! The manifest comes from the leader. Chunks that an earlier program here has are copied. The others come from a holder that
-//! the leader names, and are passed on to further workers as they arrive. What no holder delivers comes from the leader, piece
-//! by piece: a firewall may admit nothing but the link to it.
+//! The manifest comes from the leader. Chunks that an earlier program here has are copied. The
+//! others come from a holder that the leader names, and are passed on to further workers as they
+//! arrive. What no holder delivers comes from the leader, piece by piece: a firewall may admit
+//! nothing but the link to it.
 
 use std::io;
 use std::path::PathBuf;
@@ -80,7 +81,8 @@ impl Download {
         Ok(blocking(move || Ok(assembly.finish().map(drop)?)).await?)
     }
 
-    /// Fetches from one holder after the other, until the program is complete or none is left to try.
+    /// Fetches from one holder after the other, until the program is complete or none is left to
+    /// try.
     async fn fetch_from_holders(
         &mut self,
         fetch: &ProgramFetch,
@@ -117,7 +119,8 @@ impl Download {
         }
     }
 
-    /// Asks the leader for a piece, and calls `keep` with it on a blocking thread. A damaged piece is asked for once more.
+    /// Asks the leader for a piece, and calls `keep` with it on a blocking thread. A damaged piece
+    /// is asked for once more.
     async fn fetch_piece<T: Send + 'static>(
         &mut self,
         piece: Piece,

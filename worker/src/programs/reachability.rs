@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use allhands_common::role::Role;
 use allhands_common::wire::data::Holder;
 
-/// How long a kind of holder is avoided. Behind a firewall each try costs three seconds, which not every build should pay.
+/// How long a kind of holder is avoided. Behind a firewall each try costs three seconds, which not
+/// every build should pay.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_mins(10);
 
 /// The holders that the leader has named.

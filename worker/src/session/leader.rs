@@ -9,7 +9,8 @@ use super::Peer;
 /// Tracks the links and the leader. No I/O: events go in, leader changes come out.
 #[derive(Debug, Default)]
 pub(super) struct LeaderTracker {
-    /// Connected links and their coordinators. `None` in an embedded cluster, whose only coordinator is the leader.
+    /// Connected links and their coordinators. `None` in an embedded cluster, whose only
+    /// coordinator is the leader.
     connected: BTreeMap<Peer, Option<CoordinatorId>>,
     /// The leader of the highest term seen.
     leader: Option<(Term, CoordinatorId)>,

@@ -1,4 +1,5 @@
-//! One link to a coordinator. It runs in its own task, so that the worker's loop never waits for a coordinator.
+//! One link to a coordinator. It runs in its own task, so that the worker's loop never waits for a
+//! coordinator.
 
 use allhands_common::net::access::Purpose;
 use allhands_common::net::channel::Channel;

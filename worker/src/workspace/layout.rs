@@ -1,6 +1,10 @@
-//! Puts the [required](super::requirements) files at their paths, and leaves the worker's other files visible.
+//! Puts the [required](super::requirements) files at their paths, and leaves the worker's other
+//! files visible.
 //!
-//! A mount needs an existing mount point of the same type. So a directory that lacks a required name is *opened*: it is recreated in the workspace, with the required names and with each entry that it had. A private directory is opened too, and when the worker relocates, so is every directory above one.
+//! A mount needs an existing mount point of the same type. So a directory that lacks a required
+//! name is *opened*: it is recreated in the workspace, with the required names and with each entry
+//! that it had. A private directory is opened too, and when the worker relocates, so is every
+//! directory above one.
 //!
 //! | in an opened directory | with mounts | relocated |
 //! |---|---|---|
@@ -79,7 +83,8 @@ impl<'a> Layout<'a> {
         self.expose("/".as_ref(), Source::at("/".into(), true), self.relocates)
     }
 
-    /// Makes the required entry visible at `path`. `below` is the entry that the parent directory has there, and `is_in_opened` says whether the parent was opened.
+    /// Makes the required entry visible at `path`. `below` is the entry that the parent directory
+    /// has there, and `is_in_opened` says whether the parent was opened.
     fn expose(&mut self, path: &Path, below: Option<Source>, is_in_opened: bool) -> io::Result<()> {
         let want = self.requirements.get(path);
         let names = self.requirements.names_in(path);

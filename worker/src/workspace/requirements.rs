@@ -1,6 +1,7 @@
 //! What a workspace must have at which path.
 //!
-//! A program chooses the paths, and the worker may be root. So each path is validated, and no source may pass through a symbolic link.
+//! A program chooses the paths, and the worker may be root. So each path is validated, and no
+//! source may pass through a symbolic link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -95,7 +96,8 @@ impl Requirements {
         if self.by_path.contains_key(path) { Ok(()) } else { self.add(path, Requirement::Output) }
     }
 
-    /// Requires the roots of a tree, the targets of their links, and its libraries except those of the system.
+    /// Requires the roots of a tree, the targets of their links, and its libraries except those of
+    /// the system.
     pub(super) fn add_tree(&mut self, TreeCopy { item, listing, .. }: &TreeCopy) -> io::Result<()> {
         let root = item.root();
         let links: Links =

@@ -9,7 +9,8 @@ use allhands_common::sorted::SortedMap;
 
 use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 
-/// The slots of a spread range leave gaps between their outcomes until it ends. So those wait for up to this many heartbeats.
+/// The slots of a spread range leave gaps between their outcomes until it ends. So those wait for
+/// up to this many heartbeats.
 const SPREAD_HEARTBEATS: u64 = 5;
 
 /// The outcomes of one attempt that wait to be joined.
@@ -21,7 +22,8 @@ pub(super) struct Gathered {
     due: u64,
     /// The slots of the attempt.
     width: u32,
-    /// A part that has run for so long is not joined, so that a slow task keeps its own time in the history.
+    /// A part that has run for so long is not joined, so that a slow task keeps its own time in the
+    /// history.
     slow_us: u64,
 }
 

@@ -19,7 +19,8 @@ use crate::AgentAction;
 use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 use crate::registration::RegistrationState;
 
-/// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an executor's stderr tail.
+/// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an
+/// executor's stderr tail.
 const REPORT_ENDS_MAX: usize = 200;
 
 /// What the worker has yet to tell the leader, or may have to tell the next one.

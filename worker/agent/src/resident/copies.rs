@@ -1,6 +1,8 @@
-//! Copies the large values of executions to another worker, the *partner*, and then reports where they are.
+//! Copies the large values of executions to another worker, the *partner*, and then reports where
+//! they are.
 //!
-//! A value that gets no second replica, for whatever reason, is reported whole and goes through the log.
+//! A value that gets no second replica, for whatever reason, is reported whole and goes through the
+//! log.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -27,7 +29,8 @@ const PARTNER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Copies(SortedMap<JobClient, Queue>);
 
-/// Outcomes are reported in order, because the leader rejects those of a chain without the earlier ones.
+/// Outcomes are reported in order, because the leader rejects those of a chain without the earlier
+/// ones.
 #[derive(Debug, Default)]
 struct Queue {
     partner: Partner,
@@ -113,7 +116,8 @@ impl Copies {
 }
 
 impl Agent {
-    /// Queues outcomes that have values to copy, or that must not overtake queued ones. Returns the outcomes if they need not wait.
+    /// Queues outcomes that have values to copy, or that must not overtake queued ones. Returns the
+    /// outcomes if they need not wait.
     pub(crate) fn queue_for_copying(
         &mut self,
         attempt: AttemptId,
@@ -142,7 +146,8 @@ impl Agent {
         None
     }
 
-    /// Sends new values to their partners, and reports the outcomes that have nothing more to wait for.
+    /// Sends new values to their partners, and reports the outcomes that have nothing more to wait
+    /// for.
     pub(super) fn flush_copies(
         &mut self,
         now: Instant,
@@ -248,7 +253,8 @@ const fn id_of(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes, row: u32) 
     ValueId { task: TaskId { batch: outcomes.batch, index: outcomes.range.start + row }, attempt }
 }
 
-/// The values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or files stay in the log, where others find those references.
+/// The values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or
+/// files stay in the log, where others find those references.
 fn large_values(
     attempt: AttemptId,
     outcomes: &UnacknowledgedOutcomes,

@@ -1,4 +1,5 @@
-//! Puts resident values into the outcomes that tasks here are given. Each is fetched once for all tasks of the worker.
+//! Puts resident values into the outcomes that tasks here are given. Each is fetched once for all
+//! tasks of the worker.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -42,7 +43,8 @@ impl Inputs {
 }
 
 impl Agent {
-    /// Gives a new attempt the outcomes that have come with it. It does not start until it has them.
+    /// Gives a new attempt the outcomes that have come with it. It does not start until it has
+    /// them.
     pub(crate) fn supply_attempt(
         &mut self,
         attempt: AttemptId,

@@ -1,4 +1,5 @@
-//! The resident values in a worker's memory: those that it keeps, and those that it has fetched for its tasks.
+//! The resident values in a worker's memory: those that it keeps, and those that it has fetched for
+//! its tasks.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -24,7 +25,8 @@ pub(crate) struct ValueStore {
     /// Each value with its owner. It stays until the leader says otherwise.
     kept: BTreeMap<ValueId, (Bytes, String)>,
     kept_bytes: usize,
-    /// Cached copies of values that other workers keep, each with its key in `fetch_order`. They use the remaining capacity, and the oldest is evicted first.
+    /// Cached copies of values that other workers keep, each with its key in `fetch_order`. They
+    /// use the remaining capacity, and the oldest is evicted first.
     fetched: BTreeMap<ValueId, (Bytes, u64)>,
     fetched_bytes: usize,
     fetch_order: BTreeMap<u64, ValueId>,

@@ -1,8 +1,9 @@
-//! `Parallel` inside a task. Its calls are the task's children, and the task gives up its slot while it waits for them.
+//! `Parallel` inside a task. Its calls are the task's children, and the task gives up its slot
+//! while it waits for them.
 //!
-//! Each segment of calls becomes one batch. The task requests a batch's outcomes one segment at a time, so
-//! there is no message per call. A batch's id derives from its content. Segments are cut by call count alone, never by time, so
-//! that a retried task finds the batches of its earlier try.
+//! Each segment of calls becomes one batch. The task requests a batch's outcomes one segment at a
+//! time, so there is no message per call. A batch's id derives from its content. Segments are cut
+//! by call count alone, never by time, so that a retried task finds the batches of its earlier try.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -74,7 +75,8 @@ struct Child {
 }
 
 impl PartCalls {
-    /// The spec of the next batch. The deadline covers the whole `Parallel`, so the elapsed time is subtracted.
+    /// The spec of the next batch. The deadline covers the whole `Parallel`, so the elapsed time is
+    /// subtracted.
     fn spec(&self) -> BatchSpec {
         let passed = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let deadline_ms = self.spec.policy.deadline_ms.map(|limit| limit.saturating_sub(passed));
@@ -99,8 +101,8 @@ impl Children {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Submits the calls in `cut`. This may wait for room, and making room may call back into `self`, so no lock is held
-    /// meanwhile.
+    /// Submits the calls in `cut`. This may wait for room, and making room may call back into
+    /// `self`, so no lock is held meanwhile.
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
@@ -119,7 +121,8 @@ impl Children {
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
         drop(state);
         let arrays = outbox.arrays_of(range);
-        // The worker keeps the arrays until the task has ended, and after that for the task's calls.
+        // The worker keeps the arrays until the task has ended, and after that for the task's
+        // calls.
         outbox.release(range);
         let named_bytes = cut.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_BYTES;
         let bytes = context.len() + cut.segment.len() + named_bytes;
@@ -151,7 +154,8 @@ impl Children {
         std::ptr::from_ref(self).addr()
     }
 
-    /// Requests the next segment of each open batch. Returns the segments that the task has to wait for.
+    /// Requests the next segment of each open batch. Returns the segments that the task has to wait
+    /// for.
     fn request_segments(self: &Arc<Self>) -> Vec<Awaited> {
         let mut on = Vec::new();
         let mut new = Vec::new();
@@ -213,7 +217,8 @@ impl Children {
         }
     }
 
-    /// Blocks the task until `wanted` is available or `timeout` has passed. The task does not resume in between, so it cannot be mistaken for the owner of another task's thread.
+    /// Blocks the task until `wanted` is available or `timeout` has passed. The task does not
+    /// resume in between, so it cannot be mistaken for the owner of another task's thread.
     fn wait_for(self: &Arc<Self>, wanted: WaitCondition, timeout: Option<Duration>) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Signal::with_current(|signal, waker| {
@@ -299,7 +304,8 @@ impl Carrier for Children {
 }
 
 impl State {
-    /// Cancels the open batches of a part. `waiter` is the id under which their segments were requested.
+    /// Cancels the open batches of a part. `waiter` is the id under which their segments were
+    /// requested.
     fn cancel(&mut self, part: u32, waiter: usize) {
         let theirs = self.open.extract_if(.., |_, child| child.part == part);
         for (batch, child) in theirs {

@@ -1,7 +1,7 @@
 //! Delivers the outcome of a task's call into its [`Promise`].
 //!
-//! An outcome arrives while the task waits for it. As long as a handle exists, other tasks of the process need not request it
-//! again.
+//! An outcome arrives while the task waits for it. As long as a handle exists, other tasks of the
+//! process need not request it again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -77,8 +77,8 @@ fn withdraw_request(promise: &Promise) {
     tasks::unsubscribe(std::ptr::from_ref(promise).addr(), promise.awaited());
 }
 
-/// Blocks this thread's task on the outcomes `on`, until `signal` is given or `deadline` passes. The task gives up its slot
-/// meanwhile.
+/// Blocks this thread's task on the outcomes `on`, until `signal` is given or `deadline` passes.
+/// The task gives up its slot meanwhile.
 ///
 /// # Errors
 /// The task cannot wait, or was cancelled meanwhile.
@@ -92,7 +92,8 @@ pub fn park(
     tasks::block(on, Box::new(move || wakes.notify()), || signal.wait(deadline))
 }
 
-/// Calls `run` when the outcome of `promise` arrives or this thread's task ends, whichever comes first.
+/// Calls `run` when the outcome of `promise` arrives or this thread's task ends, whichever comes
+/// first.
 pub fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     let due = Arc::new(Mutex::new(Some(run)));
     let call = || {
@@ -111,8 +112,8 @@ pub fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     }
 }
 
-/// Asks whether the outcome of `promise` exists, and waits for the response. The task keeps its slot. A task that only polls could
-/// starve the call that it polls, so it yields now and then.
+/// Asks whether the outcome of `promise` exists, and waits for the response. The task keeps its
+/// slot. A task that only polls could starve the call that it polls, so it yields now and then.
 pub fn poll_outcome(promise: &Arc<Promise>) {
     Signal::with_current(|signal, waker| {
         if promise.poll(waker).is_some() {

@@ -1,5 +1,5 @@
-//! Prefetching of outcomes. A task that has made many calls usually reads their results one by one, in call order. Without
-//! prefetching, each result would cost a round trip to the leader.
+//! Prefetching of outcomes. A task that has made many calls usually reads their results one by one,
+//! in call order. Without prefetching, each result would cost a round trip to the leader.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -54,7 +54,8 @@ pub(super) fn record(promise: &Arc<Promise>) {
     });
 }
 
-/// Called before this thread's task waits for `on`. If that is one of its oldest open calls, requests the next outcomes too.
+/// Called before this thread's task waits for `on`. If that is one of its oldest open calls,
+/// requests the next outcomes too.
 pub(super) fn before_wait(on: &[Awaited]) {
     let [on] = on else { return };
     let next = with_open(|open| {

@@ -25,7 +25,8 @@ use crate::program::{self, CallFn, CallStatus, Callable, Codec, FutureConstructo
 use crate::workspace::OutputArchive;
 use crate::{panics, predicates};
 
-/// The largest encoded result, in bytes, that can go through the log: an outcome segment of one task must fit an entry.
+/// The largest encoded result, in bytes, that can go through the log: an outcome segment of one
+/// task must fit an entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 
 /// A result larger than this is stored with the worker as a blob, if the worker accepts it.
@@ -87,7 +88,8 @@ impl Functions {
         })
     }
 
-    /// Formats the `row`-th call of `segment` for display. Returns `None` if its arguments exceed `bytes_max`.
+    /// Formats the `row`-th call of `segment` for display. Returns `None` if its arguments exceed
+    /// `bytes_max`.
     pub(super) fn format_call(
         &self,
         segment: &Segment,
@@ -143,7 +145,8 @@ pub(super) struct Completion {
     pub(super) executions: Vec<TaskId>,
 }
 
-/// Runs the `row`-th task of `segment`. Writes the outcome to `out`, and the list of arrays that it refers to to `names`.
+/// Runs the `row`-th task of `segment`. Writes the outcome to `out`, and the list of arrays that it
+/// refers to to `names`.
 #[inline]
 pub(super) fn run(
     functions: &Functions,
@@ -194,7 +197,8 @@ pub(super) fn fail(
     Completion { tag: write_failure(Err(cause), identity, out), executions: Vec::new() }
 }
 
-/// Calls a function that has stand-ins among its arguments. Not inlined, to keep the common path short.
+/// Calls a function that has stand-ins among its arguments. Not inlined, to keep the common path
+/// short.
 #[inline(never)]
 fn run_with_stand_ins(
     call: CallFn,
@@ -243,7 +247,8 @@ pub(super) const fn is_bad_argument(result: &Result<CallStatus, Cause>) -> bool 
     matches!(result, Ok(CallStatus::BadArgument { .. }))
 }
 
-/// Builds a task's outcome from its status, its result in `out`, and the executions that the result refers to.
+/// Builds a task's outcome from its status, its result in `out`, and the executions that the result
+/// refers to.
 #[inline(always)]
 pub(super) fn build_outcome(
     functions: &Functions,
@@ -255,7 +260,8 @@ pub(super) fn build_outcome(
     names: &mut Vec<u8>,
 ) -> Completion {
     let arrays = handles::take();
-    // This is the common case. `result` is large, so inspecting it in place is faster than moving it.
+    // This is the common case. `result` is large, so inspecting it in place is faster than moving
+    // it.
     let is_plain = matches!(result, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
     if is_plain && out.len() <= INLINE_RESULT_BYTES_MAX {
         return Completion { tag: DONE, executions: Vec::new() };
@@ -356,7 +362,8 @@ fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u
     }
 }
 
-/// Writes the result of this thread's task, which consists of `pieces`. A large result goes to the worker without a copy in `out`.
+/// Writes the result of this thread's task, which consists of `pieces`. A large result goes to the
+/// worker without a copy in `out`.
 pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let bytes = pieces.iter().map(|piece| piece.len()).sum();
     if bytes > INLINE_RESULT_BYTES_MAX
@@ -381,8 +388,8 @@ fn stored_tag(identity: Identity, names: &mut Vec<u8>) -> u16 {
     STORED
 }
 
-/// Hands a result to the worker, and waits a while if it has no room. Meanwhile the caller reads other results, which frees
-/// room, and this lane starts no task that would need more.
+/// Hands a result to the worker, and waits a while if it has no room. Meanwhile the caller reads
+/// other results, which frees room, and this lane starts no task that would need more.
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     tasks::stop_timeout();

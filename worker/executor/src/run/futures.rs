@@ -1,12 +1,13 @@
 //! Tasks that are futures. While one waits for other tasks, it holds neither a lane nor a thread.
 //!
-//! A lane's thread creates and polls the future. If it is pending on executions, it is suspended: the worker is told that the
-//! task blocks (`tasks`), and the thread moves on. Its waker queues it in `lanes`, and the next free lane resumes it, on any
-//! thread. If it is pending on something else, such as a timer or a socket, the cluster counts it as running, and the thread
-//! waits with it in its lane.
+//! A lane's thread creates and polls the future. If it is pending on executions, it is suspended:
+//! the worker is told that the task blocks (`tasks`), and the thread moves on. Its waker queues it
+//! in `lanes`, and the next free lane resumes it, on any thread. If it is pending on something
+//! else, such as a timer or a socket, the cluster counts it as running, and the thread waits with
+//! it in its lane.
 //!
-//! The task's thread-locals (`context()`, its arrays, the panic hook's flag) are set for each poll. The process's background
-//! runtime drives timers and sockets.
+//! The task's thread-locals (`context()`, its arrays, the panic hook's flag) are set for each poll.
+//! The process's background runtime drives timers and sockets.
 
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,7 +56,8 @@ enum FutureState {
     Queued,
 }
 
-/// Starts a task on this thread. Returns `None` if it was suspended; this thread is then done with it.
+/// Starts a task on this thread. Returns `None` if it was suspended; this thread is then done with
+/// it.
 pub(super) fn begin(
     current: &CurrentTask,
     call: AsyncCall<'_>,

@@ -1,9 +1,13 @@
 //! Decides which threads of an executor run tasks: one per lane, however many tasks are blocked.
 //!
-//! * A thread runs tasks while it holds a *lane*. When its task blocks, it gives the lane to an idle or a new thread.
+//! * A thread runs tasks while it holds a *lane*. When its task blocks, it gives the lane to an
+//!   idle or a new thread.
 //! * A task that can resume gets the next free lane, before any new task starts.
-//! * If long-running tasks hold all lanes for a moment, it gets an extra lane, so that it does not wait for unrelated tasks. No new task starts while extra lanes are in use, so the count returns to normal as tasks end.
-//! * A task that is a future waits without a thread (`futures`). Any thread with a lane may resume it.
+//! * If long-running tasks hold all lanes for a moment, it gets an extra lane, so that it does not
+//!   wait for unrelated tasks. No new task starts while extra lanes are in use, so the count
+//!   returns to normal as tasks end.
+//! * A task that is a future waits without a thread (`futures`). Any thread with a lane may resume
+//!   it.
 //! * If there is a *main* thread, other threads start tasks only while its task is blocked.
 //! * Superfluous threads end.
 
@@ -22,7 +26,8 @@ use super::load::{Load, LoadExit};
 /// Idle threads that are kept beyond one per lane, because many waits are short.
 const SPARE_THREADS: u32 = 4;
 
-/// How long a resuming task waits for a lane to change hands before it gets an extra one. Most tasks are shorter.
+/// How long a resuming task waits for a lane to change hands before it gets an extra one. Most
+/// tasks are shorter.
 const EXTRA_LANE_DELAY: Duration = Duration::from_millis(2);
 
 /// If tasks keep resuming, a new task still starts after this long: they may be waiting for it.
@@ -33,7 +38,8 @@ pub(super) struct Lanes {
     state: Mutex<State>,
     /// Signalled when a task may start or resume.
     changed: Condvar,
-    /// Tasks waiting for a lane to resume in, plus extra lanes in use. No new task starts while this is above zero.
+    /// Tasks waiting for a lane to resume in, plus extra lanes in use. No new task starts while
+    /// this is above zero.
     resume_backlog: AtomicU32,
     lanes: u32,
     main: Option<ThreadId>,
@@ -46,9 +52,11 @@ struct State {
     woken_futures: VecDeque<Box<FutureTask>>,
     /// Number of threads waiting for a lane to resume their task.
     resuming: u32,
-    /// Free lanes, including the extra ones. `EXTRA_LANES` are left when all regular lanes are taken.
+    /// Free lanes, including the extra ones. `EXTRA_LANES` are left when all regular lanes are
+    /// taken.
     free: Vec<u32>,
-    /// When a lane was last returned, an extra lane was granted, or the first resuming task began to wait.
+    /// When a lane was last returned, an extra lane was granted, or the first resuming task began
+    /// to wait.
     last_handover: Instant,
     /// Whether one of the resuming threads waits with a timeout.
     has_timed_waiter: bool,
@@ -185,8 +193,8 @@ impl Lanes {
         self.changed.notify_all();
     }
 
-    /// Waits for a lane and for work to do in it. Returns `None` if this thread is surplus. Calls `spawn_thread` if no thread
-    /// would be left for the next woken future.
+    /// Waits for a lane and for work to do in it. Returns `None` if this thread is surplus. Calls
+    /// `spawn_thread` if no thread would be left for the next woken future.
     pub(super) fn enter(&self, spawn_thread: impl Fn() -> io::Result<()>) -> Option<(Work, u32)> {
         let mut state = self.state();
         let mut watched = false;
@@ -262,7 +270,8 @@ impl Lanes {
         self.state().free.pop().unwrap_or_default()
     }
 
-    /// Frees `lane` because its task blocks. Calls `spawn_thread` if too few threads are left to take over.
+    /// Frees `lane` because its task blocks. Calls `spawn_thread` if too few threads are left to
+    /// take over.
     ///
     /// # Errors
     /// No thread can be started. The caller still holds the lane.
@@ -335,7 +344,8 @@ impl Lanes {
         self.resume_backlog.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Takes a lane for a resuming task: a regular one, or an extra one if none has changed hands for [`EXTRA_LANE_DELAY`].
+    /// Takes a lane for a resuming task: a regular one, or an extra one if none has changed hands
+    /// for [`EXTRA_LANE_DELAY`].
     fn take_lane_to_resume(&self, state: &mut State) -> Option<u32> {
         if state.has_room() {
             self.resume_backlog.fetch_sub(1, Ordering::Relaxed);
@@ -370,7 +380,8 @@ impl Lanes {
         }
     }
 
-    /// Starts a thread for woken futures if needed. If that fails, existing threads resume them after their current work.
+    /// Starts a thread for woken futures if needed. If that fails, existing threads resume them
+    /// after their current work.
     fn spawn_for_futures(&self, state: &mut State, spawn_thread: impl Fn() -> io::Result<()>) {
         if state.lacks_thread(self.lanes) && spawn_thread().is_ok() {
             state.threads += 1;

@@ -1,4 +1,5 @@
-//! A load is a range of tasks given to an executor. This module has the loop in which a lane runs one.
+//! A load is a range of tasks given to an executor. This module has the loop in which a lane runs
+//! one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +35,8 @@ use crate::{initializer, last_error, program, watch};
 /// How many errors of a load are formatted if only the history wants them.
 const ERROR_TEXTS_MAX: u32 = 256;
 
-/// Arguments larger than this are not decoded a second time for the history, unless their task fails.
+/// Arguments larger than this are not decoded a second time for the history, unless their task
+/// fails.
 const DESCRIBED_BYTES_MAX: usize = 16 << 10;
 
 /// A load with at least this many tasks is assumed to consist of short ones.
@@ -246,7 +248,8 @@ impl Load {
         self.batch.kept || self.batch.recorded && is_few()
     }
 
-    /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is reached.
+    /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is
+    /// reached.
     #[cold]
     fn describe(
         &self,
@@ -269,7 +272,8 @@ impl Load {
         outcomes.begin(self.sequence, self.range, several_lanes);
     }
 
-    /// Takes and runs tasks in `lane`. Returns why it stopped, and the lane that the thread holds by then.
+    /// Takes and runs tasks in `lane`. Returns why it stopped, and the lane that the thread holds
+    /// by then.
     pub(super) fn work(
         &self,
         active: &Arc<ActiveLoad>,
@@ -410,7 +414,8 @@ impl Load {
         }
     }
 
-    /// Adds the output files of a task to its outcome, and warns the program of files that would be lost. `is_last` means that no task of this load follows.
+    /// Adds the output files of a task to its outcome, and warns the program of files that would be
+    /// lost. `is_last` means that no task of this load follows.
     #[inline(never)]
     fn end_task_in_workspace(
         &self,
@@ -472,7 +477,8 @@ impl Load {
         failed.map(Box::new)
     }
 
-    /// Ends the executor if a [subprocess](crate::subprocesses) may have been killed, so that its tasks run again.
+    /// Ends the executor if a [subprocess](crate::subprocesses) may have been killed, so that its
+    /// tasks run again.
     #[inline]
     pub(super) fn exit_if_subprocess_killed(&self, executor: &Executor) {
         if self.batch.idempotent && executor.subprocesses.may_be_killed() {
@@ -480,7 +486,8 @@ impl Load {
         }
     }
 
-    /// Appends a result to the batch's spool, if it has one. Results that refer to other data would be of no use there.
+    /// Appends a result to the batch's spool, if it has one. Results that refer to other data would
+    /// be of no use there.
     #[inline]
     fn spool(
         &self,
@@ -494,7 +501,8 @@ impl Load {
         let Some(spool) = &self.batch.spool else { return };
         let task = current.id();
         let is_plain = ended.tag == DONE && ended.executions.is_empty() && names.is_empty();
-        // A task may return a partial result when it cannot reach its program any more, or when it is cancelled.
+        // A task may return a partial result when it cannot reach its program any more, or when it
+        // is cancelled.
         if watch::is_worker_alive()
             && is_plain
             && !executor.waiters.is_cancelled(task)
@@ -540,7 +548,8 @@ impl Load {
         call::shrink(out);
     }
 
-    /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds afterwards.
+    /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds
+    /// afterwards.
     pub(super) fn resume(
         &self,
         future: Box<FutureTask>,

@@ -1,6 +1,9 @@
 //! Sends tasks' log lines and progress to the worker.
 //!
-//! Logging never blocks a task. Lines are buffered, and a separate thread sends them every [`SEND_INTERVAL`], or they go out before the task's outcome if that comes first. Lines beyond the buffer or the rate limit are dropped and counted. Only the latest progress of a task is sent, at the same interval, and none after the task has ended.
+//! Logging never blocks a task. Lines are buffered, and a separate thread sends them every
+//! [`SEND_INTERVAL`], or they go out before the task's outcome if that comes first. Lines beyond
+//! the buffer or the rate limit are dropped and counted. Only the latest progress of a task is
+//! sent, at the same interval, and none after the task has ended.
 
 use std::collections::BTreeMap;
 use std::io;

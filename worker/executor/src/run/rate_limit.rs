@@ -1,4 +1,5 @@
-//! Limits how many calls an executor describes for the history: all slow calls, and a sample of the quick ones.
+//! Limits how many calls an executor describes for the history: all slow calls, and a sample of the
+//! quick ones.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,8 +1,14 @@
-//! The state of a running task, which all its threads share, and the list of the tasks that a thread may belong to.
+//! The state of a running task, which all its threads share, and the list of the tasks that a
+//! thread may belong to.
 //!
-//! A task counts as blocked while any of its threads waits for an outcome, because its main thread may be waiting for that thread.
+//! A task counts as blocked while any of its threads waits for an outcome, because its main thread
+//! may be waiting for that thread.
 //!
-//! Nothing marks which task has started a thread, and a pool's threads serve many tasks. So such a *helper thread* acts for a task only if no other task could own it. A task that blocks while the process has no helper threads is ruled out as an owner until it resumes. A task that may have some asks the worker to start no other task here meanwhile. Once there are helper threads, the tasks that were ruled out resume one after the other.
+//! Nothing marks which task has started a thread, and a pool's threads serve many tasks. So such a
+//! *helper thread* acts for a task only if no other task could own it. A task that blocks while the
+//! process has no helper threads is ruled out as an owner until it resumes. A task that may have
+//! some asks the worker to start no other task here meanwhile. Once there are helper threads, the
+//! tasks that were ruled out resume one after the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,13 +30,16 @@ use super::tasks::{Calls, TaskCallError};
 use super::threads::Executor;
 use super::waiters::{WaitId, Wake};
 
-/// How long a task or a thread waits for other tasks to leave the process. The wait is limited because those tasks may be waiting for it.
+/// How long a task or a thread waits for other tasks to leave the process. The wait is limited
+/// because those tasks may be waiting for it.
 const SOLE_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Replaces [`SOLE_TASK_TIMEOUT`] until a helper thread has first looked up its task. A new thread that makes calls usually does so at once.
+/// Replaces [`SOLE_TASK_TIMEOUT`] until a helper thread has first looked up its task. A new thread
+/// that makes calls usually does so at once.
 const INITIAL_SOLE_TASK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The shared state of the task that a thread runs. The tasks of one load reuse it one after the other, until one blocks and keeps it.
+/// The shared state of the task that a thread runs. The tasks of one load reuse it one after the
+/// other, until one blocks and keeps it.
 pub(super) struct Seat {
     pub(super) active: Arc<ActiveLoad>,
     /// The running task's index in its load plus one, or 0 if none runs.
@@ -56,7 +65,8 @@ pub(super) struct State {
     /// What each of its waiting threads waits for.
     waits: BTreeMap<WaitId, Vec<Awaited>>,
     last_wait: WaitId,
-    /// What the task's own thread sleeps on, if the task counts as blocked because that thread is [stuck](super::stalls).
+    /// What the task's own thread sleeps on, if the task counts as blocked because that thread is
+    /// [stuck](super::stalls).
     pub(super) stuck_on: Option<BlockedOn>,
     pub(super) calls: Calls,
     /// Outcomes that its futures await, whichever task requested them first.
@@ -82,7 +92,9 @@ pub(super) struct Seats {
     removed: Condvar,
     /// Whether a helper thread has ever had to look up its task here.
     has_helper_threads: AtomicBool,
-    /// How many more loads to return to the worker, because a task wants the process to itself. At most this many were already in flight. Further loads are run, since the worker has no other executor for them.
+    /// How many more loads to return to the worker, because a task wants the process to itself. At
+    /// most this many were already in flight. Further loads are run, since the worker has no other
+    /// executor for them.
     loads_to_refuse: AtomicU32,
 }
 
@@ -222,15 +234,18 @@ impl Seat {
         self.running.store(place + 1, Ordering::Release);
     }
 
-    /// Ends the running task for all its threads. If it has blocked, returns the lane that its own thread holds now.
+    /// Ends the running task for all its threads. If it has blocked, returns the lane that its own
+    /// thread holds now.
     #[inline]
     pub(super) fn end(self: &Arc<Self>, executor: &Arc<Executor>, place: u32) -> Option<u32> {
-        // This pairs with `if_running`: either that sees that the task has ended, or this sees `is_used`.
+        // This pairs with `if_running`: either that sees that the task has ended, or this sees
+        // `is_used`.
         self.running.store(0, Ordering::SeqCst);
         self.is_used.load(Ordering::SeqCst).then(|| self.lock(executor, place).end())?
     }
 
-    /// Locks the state. Only the task's own thread may use this, because only that knows that the task still runs.
+    /// Locks the state. Only the task's own thread may use this, because only that knows that the
+    /// task still runs.
     pub(super) fn lock<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
@@ -303,7 +318,8 @@ impl TaskGuard<'_> {
         self.state.pause.is_none().then_some(self.state.lane)
     }
 
-    /// How long the task has run, without the time for which it was blocked. Known only if it has a timeout.
+    /// How long the task has run, without the time for which it was blocked. Known only if it has a
+    /// timeout.
     pub(super) fn run_time(&self) -> Duration {
         let Pause { started_us, blocked_at_us } = self.state.pause.unwrap_or_else(|| self.pause());
         Duration::from_micros(blocked_at_us.saturating_sub(started_us))
@@ -326,7 +342,8 @@ impl TaskGuard<'_> {
         }
     }
 
-    /// Blocks the task on `on`. `wake` must end the wait; it is called if the task is cancelled or ends.
+    /// Blocks the task on `on`. `wake` must end the wait; it is called if the task is cancelled or
+    /// ends.
     ///
     /// # Errors
     /// The task was cancelled, or a thread cannot be started.
@@ -338,7 +355,8 @@ impl TaskGuard<'_> {
         self.add_wait(on, wake, false)
     }
 
-    /// Like [`Self::begin_wait`] for a future that leaves its thread. Also returns the lane, which the thread keeps.
+    /// Like [`Self::begin_wait`] for a future that leaves its thread. Also returns the lane, which
+    /// the thread keeps.
     pub(super) fn suspend_future(
         &mut self,
         on: Vec<Awaited>,
@@ -355,7 +373,8 @@ impl TaskGuard<'_> {
         wake: Wake,
         keeps_lane: bool,
     ) -> Result<WaitId, TaskCallError> {
-        // The task may have been ruled out, although another thread acts for it through its context.
+        // The task may have been ruled out, although another thread acts for it through its
+        // context.
         self.register_as_owner();
         self.state.last_wait += 1;
         let id = self.state.last_wait;
@@ -388,7 +407,8 @@ impl TaskGuard<'_> {
         self.block(false).map_err(|_| TaskCallError::NoThread)
     }
 
-    /// Ends a wait. After the last one the task resumes, which may take a moment. A future brings the `lane` of its new thread.
+    /// Ends a wait. After the last one the task resumes, which may take a moment. A future brings
+    /// the `lane` of its new thread.
     ///
     /// # Errors
     /// The task was cancelled.
@@ -406,7 +426,8 @@ impl TaskGuard<'_> {
             // If that fails, the task keeps its slot until its next wait.
             _ = self.block(false);
         }
-        // The wait counts as ended only after resuming, because the tasks that hold all lanes may be stuck behind this one.
+        // The wait counts as ended only after resuming, because the tasks that hold all lanes may
+        // be stuck behind this one.
         self.executor.stalls.end_waits(1);
         match self.executor.waiters.unpark(self.task, id) {
             true => Ok(()),
@@ -462,7 +483,8 @@ impl TaskGuard<'_> {
         Ok(())
     }
 
-    /// Prepares the task for blocking. Rules it out as an owner of helper threads, or reserves the process if it may have some.
+    /// Prepares the task for blocking. Rules it out as an owner of helper threads, or reserves the
+    /// process if it may have some.
     fn update_thread_ownership(&mut self) {
         let Executor { seats, outcomes, is_native, may_reserve, .. } = &**self.executor;
         if !is_native || self.state.is_ruled_out {
@@ -480,7 +502,8 @@ impl TaskGuard<'_> {
         }
     }
 
-    /// Sets whether new loads are returned to the worker. The setting stays after the task resumes, because a load may be about to start then.
+    /// Sets whether new loads are returned to the worker. The setting stays after the task resumes,
+    /// because a load may be about to start then.
     fn set_reserves_process(&mut self, reserves_process: bool) {
         if std::mem::replace(&mut self.state.reserves_process, reserves_process) || reserves_process
         {
@@ -489,7 +512,8 @@ impl TaskGuard<'_> {
         }
     }
 
-    /// Makes a task that was ruled out wait before it resumes, so that the helper threads of another task keep an unambiguous owner.
+    /// Makes a task that was ruled out wait before it resumes, so that the helper threads of
+    /// another task keep an unambiguous owner.
     fn wait_for_turn(&mut self) {
         let Executor { seats, may_reserve, .. } = &**self.executor;
         if self.state.is_ruled_out

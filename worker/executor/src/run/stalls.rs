@@ -1,6 +1,10 @@
 //! Frees the slot of a task that is stuck behind a blocked one.
 //!
-//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the process that needs the same lock would keep the slot that those calls need. So while tasks wait, a watchdog thread scans the running ones. A task is *stuck* if it sleeps on a lock in a static, or if all threads sleep so that only a blocked task can wake any. It then counts as blocked until it moves again. A task that waits for time, a file or the network is never stuck.
+//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the
+//! process that needs the same lock would keep the slot that those calls need. So while tasks wait,
+//! a watchdog thread scans the running ones. A task is *stuck* if it sleeps on a lock in a static,
+//! or if all threads sleep so that only a blocked task can wake any. It then counts as blocked
+//! until it moves again. A task that waits for time, a file or the network is never stuck.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,10 +22,13 @@ use super::threads::Executor;
 /// The time between scans while no task is stuck.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The time until a suspect is checked again; most locks are held more briefly. It is also the time between scans while tasks are stuck. It then grows whenever freeing a slot only gets the next task stuck too.
+/// The time until a suspect is checked again; most locks are held more briefly. It is also the time
+/// between scans while tasks are stuck. It then grows whenever freeing a slot only gets the next
+/// task stuck too.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The pause after a scan is at least this many times the scan's duration, since a scan may cover thousands of threads.
+/// The pause after a scan is at least this many times the scan's duration, since a scan may cover
+/// thousands of threads.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
 
 const THREAD_NAME: &str = "allhands-stalls";

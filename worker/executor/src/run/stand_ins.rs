@@ -1,5 +1,5 @@
-//! Resolves stand-ins: arguments that are stored in blobs, or built from the outcomes of other tasks. Those outcomes are sent
-//! with the load.
+//! Resolves stand-ins: arguments that are stored in blobs, or built from the outcomes of other
+//! tasks. Those outcomes are sent with the load.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -48,7 +48,8 @@ impl InputOutcomes {
         Self { sent_with_load: parsed.collect(), previous_in_chain: Mutex::default() }
     }
 
-    /// Offers the result of `task` to the next task of the chain. Returns `false` if it cannot be passed directly.
+    /// Offers the result of `task` to the next task of the chain. Returns `false` if it cannot be
+    /// passed directly.
     pub(super) fn pass_to_next(
         &self,
         task: TaskId,
@@ -65,7 +66,8 @@ impl InputOutcomes {
         last.is_some()
     }
 
-    /// The outcome of an execution that the load's tasks have waited for before starting. It has a value, so there is no forwarding to follow.
+    /// The outcome of an execution that the load's tasks have waited for before starting. It has a
+    /// value, so there is no forwarding to follow.
     pub(super) fn awaited_outcome(&self, task: TaskId) -> Option<Bytes> {
         self.sent_with_load
             .get(&Awaited { task, follow: false })

@@ -1,8 +1,9 @@
 //! A running task's interface to the cluster: submitting calls and waiting for their outcomes.
 //!
-//! A task that waits *blocks*: the finished outcomes of its load are sent, the rest of the load is closed, the worker is told,
-//! and the thread gives up its lane (`lanes`). The task's outcome is sent later, separately from its load. After the first
-//! block, a dedicated thread reads the worker's messages, because all other threads may be busy.
+//! A task that waits *blocks*: the finished outcomes of its load are sent, the rest of the load is
+//! closed, the worker is told, and the thread gives up its lane (`lanes`). The task's outcome is
+//! sent later, separately from its load. After the first block, a dedicated thread reads the
+//! worker's messages, because all other threads may be busy.
 
 mod calls;
 mod waits;
@@ -144,8 +145,8 @@ impl CurrentTask {
         self.seat.lock(executor, self.index_in_load.get())
     }
 
-    /// The missing outcomes that the task's futures await. Outcomes that it only polled for, or no longer wants, are excluded:
-    /// for those it keeps its lane and its timeout keeps running.
+    /// The missing outcomes that the task's futures await. Outcomes that it only polled for, or no
+    /// longer wants, are excluded: for those it keeps its lane and its timeout keeps running.
     pub(super) fn awaited_outcomes(&self, executor: &Arc<Executor>) -> Vec<Awaited> {
         executor.waiters.retain_awaited(&mut self.lock(executor).state.awaited)
     }
@@ -166,7 +167,8 @@ impl CurrentTask {
         Ok(wait)
     }
 
-    /// Resumes the suspended task on this thread. If it was cancelled, it finds out at its await point.
+    /// Resumes the suspended task on this thread. If it was cancelled, it finds out at its await
+    /// point.
     pub(super) fn resume(&self, executor: &Arc<Executor>, wait: WaitId) {
         _ = self.lock(executor).end_wait(wait, Some(self.lane()));
     }
@@ -191,7 +193,8 @@ impl Handle {
         current().map(|current| current.handle()).or_else(|| ENTERED.with_borrow(Clone::clone))
     }
 
-    /// The task for which this thread acts: the one that it runs or has entered, or else the only one that can own the thread.
+    /// The task for which this thread acts: the one that it runs or has entered, or else the only
+    /// one that can own the thread.
     fn of_thread() -> Result<Self, TaskCallError> {
         if let Some(named) = Self::current_or_entered() {
             return Ok(named);
@@ -281,8 +284,9 @@ pub enum TaskCallError {
     NoThread,
 }
 
-/// Whether this thread's task may return `Pending` for an outcome. `false` if the awaiting future is polled by the task's own
-/// runtime, or was spawned on this thread: then the thread itself must block.
+/// Whether this thread's task may return `Pending` for an outcome. `false` if the awaiting future
+/// is polled by the task's own runtime, or was spawned on this thread: then the thread itself must
+/// block.
 ///
 /// # Errors
 /// No task runs on this thread, or it was cancelled.
@@ -316,7 +320,8 @@ pub fn outcome_sent_with_load(task: TaskId) -> Option<Bytes> {
     Handle::current_or_entered()?.seat.active.load.inputs().awaited_outcome(task)
 }
 
-/// Registers a callback for an outcome. The outcome arrives only while a task of this process waits for it.
+/// Registers a callback for an outcome. The outcome arrives only while a task of this process waits
+/// for it.
 pub fn subscribe(by: WaiterId, of: Awaited, callback: OnOutcome) {
     if let Some(executor) = EXECUTOR.get() {
         executor.waiters.subscribe(by, of, callback);
@@ -354,8 +359,8 @@ impl Drop for AwaitGuard {
     }
 }
 
-/// Has the worker deliver a requested outcome even while this thread's task does not wait for it. `at_end` is called when the
-/// task ends.
+/// Has the worker deliver a requested outcome even while this thread's task does not wait for it.
+/// `at_end` is called when the task ends.
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
@@ -389,7 +394,8 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
     });
 }
 
-/// Checks for a requested outcome without blocking: either it is delivered, or `not_yet` is called. The task keeps its lane.
+/// Checks for a requested outcome without blocking: either it is delivered, or `not_yet` is called.
+/// The task keeps its lane.
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
@@ -402,7 +408,8 @@ pub fn poll_outcome(awaited: Awaited, not_yet: Wake) -> Result<(), TaskCallError
     })?
 }
 
-/// Records an unsuccessful [`poll_outcome`]. Returns `true` if the task has polled for so long that it should yield: the call that it polls may need its slot.
+/// Records an unsuccessful [`poll_outcome`]. Returns `true` if the task has polled for so long that
+/// it should yield: the call that it polls may need its slot.
 pub fn record_failed_poll() -> bool {
     let since = with_task(|held| *held.state.polling_since.get_or_insert_with(Instant::now));
     since.is_ok_and(|since| since.elapsed() >= POLL_TIME_MAX)
@@ -415,7 +422,8 @@ pub fn cancel(batch: BatchId, tasks: TaskRange) {
     }
 }
 
-/// Ends this executor after the task that runs on its main thread. Its other tasks go to another executor.
+/// Ends this executor after the task that runs on its main thread. Its other tasks go to another
+/// executor.
 ///
 /// If that thread waits for the worker, it notices once a signal interrupts it.
 pub fn retire() {

@@ -1,11 +1,12 @@
 //! The executor's main loop: reads messages, and runs loads on one lane or many.
 //!
-//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's buffer, so no other thread is
-//! woken between loads. With several lanes, threads take tasks from the same load, and the first thread only reads. One lane
-//! also switches to a dedicated reader thread once a task has waited for another.
+//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's
+//! buffer, so no other thread is woken between loads. With several lanes, threads take tasks from
+//! the same load, and the first thread only reads. One lane also switches to a dedicated reader
+//! thread once a task has waited for another.
 //!
-//! A lane that finds a load exhausted moves to the next, while others may still run tasks of the first. The last lane to leave
-//! a load finishes it.
+//! A lane that finds a load exhausted moves to the next, while others may still run tasks of the
+//! first. The last lane to leave a load finishes it.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -33,7 +34,8 @@ use crate::link::{Link, Reader};
 use crate::subprocesses::Subprocesses;
 use crate::{environment, exit_with, panics, program, watch};
 
-/// Each blocked task has a thread. From this many threads on, growing the kernel's futex table saves more time than it costs.
+/// Each blocked task has a thread. From this many threads on, growing the kernel's futex table
+/// saves more time than it costs.
 const MANY_THREADS: u32 = 2048;
 
 /// Spawns a task thread.
@@ -68,7 +70,8 @@ pub(super) struct Executor {
     /// Task threads beside the first, blocked or not.
     spawned: AtomicU32,
     has_several_lanes: bool,
-    /// Whether only the main thread runs tasks. While its task is blocked, other threads give their loads back.
+    /// Whether only the main thread runs tasks. While its task is blocked, other threads give their
+    /// loads back.
     is_exclusive: bool,
     worker: WorkerId,
 }
@@ -79,8 +82,8 @@ struct WorkerInput {
     batches: Batches,
 }
 
-/// Runs loads on a new thread until the worker says stop. The calling thread may be inside the program's runtime, or have a
-/// test's small stack.
+/// Runs loads on a new thread until the worker says stop. The calling thread may be inside the
+/// program's runtime, or have a test's small stack.
 ///
 /// # Errors
 /// The worker violates the protocol.
@@ -283,7 +286,8 @@ impl Executor {
         started.map(drop).inspect_err(|_| self.has_reader.store(false, Ordering::Relaxed))
     }
 
-    /// Starts the reader thread, so that a running task is notified of its cancellation. If that fails, the task is notified later.
+    /// Starts the reader thread, so that a running task is notified of its cancellation. If that
+    /// fails, the task is notified later.
     pub(super) fn listen_for_cancel(self: &Arc<Self>) {
         if self.has_reader.load(Ordering::Relaxed) {
             return;
@@ -345,8 +349,8 @@ impl Executor {
         Ok(None)
     }
 
-    /// Gives up `lane` because its task blocks, and tells the worker, after all earlier outcomes. The task leaves its load,
-    /// unless it `had_left` before.
+    /// Gives up `lane` because its task blocks, and tells the worker, after all earlier outcomes.
+    /// The task leaves its load, unless it `had_left` before.
     pub(super) fn suspend(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
@@ -382,7 +386,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Marks `lane` as idle in the cell. Unless the task `had_left` its load, no further task of the load starts.
+    /// Marks `lane` as idle in the cell. Unless the task `had_left` its load, no further task of
+    /// the load starts.
     fn mark_lane_idle(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
         self.cell.set_idle(lane);
         if !had_left {
@@ -409,7 +414,8 @@ impl Executor {
 }
 
 impl WorkerInput {
-    /// Reads the next message. If the socket closes instead, the worker is gone and this process ends.
+    /// Reads the next message. If the socket closes instead, the worker is gone and this process
+    /// ends.
     fn next(&mut self, lanes: &Lanes) -> io::Result<ToExecutor> {
         loop {
             match self.reader.next_or_signal() {

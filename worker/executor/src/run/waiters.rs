@@ -1,4 +1,5 @@
-//! Tracks what this process's tasks wait for, and notifies them: of outcomes, of committed calls, and of cancellation.
+//! Tracks what this process's tasks wait for, and notifies them: of outcomes, of committed calls,
+//! and of cancellation.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::{BTreeSet, VecDeque};
@@ -39,7 +40,8 @@ pub(super) struct Waiters {
     state: Mutex<State>,
     /// Signalled when a call is committed.
     committed: Condvar,
-    /// The number of entries in `cancelled`, `wakers` and `at_end`. Lets the common case skip the lock.
+    /// The number of entries in `cancelled`, `wakers` and `at_end`. Lets the common case skip the
+    /// lock.
     entry_count: AtomicUsize,
 }
 
@@ -96,7 +98,8 @@ impl Waiters {
         self.state().outcomes.entry(of).or_default().push((by, callback));
     }
 
-    /// Removes the callback of `by`. Other waiters stay, including those that registered after the outcome arrived.
+    /// Removes the callback of `by`. Other waiters stay, including those that registered after the
+    /// outcome arrived.
     pub(super) fn unsubscribe(&self, by: WaiterId, of: Awaited) {
         if let Entry::Occupied(mut waiters) = self.state().outcomes.entry(of) {
             waiters.get_mut().retain(|(other, _)| *other != by);
@@ -127,7 +130,8 @@ impl Waiters {
         }
     }
 
-    /// Keeps in `all` only the outcomes that futures await and that have not arrived, and returns them.
+    /// Keeps in `all` only the outcomes that futures await and that have not arrived, and returns
+    /// them.
     pub(super) fn retain_awaited(&self, all: &mut BTreeSet<Awaited>) -> Vec<Awaited> {
         if all.is_empty() {
             return Vec::new();
@@ -143,7 +147,8 @@ impl Waiters {
         let callbacks = state.outcomes.remove(&given.awaited);
         state.polls.remove(&given.awaited);
         drop(state);
-        // If nobody waits, the requesting task may have ended, and its call's files must not be attributed to the next task.
+        // If nobody waits, the requesting task may have ended, and its call's files must not be
+        // attributed to the next task.
         let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive(given));
         for (_, told) in callbacks.into_iter().flatten() {
             told(received.as_ref().unwrap_or(given));
@@ -190,7 +195,8 @@ impl Waiters {
         false
     }
 
-    /// Registers `wake` for the cancellation of a task that is about to block. Returns `false` if it is already cancelled.
+    /// Registers `wake` for the cancellation of a task that is about to block. Returns `false` if
+    /// it is already cancelled.
     pub(super) fn park(&self, task: StartedTaskRef, wait: WaitId, wake: Wake) -> bool {
         let mut state = self.state();
         let may = !state.cancelled.contains(&task);

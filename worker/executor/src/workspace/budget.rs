@@ -1,4 +1,5 @@
-//! Limits the lookups that the tasks of one batch send through the leader. Beyond the limit, a directory stands for its files.
+//! Limits the lookups that the tasks of one batch send through the leader. Beyond the limit, a
+//! directory stands for its files.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,8 @@ impl Budget {
         }
     }
 
-    /// What is sent for `lookup`, if anything. `probed` makes the lookup that stands for a directory's files.
+    /// What is sent for `lookup`, if anything. `probed` makes the lookup that stands for a
+    /// directory's files.
     pub(super) fn admit(
         &mut self,
         site: &Site,
@@ -40,7 +42,8 @@ impl Budget {
         let kind = match lookup.kind {
             _ if self.lookups <= LOOKUPS_MAX => return Some(lookup),
             Kind::Unseen | Kind::Library | Kind::Variable | Kind::Probed => return Some(lookup),
-            // The program's outputs fill while tasks run, so their directories always differ from the worker's.
+            // The program's outputs fill while tasks run, so their directories always differ from
+            // the worker's.
             _ if site.is_output(&lookup.path) => return None,
             Kind::Missing | Kind::Searched => Kind::Probed,
             kind @ (Kind::Foreign | Kind::Relocated | Kind::Written) => kind,

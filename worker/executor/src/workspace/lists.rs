@@ -1,4 +1,5 @@
-//! Joins the lookups of many tasks into lists. Those wait for the outcomes, so that the leader gets no message for each task.
+//! Joins the lookups of many tasks into lists. Those wait for the outcomes, so that the leader gets
+//! no message for each task.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;

@@ -1,8 +1,8 @@
-//! Notes the files and variables that tasks look for, and that only their program may have. A task often handles a missing one
-//! without an error, and so returns a wrong result.
+//! Notes the files and variables that tasks look for, and that only their program may have. A task
+//! often handles a missing one without an error, and so returns a wrong result.
 //!
-//! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has ended, its records become
-//! [lookups](allhands_calls::lookups) for the program.
+//! The [observer](allhands_os::observe) adds to a journal while a task runs. When the task has
+//! ended, its records become [lookups](allhands_calls::lookups) for the program.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,8 @@ const UNOBSERVABLE: u8 = 5;
 /// The tag of a record with the name of a loaded library.
 const LIBRARY_LOADED: u8 = 6;
 const VARIABLE_MISSING: u8 = 7;
-/// A file was missing, but it may only have been about to be replaced. Many libraries and commands check before they write.
+/// A file was missing, but it may only have been about to be replaced. Many libraries and commands
+/// check before they write.
 const EXISTENCE_CHECKED: u8 = 8;
 
 thread_local! {
@@ -63,7 +64,8 @@ pub(super) struct Lookups {
     reported: Mutex<BTreeSet<Vec<u8>>>,
     budget: Mutex<Budget>,
     owners: BTreeMap<PathBuf, Owner>,
-    /// If the worker relocates files, the workspace's root, both as given and with symbolic links resolved.
+    /// If the worker relocates files, the workspace's root, both as given and with symbolic links
+    /// resolved.
     roots: Vec<PathBuf>,
     /// The directories of the worker and of the interpreter, which have no file of the user's.
     ignored: Vec<PathBuf>,
@@ -111,7 +113,8 @@ impl Lookups {
         })
     }
 
-    /// Notes that tasks of `batch` run now. The program may have made a file since an earlier batch has missed it.
+    /// Notes that tasks of `batch` run now. The program may have made a file since an earlier batch
+    /// has missed it.
     pub(super) fn enter(&self, batch: BatchId) {
         self.journal.set_period(batch.0);
     }
@@ -135,7 +138,8 @@ impl Lookups {
         ResolvedPath { worker_path, path, owner: owner.unwrap_or(Owner::Worker), is_in_program_dir }
     }
 
-    /// Calls `note` with the resolved `path` and a test of its existence, unless the path cannot be a file of the user's.
+    /// Calls `note` with the resolved `path` and a test of its existence, unless the path cannot be
+    /// a file of the user's.
     fn with_user_path(
         &self,
         site: &Site,
@@ -191,7 +195,8 @@ impl Lookups {
                 let (directory, pattern) = split_pattern(pattern);
                 self.search(site, directory, pattern);
             }
-            // An interpreter reports commands itself, because its libraries also start some to learn about the machine.
+            // An interpreter reports commands itself, because its libraries also start some to
+            // learn about the machine.
             Call::StartsCommand if self.is_native => self.note_command(site),
             Call::PassesArgument(argument) => {
                 for word in words(argument, b"=") {
@@ -244,14 +249,16 @@ impl Lookups {
         self.note_unobservable(site, "a task has started a command");
     }
 
-    /// Records that some lookups cannot be observed. A program that names files already knows that workers lack its directory, so it gets no warning.
+    /// Records that some lookups cannot be observed. A program that names files already knows that
+    /// workers lack its directory, so it gets no warning.
     pub(super) fn note_unobservable(&self, site: &Site, why: &str) {
         if site.root.is_some() && !site.has_named_files {
             self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
         }
     }
 
-    /// The lookups since the last call. `is_new` says whether the running task has made a file of the outputs.
+    /// The lookups since the last call. `is_new` says whether the running task has made a file of
+    /// the outputs.
     pub(super) fn take(&self, site: &Site, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
         let mut reported = lock(&self.reported);
         let mut all = Vec::new();
@@ -330,7 +337,8 @@ impl ResolvedPath<'_> {
     }
 }
 
-/// For an interpreter: the next listing of this thread is part of an import, or of a search that is noted as a whole.
+/// For an interpreter: the next listing of this thread is part of an import, or of a search that is
+/// noted as a whole.
 pub fn skip_listing() {
     SKIPS_LISTING.set(true);
 }
@@ -384,7 +392,8 @@ fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> 
     Some(Lookup { kind, path: place.path.into(), found, detail })
 }
 
-/// The paths that the program's loader would have tried for a library before the file that the task has loaded.
+/// The paths that the program's loader would have tried for a library before the file that the task
+/// has loaded.
 fn skipped_library_paths(name: &Path) -> Vec<PathBuf> {
     let directories = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
     let loaded = loaded::libraries();

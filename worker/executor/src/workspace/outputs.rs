@@ -1,4 +1,5 @@
-//! Collects what a task has written into the outputs, and resets them for the next task. A task with outputs has its process to itself, so every new file comes from it or from its calls.
+//! Collects what a task has written into the outputs, and resets them for the next task. A task
+//! with outputs has its process to itself, so every new file comes from it or from its calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, Permissions};
@@ -22,7 +23,8 @@ use allhands_store::tree::under_root;
 
 use super::{Site, TaskEnd, Warning};
 
-/// The most directories made by tasks that stay for later tasks, which may expect those of an initializer or an import. Each must be listed after every task.
+/// The most directories made by tasks that stay for later tasks, which may expect those of an
+/// initializer or an import. Each must be listed after every task.
 const DIRECTORIES_KEPT_MAX: usize = 64;
 
 /// The archive of a task's outputs.
@@ -35,7 +37,8 @@ pub(crate) enum OutputArchive {
 /// The outputs of an executor.
 #[derive(Debug)]
 pub(super) struct Outputs {
-    /// The contents of the outputs at the start of each task: the program's directories, and the named files in them.
+    /// The contents of the outputs at the start of each task: the program's directories, and the
+    /// named files in them.
     baseline: BTreeMap<PathBuf, Version>,
     directories_kept: usize,
     /// Takes the outputs of the running task's calls.
@@ -165,7 +168,8 @@ impl Outputs {
         restored.and(collected).map_err(bad)
     }
 
-    /// Removes the `new` files, but keeps a few directories. `is_sent` means that the program receives them.
+    /// Removes the `new` files, but keeps a few directories. `is_sent` means that the program
+    /// receives them.
     fn clear(
         &mut self,
         root: &Path,

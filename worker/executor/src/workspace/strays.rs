@@ -1,4 +1,5 @@
-//! Scans between tasks for silent problems: files that were left outside the outputs and would be lost, and libraries that are not the program's.
+//! Scans between tasks for silent problems: files that were left outside the outputs and would be
+//! lost, and libraries that are not the program's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -16,13 +17,16 @@ use allhands_store::tree::under_root;
 
 use super::{CACHE_DIRECTORIES, Site, TaskEnd, Warning};
 
-/// The pause between scans is at least this many times a scan's duration, except after the last task of a load.
+/// The pause between scans is at least this many times a scan's duration, except after the last
+/// task of a load.
 const PAUSE_TO_SCAN_RATIO: u32 = 50;
 
-/// If a scan takes longer than this, none is forced after the last task of a load. That takes thousands of private directories.
+/// If a scan takes longer than this, none is forced after the last task of a load. That takes
+/// thousands of private directories.
 const SCAN_TIME_MAX: Duration = Duration::from_millis(5);
 
-/// The modification time that marks a private directory as unchanged. The kernel replaces it when the directory changes.
+/// The modification time that marks a private directory as unchanged. The kernel replaces it when
+/// the directory changes.
 const UNCHANGED_MTIME: Duration = Duration::from_secs(315_705_600);
 
 #[derive(Debug)]
@@ -88,7 +92,8 @@ impl StrayScanner {
         }
     }
 
-    /// Scans, unless the last scan was too recent. Removes from `warnings` those that were given before.
+    /// Scans, unless the last scan was too recent. Removes from `warnings` those that were given
+    /// before.
     pub(super) fn scan(&mut self, site: &Site, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
         let is_due = |(ended, took): (Instant, Duration)| {
             end.is_last && took < SCAN_TIME_MAX || ended.elapsed() > PAUSE_TO_SCAN_RATIO * took
@@ -99,7 +104,8 @@ impl StrayScanner {
             if let Some(root) = &site.root {
                 self.find_stray_files(site, root, end, warnings);
             }
-            // The first scan's duration is ignored, because it also lists what the process made while starting.
+            // The first scan's duration is ignored, because it also lists what the process made
+            // while starting.
             self.last_scan =
                 Some((Instant::now(), self.last_scan.map_or(Duration::ZERO, |_| begun.elapsed())));
         }
@@ -133,7 +139,8 @@ impl StrayScanner {
                     unseen.push(path);
                     continue;
                 }
-                // Suggest the file's top-level directory within the program's directory, or else the file itself.
+                // Suggest the file's top-level directory within the program's directory, or else
+                // the file itself.
                 let shown = site.display_path(&path);
                 let top =
                     shown.iter().next().filter(|_| shown.is_relative()).map_or(shown, Path::new);
@@ -149,7 +156,8 @@ impl StrayScanner {
         }
     }
 
-    /// Warns if the loader has used the worker's version of a library that the program has sent too.
+    /// Warns if the loader has used the worker's version of a library that the program has sent
+    /// too.
     fn check_libraries(&mut self, site: &Site, warnings: &mut Vec<Warning>) {
         if self.last_scan.is_none()
             && let Ok(cause) = std::env::var(error_variable(LIBRARIES_TREE))

@@ -7,7 +7,8 @@ use allhands_agent::ExecutorSample;
 use allhands_common::id::ExecutorId;
 use tokio::time::Instant;
 
-/// An executor counts as CPU-bound once it has used this much processor time within [`WINDOW`]. That is half a percent of a core, because it may get little more on an overloaded machine.
+/// An executor counts as CPU-bound once it has used this much processor time within [`WINDOW`].
+/// That is half a percent of a core, because it may get little more on an overloaded machine.
 const CPU_THRESHOLD_US: u64 = 50_000;
 const WINDOW: Duration = Duration::from_secs(10);
 
@@ -38,7 +39,8 @@ impl CpuBoundDetector {
 mod tests {
     use super::*;
 
-    /// The second in which an executor is found that takes 900 ms to start, and then so much in each second.
+    /// The second in which an executor is found that takes 900 ms to start, and then so much in
+    /// each second.
     fn found_at(cpu_ms: u64) -> Option<u64> {
         let mut computing = CpuBoundDetector::default();
         let began = Instant::now();

@@ -1,7 +1,7 @@
 //! Finds the processes that descend from executors. Not every kernel lists a process's children.
 //!
-//! Process ids are given out in order, so a search usually probes only those since the last one. A listing of `/proc` takes
-//! milliseconds on a machine with many processes.
+//! Process ids are given out in order, so a search usually probes only those since the last one. A
+//! listing of `/proc` takes milliseconds on a machine with many processes.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -30,7 +30,8 @@ pub(super) struct Descendants {
     /// The descendants of each executor that has any.
     by_executor: BTreeMap<i32, Vec<i32>>,
     searched_at: Option<Instant>,
-    /// The newest ids at the last two searches. An id is probed twice, because it is taken before its process appears.
+    /// The newest ids at the last two searches. An id is probed twice, because it is taken before
+    /// its process appears.
     probed: Option<[i32; 2]>,
 }
 
@@ -60,7 +61,8 @@ impl Descendants {
         let before = std::mem::take(&mut self.ancestors);
         for process in processes {
             let ancestor = before.get(&process).copied().unwrap_or_else(|| {
-                // An orphan keeps its group, and a process with a group of its own keeps its parent.
+                // An orphan keeps its group, and a process with a group of its own keeps its
+                // parent.
                 let Stat { parent, group, .. } = Stat::read(process)?;
                 let of_parent = || self.ancestors.get(&parent).or_else(|| before.get(&parent));
                 let direct = [group, parent].into_iter().find(|id| executors.contains(id));
@@ -73,7 +75,8 @@ impl Descendants {
         }
     }
 
-    /// The known descendants that still exist, then the new processes. `None` if only a listing can tell.
+    /// The known descendants that still exist, then the new processes. `None` if only a listing can
+    /// tell.
     fn probe(&mut self, executors: &[i32]) -> Option<Vec<i32>> {
         let newest = self.has_pid_counter.then(last_pid)??;
         let [from, last] = match self.probed {
@@ -93,7 +96,8 @@ impl Descendants {
     }
 }
 
-/// Whether `id` is a process, and not one of its other threads, which `/proc` describes alike. `None` if the system cannot tell.
+/// Whether `id` is a process, and not one of its other threads, which `/proc` describes alike.
+/// `None` if the system cannot tell.
 fn is_process(id: i32) -> Option<bool> {
     match pidfd_open(Pid::from_raw(id)?, PidfdFlags::empty()) {
         Ok(_) => Some(true),

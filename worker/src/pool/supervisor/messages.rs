@@ -1,4 +1,5 @@
-//! Checks an executor's messages against what it was given, and turns them into events for the worker's loop.
+//! Checks an executor's messages against what it was given, and turns them into events for the
+//! worker's loop.
 
 use std::sync::Arc;
 
@@ -231,8 +232,8 @@ impl Supervisor {
         })
     }
 
-    /// Checks outcomes against their load, and records them. Returns the batch, the attempt and, if the load is finished, the
-    /// tasks that the executor did not start.
+    /// Checks outcomes against their load, and records them. Returns the batch, the attempt and, if
+    /// the load is finished, the tasks that the executor did not start.
     fn record_outcomes(
         &self,
         sequence: u32,

@@ -1,4 +1,5 @@
-//! Submits the calls that a task makes. A call's id derives from its content, so a retried task finds its earlier calls.
+//! Submits the calls that a task makes. A call's id derives from its content, so a retried task
+//! finds its earlier calls.
 //!
 //! A task with too many unfinished calls waits for some to end before it makes another.
 
@@ -17,8 +18,9 @@ use super::{TaskCallError, with_task};
 use crate::run::seats::TaskGuard;
 use crate::{initializer, workspace};
 
-/// The most calls that one task may make one by one. Every coordinator keeps each until the task has ended, so that a retry
-/// finds it. That costs about 150 bytes a call, or a kilobyte if it has no plain value.
+/// The most calls that one task may make one by one. Every coordinator keeps each until the task
+/// has ended, so that a retry finds it. That costs about 150 bytes a call, or a kilobyte if it has
+/// no plain value.
 pub(super) const CALLS_MAX: u32 = 1 << 21;
 
 /// Roughly how many calls may be unfinished. Each costs a kilobyte.
@@ -32,7 +34,8 @@ pub(in crate::run) struct Calls {
     total: u32,
     /// Single calls that may be unfinished, oldest first.
     open: VecDeque<BatchId>,
-    /// Single calls that were unfinished when last checked. They are checked again after those in `open`.
+    /// Single calls that were unfinished when last checked. They are checked again after those in
+    /// `open`.
     to_recheck: VecDeque<BatchId>,
 }
 
@@ -52,7 +55,8 @@ impl Calls {
         Ok(*number)
     }
 
-    /// If too many calls may be unfinished, takes some to check. The caller puts the unfinished ones into `to_recheck`.
+    /// If too many calls may be unfinished, takes some to check. The caller puts the unfinished
+    /// ones into `to_recheck`.
     fn take_some_open(&mut self) -> Vec<BatchId> {
         if self.open.len() + self.to_recheck.len() < OPEN_MAX {
             return Vec::new();
@@ -67,7 +71,8 @@ impl Calls {
 /// A batch of calls that a task submits.
 #[derive(Debug)]
 pub struct CallBatch {
-    /// The number that [`submit`] returned for the first of the batches with which this one shares `n_jobs`.
+    /// The number that [`submit`] returned for the first of the batches with which this one shares
+    /// `n_jobs`.
     pub call_number: Option<u32>,
     pub spec: BatchSpec,
     /// The context of `map_with`, or empty.
@@ -78,7 +83,8 @@ pub struct CallBatch {
 }
 
 impl CallBatch {
-    /// The hash of functions and arguments. If threads may make calls in any order, it must include the environment variables too.
+    /// The hash of functions and arguments. If threads may make calls in any order, it must include
+    /// the environment variables too.
     fn hash(&self, with_variables: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
         for function in &self.spec.functions {
@@ -96,7 +102,8 @@ impl CallBatch {
     }
 }
 
-/// Submits calls from this thread's task. Returns the batch's id, and the number under which other batches share its `n_jobs`.
+/// Submits calls from this thread's task. Returns the batch's id, and the number under which other
+/// batches share its `n_jobs`.
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
@@ -153,13 +160,15 @@ fn submit_for(
     let segment = segment.into();
     let submitted =
         SubmittedBatch { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
-    // If a subprocess was killed, this call could pass its truncated output to other tasks or into the cache.
+    // If a subprocess was killed, this call could pass its truncated output to other tasks or into
+    // the cache.
     load.exit_if_subprocess_killed(executor);
     executor.outcomes.send_message(FromExecutor::Submit(Box::new(submitted)));
     Ok((batch, call))
 }
 
-/// Returns calls to check if this thread's task may have too many unfinished ones. The task must see one of them end before it makes another. Pass the unfinished ones to [`requeue_unfinished`].
+/// Returns calls to check if this thread's task may have too many unfinished ones. The task must
+/// see one of them end before it makes another. Pass the unfinished ones to [`requeue_unfinished`].
 pub fn take_calls_to_check() -> Vec<BatchId> {
     with_task(|held| held.state.calls.take_some_open()).unwrap_or_default()
 }
@@ -169,7 +178,8 @@ pub fn requeue_unfinished(calls: impl Iterator<Item = BatchId>) {
     _ = with_task(|held| held.state.calls.to_recheck.extend(calls));
 }
 
-/// The call number of a group of batches that starts with `batch`. The top bit keeps it distinct from a session's numbers.
+/// The call number of a group of batches that starts with `batch`. The top bit keeps it distinct
+/// from a session's numbers.
 fn call_number(batch: BatchId) -> u32 {
     let [a, b, c, d, ..] = batch.0;
     u32::from_le_bytes([a, b, c, d]) | 1 << 31

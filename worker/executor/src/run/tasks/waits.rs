@@ -10,8 +10,8 @@ use allhands_common::execution::Awaited;
 use super::{EXECUTOR, Handle, TaskCallError, current, with_task};
 use crate::run::waiters::{WaitId, Wake};
 
-/// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is called if the task is
-/// cancelled or ends.
+/// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is
+/// called if the task is cancelled or ends.
 ///
 /// # Errors
 /// The task cannot wait, or was cancelled.
@@ -26,7 +26,8 @@ pub fn block<R>(
     Ok(waited)
 }
 
-/// Like [`block`]. As long as `wait` returns further outcomes, the task stays blocked on those, and `wait` is called again.
+/// Like [`block`]. As long as `wait` returns further outcomes, the task stays blocked on those, and
+/// `wait` is called again.
 ///
 /// # Errors
 /// The task cannot wait, or was cancelled.
@@ -62,8 +63,8 @@ impl Blocked {
     }
 }
 
-/// Wraps the future of a task that is bound to its thread. The task gives up its lane while it awaits outcomes, and the thread
-/// keeps driving its timers and sockets.
+/// Wraps the future of a task that is bound to its thread. The task gives up its lane while it
+/// awaits outcomes, and the thread keeps driving its timers and sockets.
 pub(crate) struct Yielding<F> {
     future: F,
     blocked: Option<Blocked>,
@@ -79,7 +80,8 @@ impl<F: Future + Unpin> Future for Yielding<F> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         if let Some(blocked) = self.blocked.take() {
-            // A cancelled task resumes too. It checks for cancellation itself, and is killed if it does not.
+            // A cancelled task resumes too. It checks for cancellation itself, and is killed if it
+            // does not.
             _ = blocked.resume();
         }
         let future = Pin::new(&mut self.future);
