@@ -36,7 +36,8 @@ use allhands_session::thread::{
 
 use crate::error::{Error, ErrorKind, Result, unknown};
 
-/// How long the first contact may take: two attempts, and an election of a cluster that just starts.
+/// How long the first contact may take: two attempts, and an election of a cluster that just
+/// starts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The process's default cluster.
@@ -96,7 +97,8 @@ impl Cluster {
         Self::remote(addresses.as_ref(), identity.as_ref()).connect()
     }
 
-    /// Like [`connect`](Self::connect), but calls wait up to `timeout` for a leader before they fail. The default is 30 s.
+    /// Like [`connect`](Self::connect), but calls wait up to `timeout` for a leader before they
+    /// fail. The default is 30 s.
     ///
     /// # Errors
     /// As for [`connect`](Self::connect).
@@ -174,7 +176,8 @@ impl Cluster {
         Ok(Self::from_session(start(ClusterLocation::Remote { identity, places, job }, timeouts)?))
     }
 
-    /// Returns the session for named runs, whose job outlives the program. That is this session if its job is already detached, or if the cluster is embedded.
+    /// Returns the session for named runs, whose job outlives the program. That is this session if
+    /// its job is already detached, or if the cluster is embedded.
     pub(crate) fn for_named_runs(self) -> Result<Self> {
         if self.data().data_plane().is_none() || self.session().job_kind() != JobKind::Ordinary {
             return Ok(self);
@@ -185,7 +188,8 @@ impl Cluster {
         }
         let new = self.open_session(None, JobKind::NamedRuns)?;
         let own = Arc::clone(self.session());
-        // Wait until the job is open, because the probe that asks workers whether they need the program's files belongs to a job.
+        // Wait until the job is open, because the probe that asks workers whether they need the
+        // program's files belongs to a job.
         new.session().wait_job(self.0.timeouts.leader_timeout).map_err(unknown)?;
         new.listen(move |note| own.listeners.dispatch(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
@@ -204,7 +208,8 @@ impl Cluster {
         Self(running.register())
     }
 
-    /// The cluster with this id, if this process has a session with it. A zero id selects the only cluster.
+    /// The cluster with this id, if this process has a session with it. A zero id selects the only
+    /// cluster.
     pub(crate) fn by_id(id: ClusterId) -> Option<Self> {
         thread::session_with(id).map(Self)
     }
@@ -214,9 +219,12 @@ impl Cluster {
         self.0.session.slots()
     }
 
-    /// Calls `callback` with each message from this program's tasks ([`Context::log`](crate::Context::log), [`Context::progress`](crate::Context::progress)).
+    /// Calls `callback` with each message from this program's tasks
+    /// ([`Context::log`](crate::Context::log), [`Context::progress`](crate::Context::progress)).
     ///
-    /// `callback` runs on its own thread, and gets only messages that arrive after this call. Messages are dropped if they come faster than they can be sent or handled. Most dropped lines are reported as a count.
+    /// `callback` runs on its own thread, and gets only messages that arrive after this call.
+    /// Messages are dropped if they come faster than they can be sent or handled. Most dropped
+    /// lines are reported as a count.
     ///
     /// Without a listener, lines become `tracing` events with the target `allhands::task`.
     ///
@@ -251,7 +259,8 @@ fn identity_variable() -> Option<PathBuf> {
     std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// Reads addresses and identity from the values of the variables. Returns `None` for an embedded cluster.
+/// Reads addresses and identity from the values of the variables. Returns `None` for an embedded
+/// cluster.
 fn parse_cluster_variables(
     cluster: Option<OsString>,
     identity: Option<PathBuf>,

@@ -13,7 +13,9 @@ use allhands_session::listeners;
 
 /// Returns the context of the task that runs on this thread.
 ///
-/// Outside a task, and under `n_jobs(1)`, the context is empty: its ids are `None`, and it is never cancelled. It is also empty on a thread that a task has started, until that thread [enters](Context::enter) the task's context.
+/// Outside a task, and under `n_jobs(1)`, the context is empty: its ids are `None`, and it is never
+/// cancelled. It is also empty on a thread that a task has started, until that thread
+/// [enters](Context::enter) the task's context.
 ///
 /// ```
 /// fn render(frame: u32) -> Option<Vec<u8>> {

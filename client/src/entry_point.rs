@@ -1,4 +1,5 @@
-//! The entry point that turns a process into an executor. It is the first statement of `main`, or of a test.
+//! The entry point that turns a process into an executor. It is the first statement of `main`, or
+//! of a test.
 
 use std::fmt::Debug;
 use std::process::ExitCode;
@@ -96,7 +97,9 @@ impl<T: MainOutput, E: Debug> MainOutput for Result<T, E> {
     }
 }
 
-/// The return value of `main`. `(&Returned(&value)).tell()` reports to the cluster how the program exits. By autoref specialisation, the call resolves to [`Known`] for a `MainOutput`, and to [`Unknown`] otherwise, since a custom `Termination` reveals its status only when it is consumed.
+/// The return value of `main`. `(&Returned(&value)).tell()` reports to the cluster how the program
+/// exits. By autoref specialisation, the call resolves to [`Known`] for a `MainOutput`, and to
+/// [`Unknown`] otherwise, since a custom `Termination` reveals its status only when it is consumed.
 #[derive(Debug)]
 pub struct Returned<'a, T>(pub &'a T);
 
@@ -118,7 +121,8 @@ pub trait Unknown {
 
 impl<T> Unknown for &Returned<'_, T> {}
 
-/// Like [`init`], for the test `path`. Executors are started with arguments that run only that test.
+/// Like [`init`], for the test `path`. Executors are started with arguments that run only that
+/// test.
 pub fn enter_test(path: &str) {
     enter_if_executor();
     init_check::record(|| init_check::test_arguments(path));

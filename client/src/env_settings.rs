@@ -1,4 +1,5 @@
-//! The files, outputs and variables that `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV` give to tasks, with no change to the program.
+//! The files, outputs and variables that `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`
+//! give to tasks, with no change to the program.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -46,7 +47,8 @@ impl EnvSettings {
         self.files.iter().filter(|path| path.exists()).cloned().collect()
     }
 
-    /// Returns the options that apply these settings to a single call on `cluster`. `is_cached` says whether the call has a cache key.
+    /// Returns the options that apply these settings to a single call on `cluster`. `is_cached`
+    /// says whether the call has a cache key.
     pub(crate) fn for_single_call(
         &self,
         cluster: &Cluster,
@@ -77,7 +79,8 @@ fn split_variable(name: &str) -> Vec<PathBuf> {
     items.map(|item| OsStr::from_bytes(item).into()).collect()
 }
 
-/// The settings with which a Rust program started. They are empty in a task, whose calls inherit them, and in an interpreter, which reads the variables itself.
+/// The settings with which a Rust program started. They are empty in a task, whose calls inherit
+/// them, and in an interpreter, which reads the variables itself.
 pub(crate) fn at_startup() -> &'static EnvSettings {
     static SETTINGS: LazyLock<EnvSettings> = LazyLock::new(|| {
         let is_interpreter = allhands_session::program::SCRIPT.get().is_some();
@@ -90,7 +93,8 @@ pub(crate) fn at_startup() -> &'static EnvSettings {
     &SETTINGS
 }
 
-/// Adds the files that tasks read, and the outputs that they write, to the options of a batch for a remote cluster.
+/// Adds the files that tasks read, and the outputs that they write, to the options of a batch for a
+/// remote cluster.
 pub(crate) fn add_files_and_outputs(
     files: &[PathBuf],
     outputs: &[PathBuf],

@@ -1,8 +1,9 @@
 //! The errors that users see.
 //!
-//! There are three layers. [`Error`] is about the cluster, [`TaskError`] about one task, and [`RunError`] about one
-//! call of [`Parallel`](crate::Parallel). A `RunError` may wrap either of the others, and carries the finished results.
-//! Each message names the thing, the cause and what to do. `retry_can_help` says whether a repeat might succeed.
+//! There are three layers. [`Error`] is about the cluster, [`TaskError`] about one task, and
+//! [`RunError`] about one call of [`Parallel`](crate::Parallel). A `RunError` may wrap either of
+//! the others, and carries the finished results. Each message names the thing, the cause and what
+//! to do. `retry_can_help` says whether a repeat might succeed.
 
 mod run;
 mod task;

@@ -1,13 +1,16 @@
 //! Executions: handles on calls that were submitted one by one.
 //!
 //! * An outcome arrives in a [`Promise`]. `delivery` finds the session or task that delivers it.
-//! * `submit` sends a call, and `cache_hit` serves a call from the local cache. `stale` repeats a call whose cached result does not fit its type.
+//! * `submit` sends a call, and `cache_hit` serves a call from the local cache. `stale` repeats a
+//!   call whose cached result does not fit its type.
 //! * `handle` serialises an execution.
-//! * `convert` and `type_probe` turn executions into arguments. `fill` builds those arguments from outcomes in the executor.
+//! * `convert` and `type_probe` turn executions into arguments. `fill` builds those arguments from
+//!   outcomes in the executor.
 //! * `outcome` decodes an outcome. `future` and `callbacks` deliver it without blocking.
 //! * `many` and `watch` wait for several executions. `cancel` cancels one on drop.
 //!
-//! Nothing here survives the process: the cluster keeps submitted calls only as long as their session lasts.
+//! Nothing here survives the process: the cluster keeps submitted calls only as long as their
+//! session lasts.
 
 mod cache_hit;
 mod callbacks;
@@ -100,7 +103,8 @@ pub struct Execution<R> {
 /// An execution without the type of its result. Its outcome is bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct UntypedExecution {
-    /// The promise of the original call. Use [`promise`](Self::promise) instead, since the call may have been repeated.
+    /// The promise of the original call. Use [`promise`](Self::promise) instead, since the call may
+    /// have been repeated.
     original: Arc<Promise>,
     recheck: Option<Arc<StaleCheck>>,
     /// Keeps the cluster from ending.
@@ -118,7 +122,8 @@ impl UntypedExecution {
         Self::new(Arc::clone(promise), ClusterRef::none())
     }
 
-    /// An execution of the final outcome: it follows any execution that the task of `promise` returns.
+    /// An execution of the final outcome: it follows any execution that the task of `promise`
+    /// returns.
     pub(crate) fn following(promise: &Arc<Promise>) -> Self {
         Self::follow(promise, false)
     }
@@ -205,7 +210,8 @@ impl<R> Execution<R> {
     where
         R: 'static,
     {
-        // The callback holds the promise but not the cluster, so that it does not keep the session open.
+        // The callback holds the promise but not the cluster, so that it does not keep the session
+        // open.
         let own = Self::from_untyped(UntypedExecution {
             keep_alive: ClusterRef::none(),
             ..self.untyped.clone()
@@ -346,7 +352,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
     }
 }
 
-/// A `Result` type. Lets `call` of a `#[task]` merge the function's error and the task's error into one.
+/// A `Result` type. Lets `call` of a `#[task]` merge the function's error and the task's error into
+/// one.
 pub trait Fallible: Sized {
     /// The `Ok` type.
     type Ok;

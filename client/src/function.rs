@@ -1,6 +1,8 @@
 //! The functions, arguments and results that `delayed` accepts.
 //!
-//! The bounds are split over three traits so that an error names the culprit: [`Function`] is bound by nothing but `Fn`, [`Args`] and [`Arg`] check each argument, [`Ret`] the result, and [`CapturesNothing`] what a closure holds. `A` and `K` are markers that inference finds.
+//! The bounds are split over three traits so that an error names the culprit: [`Function`] is bound
+//! by nothing but `Fn`, [`Args`] and [`Arg`] check each argument, [`Ret`] the result, and
+//! [`CapturesNothing`] what a closure holds. `A` and `K` are markers that inference finds.
 
 pub(crate) mod call;
 pub(crate) mod delayed;
@@ -66,7 +68,8 @@ pub trait Function<A> {
          `parallel.with(&value).map(items, |value, item| …)`"
 )]
 pub trait CapturesNothing: Copy + Send + Sync {
-    /// Fails the build if the function holds data. The error points at the call that names this first.
+    /// Fails the build if the function holds data. The error points at the call that names this
+    /// first.
     #[doc(hidden)]
     const CHECKED: () = assert!(
         size_of::<Self>() == 0,
@@ -108,7 +111,8 @@ pub trait Args: Sized {
     #[doc(hidden)]
     const ECHOES: &'static [Echo];
 
-    /// Decodes the arguments, and encodes them into the writer `again`. Skips those whose bit is set in `skipped`.
+    /// Decodes the arguments, and encodes them into the writer `again`. Skips those whose bit is
+    /// set in `skipped`.
     #[doc(hidden)]
     fn rewrite(
         codec: Codec,
@@ -179,8 +183,9 @@ pub enum Holding {}
 #[derive(Debug)]
 pub struct Async<K>(std::marker::PhantomData<K>);
 
-/// `Deserialize` by another name. For a result such as `&'static str` the compiler reports a lifetime error, which no
-/// attribute can reword. That error names this trait, so the name is the advice.
+/// `Deserialize` by another name. For a result such as `&'static str` the compiler reports a
+/// lifetime error, which no attribute can reword. That error names this trait, so the name is the
+/// advice.
 #[doc(hidden)]
 #[expect(non_camel_case_types, reason = "it is read as a sentence")]
 pub trait a_result_cannot_borrow_so_return_String_in_place_of_str<'de>: Deserialize<'de> {}
@@ -213,7 +218,8 @@ where
     }
 }
 
-// `Box<dyn Error + Send + Sync>` also wraps any error, but is an `OpaqueError`. The bound `Into<Box<dyn Error>>`, which it lacks, keeps the two impls from being ambiguous.
+// `Box<dyn Error + Send + Sync>` also wraps any error, but is an `OpaqueError`. The bound
+// `Into<Box<dyn Error>>`, which it lacks, keeps the two impls from being ambiguous.
 #[diagnostic::do_not_recommend]
 impl<T, E> Ret<Holding> for Result<T, E>
 where

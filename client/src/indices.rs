@@ -1,5 +1,6 @@
-//! Maps a task's index in its part (one batch of a `Parallel` call) to its index in the whole call. Usually a call has
-//! one part, and the indices are equal. Calls with their own policies go into separate parts.
+//! Maps a task's index in its part (one batch of a `Parallel` call) to its index in the whole call.
+//! Usually a call has one part, and the indices are equal. Calls with their own policies go into
+//! separate parts.
 
 use std::ops::Range;
 

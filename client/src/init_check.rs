@@ -1,8 +1,8 @@
 //! Tracks whether this program can become an executor, so that workers may start it.
 //!
-//! A worker starts the user's program again to get an executor. In such a process, the first statement of `main` (or of
-//! a test) never returns. Without that statement, each slot would run a copy of the whole program. So the client checks
-//! a flag before it lets anything be started.
+//! A worker starts the user's program again to get an executor. In such a process, the first
+//! statement of `main` (or of a test) never returns. Without that statement, each slot would run a
+//! copy of the whole program. So the client checks a flag before it lets anything be started.
 
 use std::ffi::OsString;
 use std::sync::OnceLock;
@@ -20,19 +20,22 @@ pub static TESTS: [&'static str];
 /// The command-line arguments with which a copy of this program reaches the entry statement.
 static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 
-/// Records that this process has passed the entry statement, and the arguments with which a copy reaches it.
+/// Records that this process has passed the entry statement, and the arguments with which a copy
+/// reaches it.
 pub(crate) fn record(arguments: impl FnOnce() -> Vec<OsString>) {
     EXECUTOR_ARGUMENTS.get_or_init(arguments);
 }
 
-/// The harness arguments that run only the test `path`. The harness names tests without their crate.
+/// The harness arguments that run only the test `path`. The harness names tests without their
+/// crate.
 pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
     let name = path.split_once("::").map_or(path, |(_, name)| name);
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
     ["--exact", name].into_iter().chain(flags).map(OsString::from).collect()
 }
 
-/// Returns the arguments with which a copy of this program becomes an executor. From now on, calls carry them.
+/// Returns the arguments with which a copy of this program becomes an executor. From now on, calls
+/// carry them.
 ///
 /// # Errors
 /// The program has no entry statement, or this process is itself an executor.

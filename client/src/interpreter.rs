@@ -1,7 +1,7 @@
 //! Hooks for an interpreter's extension module. Not part of the public API.
 //!
-//! An extension has one Rust function that runs the single calls of its language, each under an [alias](Function::alias), and one
-//! that runs the encoded calls of an [`UntypedRun`].
+//! An extension has one Rust function that runs the single calls of its language, each under an
+//! [alias](Function::alias), and one that runs the encoded calls of an [`UntypedRun`].
 
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -65,7 +65,8 @@ use crate::source::Digest;
 #[derive(Debug)]
 pub struct Function<R>(&'static Entry, PhantomData<fn() -> R>);
 
-/// The name and options under which the extension's Rust function stands for a function of the interpreted language.
+/// The name and options under which the extension's Rust function stands for a function of the
+/// interpreted language.
 #[derive(Debug)]
 pub struct Alias {
     pub name: String,
@@ -94,7 +95,8 @@ impl<R: DeserializeOwned> Function<R> {
         Self(entry::of::<F, A, Value, NotATask>(&function), PhantomData)
     }
 
-    /// Returns this function under another name. The result is never freed. `retry_when` decides which errors are retried.
+    /// Returns this function under another name. The result is never freed. `retry_when` decides
+    /// which errors are retried.
     pub fn alias<K>(&self, alias: Alias, retry_when: impl RetryWhen<R, K>) -> Self {
         let Alias { name, waits: wait, cache } = alias;
         let digest = Digest(cache.as_ref().map_or(0, |cache| cache.version));
@@ -123,8 +125,8 @@ impl<R: DeserializeOwned> Function<R> {
         call.patched(|patch| patch.base = Some(Arc::clone(&settings.single_call)))
     }
 
-    /// A function that runs `call` on encoded strings, and shows them by `text`. Its errors are encoded and judged as this
-    /// function's are. It is never freed.
+    /// A function that runs `call` on encoded strings, and shows them by `text`. Its errors are
+    /// encoded and judged as this function's are. It is never freed.
     pub fn untyped(&self, call: CallFn, text: TextFn) -> UntypedFunction {
         UntypedFunction(extension::untyped::<UntypedFunction>(self.0, call, text))
     }
@@ -135,7 +137,8 @@ impl<R: DeserializeOwned> Function<R> {
 pub struct UntypedFunction(&'static Entry);
 
 impl UntypedFunction {
-    /// Adds a part to `run`. Its tasks are shown as `label`, have the additional variables `env`, and get `context` from [`lend_context`].
+    /// Adds a part to `run`. Its tasks are shown as `label`, have the additional variables `env`,
+    /// and get `context` from [`lend_context`].
     ///
     /// # Errors
     /// The context cannot be encoded.
@@ -158,7 +161,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Calls with the same `call` share one `n_jobs`. The deadline is that of a whole run, or of each single call.
+    /// Calls with the same `call` share one `n_jobs`. The deadline is that of a whole run, or of
+    /// each single call.
     ///
     /// # Errors
     /// An option is invalid.
@@ -188,7 +192,8 @@ impl Settings {
         Self { options: self.options.clone(), single_call: Arc::new(single_call) }
     }
 
-    /// Opens a run. A run with a `name` can be resumed for the duration `keep`. The interpreter stores large arguments itself.
+    /// Opens a run. A run with a `name` can be resumed for the duration `keep`. The interpreter
+    /// stores large arguments itself.
     ///
     /// # Errors
     /// The cluster is unavailable.
@@ -208,7 +213,8 @@ impl Settings {
     }
 }
 
-/// Names the files that tasks read, and the outputs that they write. Returns the variables for their calls.
+/// Names the files that tasks read, and the outputs that they write. Returns the variables for
+/// their calls.
 ///
 /// # Errors
 /// A file cannot be read.
@@ -218,7 +224,8 @@ pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String,
     Ok(options.into())
 }
 
-/// Appends `value` to the result of the running task. The cluster keeps the arrays and executions that it names.
+/// Appends `value` to the result of the running task. The cluster keeps the arrays and executions
+/// that it names.
 ///
 /// # Errors
 /// The value cannot be encoded.
@@ -252,7 +259,8 @@ pub fn batch() -> Option<[u8; 16]> {
     context::batch().map(|batch| batch.0)
 }
 
-/// Resizes an embedded `cluster`, and waits up to a second until it has at least `slots` slots. A cluster shrinks only when it is idle.
+/// Resizes an embedded `cluster`, and waits up to a second until it has at least `slots` slots. A
+/// cluster shrinks only when it is idle.
 #[expect(clippy::disallowed_methods, reason = "nothing signals a change of slots, and it is rare")]
 pub fn resize(cluster: &Cluster, slots: u32) {
     let session = cluster.session();
@@ -268,7 +276,8 @@ pub fn round_trip(cluster: &Cluster) -> Duration {
     cluster.session().round_trip()
 }
 
-/// Returns an identifier that is equal for handles on the same bytes, if they were stored or opened in the same way.
+/// Returns an identifier that is equal for handles on the same bytes, if they were stored or opened
+/// in the same way.
 pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     let mut bytes = Vec::new();
     // Encoding plain numbers cannot fail.
@@ -276,7 +285,9 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     bytes
 }
 
-/// Registers the extension's functions, so that other processes can find them: `function` with its aliases and retry predicate, `other` and `untyped`. The fourth argument of `function` must be its arguments as text.
+/// Registers the extension's functions, so that other processes can find them: `function` with its
+/// aliases and retry predicate, `other` and `untyped`. The fourth argument of `function` must be
+/// its arguments as text.
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
     let predicate =
         function.0.task().and_then(|task| task.options.retry_when).map(|predicate| predicate.0);
@@ -285,7 +296,8 @@ pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunc
         .set(first.into_iter().chain(predicate).chain([other.0, untyped.0]).collect());
 }
 
-/// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.
+/// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only
+/// the first call counts.
 pub fn describe(script: Script, arguments: Vec<String>) {
     _ = SCRIPT.set(script);
     init_check::record(|| arguments.into_iter().map(Into::into).collect());
@@ -298,7 +310,8 @@ pub fn name_job(name: Option<String>) {
 
 pub use allhands_executor::leave_stacks_to_interpreter;
 
-/// Becomes an executor that runs tasks on this thread, if a worker started this process to be one. Returns whether it was.
+/// Becomes an executor that runs tasks on this thread, if a worker started this process to be one.
+/// Returns whether it was.
 pub fn enter(hooks: &'static Hooks) -> bool {
     allhands_executor::enter_on_this_thread(hooks)
 }
@@ -342,12 +355,14 @@ pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
     Shared::new(mapping::Mapping::in_place(file)?, 0, &[bytes.len() as u64])
 }
 
-/// Creates a plan that adds to the expected number of tasks in the default cluster's job. Returns `None` without a session.
+/// Creates a plan that adds to the expected number of tasks in the default cluster's job. Returns
+/// `None` without a session.
 pub fn plan() -> Option<Plan> {
     cluster::default_cluster().as_ref().map(|cluster| cluster.session().plan())
 }
 
-/// Removes the callbacks of the default cluster, and waits until the output received so far is printed. The session stays open.
+/// Removes the callbacks of the default cluster, and waits until the output received so far is
+/// printed. The session stays open.
 pub fn stop_listening() {
     let cluster = cluster::default_cluster().clone();
     for cluster in &cluster {
@@ -360,7 +375,8 @@ pub fn adopt(cluster: Cluster) {
     *cluster::default_cluster() = Some(cluster);
 }
 
-/// Call this in the child of a fork. It forgets the parent's session without ending it, so the child can start its own.
+/// Call this in the child of a fork. It forgets the parent's session without ending it, so the
+/// child can start its own.
 pub fn forked() {
     std::mem::forget(cluster::default_cluster().take());
     thread::forget_sessions();

@@ -71,13 +71,15 @@ impl Detached {
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
         while let Some(_coming) = self.wait_for_handover(LEADER_TIMEOUT)? {
-            // Keep waiting only while a leader answers: a leader would report a transfer that has failed.
+            // Keep waiting only while a leader answers: a leader would report a transfer that has
+            // failed.
             self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(unknown)?;
         }
         Ok(self.job)
     }
 
-    /// Waits until the cluster no longer needs this process. Returns `Ok(Some(error))` if transfers to workers are still running after `timeout`.
+    /// Waits until the cluster no longer needs this process. Returns `Ok(Some(error))` if transfers
+    /// to workers are still running after `timeout`.
     fn wait_for_handover(&self, timeout: Duration) -> Result<Option<Error>> {
         let job = self.job;
         let session = self.cluster.session();
@@ -214,7 +216,8 @@ impl Job {
         self.read(which)
     }
 
-    /// Starts reading the batches that `which` accepts. The caller must ensure that there is only one reader at a time.
+    /// Starts reading the batches that `which` accepts. The caller must ensure that there is only
+    /// one reader at a time.
     pub(crate) fn read<R: DeserializeOwned>(
         &self,
         mut which: impl FnMut(&JobBatch) -> bool,

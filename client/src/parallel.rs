@@ -2,18 +2,23 @@
 //!
 //! * `options` has the builder's options, `on_error` the modes for failures.
 //! * `run` sends tasks, in one batch ("part") for each policy. `outcome` reads their outcomes.
-//! * `backend` connects to the cluster through a session or, inside a task, through the worker. `groups` splits a task's calls into batches.
-//! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
+//! * `backend` connects to the cluster through a session or, inside a task, through the worker.
+//!   `groups` splits a task's calls into batches.
+//! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of
+//!   `stream`.
 //! * `inline` implements `n_jobs(1)`, and `reduce` combines results on the workers.
-//! * `loops` has `map` and similar methods. `with` has their variants with a shared context, and `map` sends that context.
-//! * `intake` reads the calls, and `lookup` sends those that need a cache lookup first. `feed` reads calls on another thread, and `gate` signals when one is ready.
-//! * `resume` gives the calls of a named run their cache keys, and `previous_results` finds the run's cached results. `cached` handles the calls of cached functions.
+//! * `loops` has `map` and similar methods. `with` has their variants with a shared context, and
+//!   `map` sends that context.
+//! * `intake` reads the calls, and `lookup` sends those that need a cache lookup first. `feed`
+//!   reads calls on another thread, and `gate` signals when one is ready.
+//! * `resume` gives the calls of a named run their cache keys, and `previous_results` finds the
+//!   run's cached results. `cached` handles the calls of cached functions.
 //! * `initializer` prepares the processes of a call.
 //!
 //! The methods here only encode and decode. The rest works on bytes, and is compiled once.
 //!
-//! The iterator of calls is pulled on the caller's thread, except by `feed`, so it need be neither `Send` nor
-//! `'static`. No method enters a runtime, so all of them work inside of one.
+//! The iterator of calls is pulled on the caller's thread, except by `feed`, so it need be neither
+//! `Send` nor `'static`. No method enters a runtime, so all of them work inside of one.
 
 mod backend;
 pub(crate) mod batch;
@@ -193,7 +198,8 @@ impl<M: OnError> Parallel<M> {
     /// Calls are read as results are taken, so `calls` may be endless. Dropping the iterator
     /// cancels the remaining tasks. With [`FailFast`], the iterator ends after the first error.
     ///
-    /// Finished results are returned before the next call is read, but they are delayed while `calls` blocks. For a source that waits for a result, use [`feed`](Self::feed).
+    /// Finished results are returned before the next call is read, but they are delayed while
+    /// `calls` blocks. For a source that waits for a result, use [`feed`](Self::feed).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;

@@ -1,9 +1,13 @@
 //! Encodes the user's arguments and results, one byte string each.
 //!
-//! * [`described`] is the encoding. [`released`] reads what earlier releases have stored, and serves Python's extension.
-//! * `arguments` holds the arguments of one call. [`arc_cache`] ensures that a large array behind an `Arc` is encoded only once.
-//! * Cached calls are encoded a second time for their key, in a form that is never decoded: [`canonical`].
-//! * `locks` warns of values that tasks cannot share. `detect_err` detects whether a result is an `Err`. `text` formats a value for messages.
+//! * [`described`] is the encoding. [`released`] reads what earlier releases have stored, and
+//!   serves Python's extension.
+//! * `arguments` holds the arguments of one call. [`arc_cache`] ensures that a large array behind
+//!   an `Arc` is encoded only once.
+//! * Cached calls are encoded a second time for their key, in a form that is never decoded:
+//!   [`canonical`].
+//! * `locks` warns of values that tasks cannot share. `detect_err` detects whether a result is an
+//!   `Err`. `text` formats a value for messages.
 //!
 //! The cluster's own messages use `allhands_common::codec` instead.
 
@@ -39,8 +43,8 @@ use std::any::type_name;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Appends one value in any codec. Code that takes this in place of the value is compiled once, here, and not for each of
-/// the user's types.
+/// Appends one value in any codec. Code that takes this in place of the value is compiled once,
+/// here, and not for each of the user's types.
 pub(crate) type Encode<'a> = &'a dyn Fn(Codec, &mut Vec<u8>) -> Result<(), EncodeError>;
 
 /// The [`Encode`] of `value`.
@@ -86,7 +90,8 @@ pub(crate) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<
     }
 }
 
-/// [`decode`] for a type that also implements `Serialize`, so that the decoded value can be checked by encoding it again.
+/// [`decode`] for a type that also implements `Serialize`, so that the decoded value can be checked
+/// by encoding it again.
 #[inline]
 pub(crate) fn decode_checked<T: Serialize + DeserializeOwned>(
     codec: Codec,

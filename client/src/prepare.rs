@@ -1,4 +1,5 @@
-//! Prepares a [`Call`] for its row in a segment, whichever way it is sent: checks its limits, provides its arrays, and stores its large arguments.
+//! Prepares a [`Call`] for its row in a segment, whichever way it is sent: checks its limits,
+//! provides its arrays, and stores its large arguments.
 
 mod offload;
 
@@ -42,7 +43,8 @@ pub(crate) struct PreparedCall<'a> {
 impl<'a> PreparedCall<'a> {
     /// Prepares `call` for `cluster` or, with `None`, for the worker of this thread's task.
     ///
-    /// The arrays in `provided` are with the cluster already. `index` is the call's place in a `Parallel`.
+    /// The arrays in `provided` are with the cluster already. `index` is the call's place in a
+    /// `Parallel`.
     pub(crate) fn new(
         call: &'a Call,
         cluster: Option<&Cluster>,

@@ -1,7 +1,7 @@
 //! Shared arrays: each machine has one copy, which all its tasks map.
 //!
-//! A [`Shared`] is a handle: a content (a blob, or a file in place), a byte range in it, and a shape. It serialises to
-//! about a hundred bytes.
+//! A [`Shared`] is a handle: a content (a blob, or a file in place), a byte range in it, and a
+//! shape. It serialises to about a hundred bytes.
 //!
 //! * `handle` serialises and validates a handle. `identity` writes it for a cache key.
 //! * `put` and `writer` make arrays, in tasks and in the program.
@@ -368,7 +368,8 @@ impl<T: Pod> Deref for Shared<[T]> {
     }
 }
 
-/// Panics, because `deref` cannot return an error. A task then fails with `cause`, not with the panic.
+/// Panics, because `deref` cannot return an error. A task then fails with `cause`, not with the
+/// panic.
 #[cold]
 fn panic_unavailable(cause: Cause) -> ! {
     let message = cause.to_string();

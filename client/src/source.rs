@@ -1,8 +1,10 @@
-//! The digest of a task's source: the part of it that is known only when the user's crate is compiled.
+//! The digest of a task's source: the part of it that is known only when the user's crate is
+//! compiled.
 //!
-//! `#[task]` hashes the function's tokens. The values of `cfg`, `include_str!` and `env!` are known only after the
-//! macro has run, so it emits a constant that mixes them in. The hash is 128-bit FNV-1a, in a `const fn`. It tells
-//! versions of source code apart, but does not resist deliberate collisions.
+//! `#[task]` hashes the function's tokens. The values of `cfg`, `include_str!` and `env!` are known
+//! only after the macro has run, so it emits a constant that mixes them in. The hash is 128-bit
+//! FNV-1a, in a `const fn`. It tells versions of source code apart, but does not resist deliberate
+//! collisions.
 
 /// Digest of a task's source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -1,4 +1,5 @@
-//! Reference parameters of `#[task]` functions. The executor owns the value, and lends it to the function.
+//! Reference parameters of `#[task]` functions. The executor owns the value, and lends it to the
+//! function.
 
 use std::fmt;
 use std::ops::Deref;

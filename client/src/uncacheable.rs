@@ -1,12 +1,12 @@
-//! Detects result types that cannot be cached: an execution refers to a task that other programs do not know.
-//! `#[task(cache)]` checks its function's return type at compile time.
+//! Detects result types that cannot be cached: an execution refers to a task that other programs do
+//! not know. `#[task(cache)]` checks its function's return type at compile time.
 
 use std::marker::PhantomData;
 
 use crate::execution::Execution;
 
-/// `Handles::<T>::ARE` says whether `T` holds executions. It resolves to the inherent constant for the types listed
-/// below, and otherwise to that of [`IsHandle`].
+/// `Handles::<T>::ARE` says whether `T` holds executions. It resolves to the inherent constant for
+/// the types listed below, and otherwise to that of [`IsHandle`].
 #[derive(Debug)]
 pub struct Handles<T>(PhantomData<T>);
 

@@ -1,4 +1,5 @@
-//! Tests which cached calls have equal keys, and that the key is sent on every route. Comments name the counterparts in joblib's `test_hashing.py` and `test_memory.py` (commit 53cea7b).
+//! Tests which cached calls have equal keys, and that the key is sent on every route. Comments name
+//! the counterparts in joblib's `test_hashing.py` and `test_memory.py` (commit 53cea7b).
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, HashMap};
@@ -199,7 +200,8 @@ mod leaning_by_number {
     }
 }
 
-/// joblib's `test_memory_name_collision`, `test_memory_in_memory_function_code_change`: nothing is wiped, both are there.
+/// joblib's `test_memory_name_collision`, `test_memory_in_memory_function_code_change`: nothing is
+/// wiped, both are there.
 #[test]
 fn each_version_of_a_function_has_its_own_cache_keys() {
     let same = key(&first::same::delayed(1));

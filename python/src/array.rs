@@ -113,7 +113,9 @@ pub(crate) fn address_of(buffer: PyBuffer<u8>) -> usize {
 
 pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
-    // SAFETY: `buffer` keeps these bytes in place. As with a mapped file, other threads may write them meanwhile. The store then fails, because it compares its copy with what it has hashed. A plain copy gets a mix of old and new bytes.
+    // SAFETY: `buffer` keeps these bytes in place. As with a mapped file, other threads may write
+    // them meanwhile. The store then fails, because it compares its copy with what it has hashed. A
+    // plain copy gets a mix of old and new bytes.
     Ok(unsafe { bytes.as_ref() })
 }
 
@@ -127,7 +129,8 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
     let start = array.data();
     let before = array.data().addr() % page_size();
     let pages = start.wrapping_sub(before).cast();
-    // SAFETY: the pages are mapped, and this advice changes none of their bytes. Kernels before 5.14 refuse it.
+    // SAFETY: the pages are mapped, and this advice changes none of their bytes. Kernels before
+    // 5.14 refuse it.
     _ = unsafe { madvise(pages, before + bytes.len(), Advice::LinuxPopulateWrite) };
     // SAFETY: the array has this length, and nobody else has it yet.
     unsafe { start.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
@@ -182,7 +185,8 @@ impl Map {
         let start = std::ptr::with_exposed_provenance_mut(map.address);
         let bytes = map.bytes as isize;
         let readonly = c_int::from(map.private.is_none());
-        // SAFETY: the interpreter passes a valid view to fill. The view holds `this`, which keeps the bytes mapped, and Rust never reads bytes that Python may write.
+        // SAFETY: the interpreter passes a valid view to fill. The view holds `this`, which keeps
+        // the bytes mapped, and Rust never reads bytes that Python may write.
         match unsafe { ffi::PyBuffer_FillInfo(view, this.as_ptr(), start, bytes, readonly, flags) }
         {
             0 => Ok(()),

@@ -11,7 +11,8 @@ use crate::function::Function;
 use crate::options::Options;
 use crate::wait::run_interruptibly;
 
-/// The function that a [`CacheStep`] calls. Its arguments are in the same positions as those of `function::run`, so that both have the same cache key.
+/// The function that a [`CacheStep`] calls. Its arguments are in the same positions as those of
+/// `function::run`, so that both have the same cache key.
 fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
     outcome
 }

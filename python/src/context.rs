@@ -5,7 +5,8 @@ use std::time::Instant;
 use allhands::Level;
 use pyo3::prelude::*;
 
-/// The context of the running task, for any of its threads. Outside of a task it has no ids and does nothing.
+/// The context of the running task, for any of its threads. Outside of a task it has no ids and
+/// does nothing.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Context(allhands::Context);
 

@@ -50,7 +50,9 @@ thread_local! {
     /// The number of live [`IterationGuard`]s on this thread.
     static READING: Cell<usize> = const { Cell::new(0) };
 
-    /// The last result of [`delayed`], cached because a generator passes the same function for each call. It keeps that function alive, so it is cached only during an iteration. Dropping it may run any code, so it must not be borrowed then.
+    /// The last result of [`delayed`], cached because a generator passes the same function for each
+    /// call. It keeps that function alive, so it is cached only during an iteration. Dropping it
+    /// may run any code, so it must not be borrowed then.
     static LAST: RefCell<Option<Py<Delayed>>> = const { RefCell::new(None) };
 }
 
@@ -101,7 +103,9 @@ impl Delayed {
     }
 }
 
-/// The function and arguments of a call that [`delayed`] has made. It borrows and matches exact types, because in the stable ABI each reference count update and each subclass check is a function call.
+/// The function and arguments of a call that [`delayed`] has made. It borrows and matches exact
+/// types, because in the stable ABI each reference count update and each subclass check is a
+/// function call.
 #[inline]
 pub(crate) fn parts_of<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<CallParts<'a, 'py>> {
     let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;

@@ -40,7 +40,8 @@ pub(crate) fn from_task_error(error: &allhands::TaskError) -> PyErr {
         ) => TaskTimeoutError::new_err(text),
         Some(Cause::ExecutorDied { .. }) => TaskCrashedError::new_err(text),
         Some(_) => TaskError::new_err(text),
-        // Decoding a result in a task fetches its arrays, so a decoding error counts as a lost result.
+        // Decoding a result in a task fetches its arrays, so a decoding error counts as a lost
+        // result.
         None if matches!(error.kind(), TaskErrorKind::Undecodable { .. }) => {
             ResultLostError::new_err(text)
         }

@@ -15,7 +15,8 @@ use crate::error::{from_cluster_error, from_task_error};
 use crate::fork::ProcessLocal;
 use crate::wait::{duration, interruptible};
 
-/// A pickle with handles on the arrays and executions that it refers to. The handles are outside the pickle, so that the cluster keeps their data.
+/// A pickle with handles on the arrays and executions that it refers to. The handles are outside
+/// the pickle, so that the cluster keeps their data.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Parcel {
     pickle: ByteBuf,
@@ -76,7 +77,8 @@ impl Raised {
 }
 
 impl Serialize for Raised {
-    /// The cluster builds its error messages with a human-readable serializer, which gets only the text.
+    /// The cluster builds its error messages with a human-readable serializer, which gets only the
+    /// text.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match serializer.is_human_readable() {
             true => self.text.serialize(serializer),
@@ -119,7 +121,8 @@ impl Execution {
     fn cancel(&self) -> bool {
         let Ok(handle) = self.0.get() else { return false };
         if !is_executor() {
-            // The task may have just failed. Registering a callback keeps the program from reporting that failure at exit.
+            // The task may have just failed. Registering a callback keeps the program from
+            // reporting that failure at exit.
             handle.on_done(drop);
         }
         handle.cancel()

@@ -1,4 +1,5 @@
-//! Runs tasks in an executor. `allhands/_runner.py` does the work, except for plain calls that follow another of their batch.
+//! Runs tasks in an executor. `allhands/_runner.py` does the work, except for plain calls that
+//! follow another of their batch.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -20,7 +21,8 @@ static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 /// Whether the running task has logged or warned. Such output must be sent with its result.
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
-/// Output is flushed after each of this many first calls of a batch. Later it is flushed only every few milliseconds, because a flush takes as long as a short call.
+/// Output is flushed after each of this many first calls of a batch. Later it is flushed only every
+/// few milliseconds, because a flush takes as long as a short call.
 const EAGER_FLUSH_CALLS: u64 = 1000;
 
 thread_local! {
@@ -118,7 +120,8 @@ pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
     })
 }
 
-/// Runs one call of a `Run`. `strings` has one string of plain arguments, or the strings that `Run::append` writes. A cache key may follow.
+/// Runs one call of a `Run`. `strings` has one string of plain arguments, or the strings that
+/// `Run::append` writes. A cache key may follow.
 pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let batch = interpreter::batch();
     let status = Python::attach(|py| {
@@ -245,7 +248,8 @@ pub(crate) fn row_text(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
     }
 }
 
-/// The current time, accurate to a few milliseconds. Reading the exact clock takes as long as a short call.
+/// The current time, accurate to a few milliseconds. Reading the exact clock takes as long as a
+/// short call.
 fn coarse_now() -> Timespec {
     clock_gettime(ClockId::MonotonicCoarse)
 }

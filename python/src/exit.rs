@@ -1,4 +1,5 @@
-//! Tells the cluster how the program ends. Python does not expose its exit status, so the session stays open until an exit handler of the C library receives it.
+//! Tells the cluster how the program ends. Python does not expose its exit status, so the session
+//! stays open until an exit handler of the C library receives it.
 #![expect(unsafe_code, reason = "only the C library knows the exit status; see the block")]
 
 use std::ffi::{c_int, c_void};
@@ -12,20 +13,23 @@ use crate::fork::ProcessLocal;
 /// The status of a process that was interrupted, by the shell's convention.
 const INTERRUPTED: c_int = 130;
 
-/// Set while a session waits for the exit status. It holds the text of the uncaught exception, if there is one.
+/// Set while a session waits for the exit status. It holds the text of the uncaught exception, if
+/// there is one.
 static PENDING_EXIT: Mutex<Option<ProcessLocal<Option<String>>>> = Mutex::new(None);
 
 fn pending_exit() -> MutexGuard<'static, Option<ProcessLocal<Option<String>>>> {
     PENDING_EXIT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Like `shutdown`, for an interrupted program. Python then kills itself with the signal, so there is no exit status.
+/// Like `shutdown`, for an interrupted program. Python then kills itself with the signal, so there
+/// is no exit status.
 #[pyfunction]
 pub(crate) fn shutdown_interrupted(py: Python<'_>) {
     py.detach(|| end_session(Some(Exit::Interrupted)));
 }
 
-/// Like `shutdown`, but the session ends when the process exits. `error` is the reason to report if the exit status is a failure.
+/// Like `shutdown`, but the session ends when the process exits. `error` is the reason to report if
+/// the exit status is a failure.
 #[pyfunction]
 pub(crate) fn shutdown_at_exit(py: Python<'_>, error: Option<String>) {
     py.detach(|| match call_at_exit() {
@@ -55,7 +59,8 @@ fn call_at_exit() -> bool {
     unsafe extern "C" {
         fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
     }
-    // SAFETY: this is glibc's signature. The handler ignores its argument, and stays loaded: Python never unloads an extension.
+    // SAFETY: this is glibc's signature. The handler ignores its argument, and stays loaded: Python
+    // never unloads an extension.
     unsafe { on_exit(exits, std::ptr::null_mut()) == 0 }
 }
 
@@ -75,7 +80,8 @@ extern "C" fn exits(status: c_int, _: *mut c_void) {
         (1, Some(error)) => Exit::Failed(error),
         (status, _) => Exit::Failed(format!("the program exited with status {status}")),
     };
-    // This thread's thread-locals are already destroyed, so a new thread ends the session. If none can start, the session ends when its lease expires.
+    // This thread's thread-locals are already destroyed, so a new thread ends the session. If none
+    // can start, the session ends when its lease expires.
     if let Ok(ending) = std::thread::Builder::new().spawn(|| end_session(Some(exit))) {
         _ = ending.join();
     }

@@ -1,4 +1,5 @@
-//! Guards objects that a forked child inherits from its parent. The child neither uses nor drops them: that would wait for threads that it lacks, or remove its parent's files.
+//! Guards objects that a forked child inherits from its parent. The child neither uses nor drops
+//! them: that would wait for threads that it lacks, or remove its parent's files.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -14,7 +15,8 @@ pub(crate) fn forked() {
     FORKS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Forgets the parent's session, so that a forked child can open its own. This is not done at the fork, because it takes locks and most children never use the cluster.
+/// Forgets the parent's session, so that a forked child can open its own. This is not done at the
+/// fork, because it takes locks and most children never use the cluster.
 pub(crate) fn forget_parent() {
     static HANDLED_FORKS: AtomicU32 = AtomicU32::new(0);
     let forks = FORKS.load(Ordering::Relaxed);

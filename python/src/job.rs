@@ -48,7 +48,8 @@ impl Detached {
     }
 }
 
-/// A detached job, as a later program sees it. The reader of its results holds a clone of the second field.
+/// A detached job, as a later program sees it. The reader of its results holds a clone of the
+/// second field.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Job(ProcessLocal<Arc<allhands::Job>>, Arc<()>);
 

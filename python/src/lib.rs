@@ -1,6 +1,8 @@
-//! `allhands._native`: the crate `allhands` for the Python package. Pickles pass through it as bytes.
+//! `allhands._native`: the crate `allhands` for the Python package. Pickles pass through it as
+//! bytes.
 //!
-//! `allhands/_native.pyi` has its interface. Whatever may wait does so without the interpreter's lock.
+//! `allhands/_native.pyi` has its interface. Whatever may wait does so without the interpreter's
+//! lock.
 
 mod array;
 mod cache;

@@ -25,7 +25,8 @@ const PICKLED: u8 = 0;
 /// The buffer alignment that NumPy and Arrow prefer.
 const ALIGNMENT: usize = 64;
 
-/// The runner's result for a call: a parcel, its buffers and, for an exception, its text and whether the call may be retried.
+/// The runner's result for a call: a parcel, its buffers and, for an exception, its text and
+/// whether the call may be retried.
 pub(crate) type PickledOutcome<'py> =
     (ParcelFromPython<'py>, Vec<PyBuffer<u8>>, Option<(String, bool)>);
 

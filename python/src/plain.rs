@@ -1,5 +1,5 @@
-//! Small values of Python's own types, without a pickle. A call with such arguments and such a result runs no Python code of
-//! ours, on either side.
+//! Small values of Python's own types, without a pickle. A call with such arguments and such a
+//! result runs no Python code of ours, on either side.
 //!
 //! A value is a tag and its content. Lengths are `u32`, and all numbers are little-endian.
 
@@ -32,7 +32,8 @@ pub(crate) struct Writer<'a, 'py> {
     out: &'a mut Vec<u8>,
     /// The ids of objects that must keep their identity, and so cannot be written as plain values.
     shared_objects: Option<&'a Bound<'py, PyDict>>,
-    /// The ids of the lists and dicts written so far. A value that contains one twice must be pickled, which preserves identity.
+    /// The ids of the lists and dicts written so far. A value that contains one twice must be
+    /// pickled, which preserves identity.
     seen: Vec<usize>,
 }
 
@@ -74,7 +75,8 @@ impl<'a, 'py> Writer<'a, 'py> {
         if let Ok(truth) = value.cast_exact::<PyBool>() {
             self.put(if truth.is_true() { TRUE } else { FALSE }, &[])
         } else if let Ok(text) = value.cast_exact::<PyString>() {
-            // Check the length first, because `to_str` makes a large string keep a UTF-8 copy of itself.
+            // Check the length first, because `to_str` makes a large string keep a UTF-8 copy of
+            // itself.
             let text = (value.len().ok()? <= BYTES_MAX).then(|| text.to_str().ok())??;
             self.write_string(STR, text.as_bytes())
         } else if let Ok(bytes) = value.cast_exact::<PyBytes>() {

@@ -7,13 +7,15 @@ use pyo3::prelude::*;
 
 use crate::fork::ProcessLocal;
 
-/// A number of planned tasks, which is added to those that the engine knows of until this is dropped.
+/// A number of planned tasks, which is added to those that the engine knows of until this is
+/// dropped.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Plan(ProcessLocal<Mutex<Option<interpreter::Plan>>>);
 
 #[pymethods]
 impl Plan {
-    /// Creates a plan in the current session. Without a session, as in a task, the plan does nothing.
+    /// Creates a plan in the current session. Without a session, as in a task, the plan does
+    /// nothing.
     #[new]
     fn new(py: Python<'_>) -> Self {
         Self(ProcessLocal::new(Mutex::new(py.detach(interpreter::plan))))

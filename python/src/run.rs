@@ -94,7 +94,8 @@ impl Run {
         py.detach(|| work(&mut state.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// Appends a call if its arguments are plain. Only then is `digest` called. Returns whether the window has room for the next.
+    /// Appends a call if its arguments are plain. Only then is `digest` called. Returns whether the
+    /// window has room for the next.
     #[inline]
     fn try_append_plain(
         &self,

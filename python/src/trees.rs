@@ -1,4 +1,5 @@
-//! Registers the files that workers need. Each set of files gets a name, which executors receive in an environment variable.
+//! Registers the files that workers need. Each set of files gets a name, which executors receive in
+//! an environment variable.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +9,8 @@ use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
 
-/// Registers the Python environment, and returns its name. The first path of `installed` is the interpreter.
+/// Registers the Python environment, and returns its name. The first path of `installed` is the
+/// interpreter.
 #[pyfunction]
 pub(crate) fn name_environment(
     installed: Vec<OsString>,

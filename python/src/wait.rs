@@ -19,7 +19,8 @@ const PAUSE_MIN: Duration = Duration::from_micros(200);
 /// The Python function that sleeps between polls, if [`poll_with`] has set one.
 static SLEEP: OnceLock<Py<PyAny>> = OnceLock::new();
 
-/// Calls `wait` until it returns a value, `timeout` seconds have passed, or a signal handler raises.
+/// Calls `wait` until it returns a value, `timeout` seconds have passed, or a signal handler
+/// raises.
 pub(crate) fn interruptible<T: Send>(
     py: Python<'_>,
     timeout: Option<f64>,
@@ -52,7 +53,8 @@ pub(crate) fn wait_in_steps<T: Send>(
             return Ok(result);
         }
         if let Some(sleep) = sleep {
-            // The pause grows with the time waited, so a short wait ends promptly and a long one polls rarely.
+            // The pause grows with the time waited, so a short wait ends promptly and a long one
+            // polls rarely.
             let pause = (begun.elapsed() / 8).clamp(PAUSE_MIN, SIGNAL_CHECK_INTERVAL).min(left);
             sleep.call1(py, (pause.as_secs_f64(),))?;
         }
@@ -66,7 +68,8 @@ pub(crate) fn poll_with(sleep: Py<PyAny>) {
     _ = SLEEP.set(sleep);
 }
 
-/// Runs `work`, which may wait for the cluster without a timeout. In a program it runs on another thread, so that Ctrl-C interrupts the wait while the work continues.
+/// Runs `work`, which may wait for the cluster without a timeout. In a program it runs on another
+/// thread, so that Ctrl-C interrupts the wait while the work continues.
 pub(crate) fn run_interruptibly<T: Send + 'static>(
     py: Python<'_>,
     work: impl FnOnce() -> allhands::Result<T> + Send + 'static,

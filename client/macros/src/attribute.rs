@@ -227,7 +227,8 @@ fn wait(meta: &ParseNestedMeta<'_>) -> syn::Result<Wait> {
     Ok(Wait::Only(names.into_iter().collect()))
 }
 
-/// `codec = "..."` has no effect, except that it is part of the digest, and so of the keys of cached results.
+/// `codec = "..."` has no effect, except that it is part of the digest, and so of the keys of
+/// cached results.
 fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
     let name: LitStr = meta.value()?.parse()?;
     match name.value().as_str() {

@@ -6,8 +6,8 @@
 //! without delimiters (from `macro_rules`) are transparent; a trailing comma in a group and doc
 //! comments do not count. `TokenStream::to_string()` differs between compilers: it is never hashed.
 //!
-//! A macro sees code before `cfg`s are evaluated and files are included. The expression that [`constant`] generates
-//! mixes their values in at compile time.
+//! A macro sees code before `cfg`s are evaluated and files are included. The expression that
+//! [`constant`] generates mixes their values in at compile time.
 
 use std::iter::Peekable;
 
@@ -21,7 +21,8 @@ const OPERATORS: [&str; 25] = [
     "^=", "&=", "|=", "<<", ">>", "..", "::", "->", "=>", "<-",
 ];
 
-/// The offset basis and prime of 128-bit FNV-1a. `allhands::__private::Digest` continues the same hash.
+/// The offset basis and prime of 128-bit FNV-1a. `allhands::__private::Digest` continues the same
+/// hash.
 const OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
 const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 

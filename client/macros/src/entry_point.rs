@@ -1,6 +1,7 @@
-//! `#[main]` and `#[test]`. Both insert a first statement that turns the process into an executor, if it was started as
-//! one. `#[main]` also notes how `main` ends, and shuts the default cluster down. `#[test]` also registers the test, so that
-//! tests without the attribute can start executors through it.
+//! `#[main]` and `#[test]`. Both insert a first statement that turns the process into an executor,
+//! if it was started as one. `#[main]` also notes how `main` ends, and shuts the default cluster
+//! down. `#[test]` also registers the test, so that tests without the attribute can start executors
+//! through it.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
@@ -8,8 +9,9 @@ use syn::{Attribute, Error, ItemFn, ReturnType, Type};
 
 use crate::attribute::parse_crate_path;
 
-/// Generates `fn main() { enter; <the original, renamed>; }`, with attributes such as `#[tokio::main]` on the inner
-/// function. The guard outlives that function, and shuts down afterwards.
+/// Generates `fn main() { enter; <the original, renamed>; }`, with attributes such as
+/// `#[tokio::main]` on the inner function. The guard outlives that function, and shuts down
+/// afterwards.
 pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = parse_crate_path(attribute, "allhands::main")?;
     let function = function(item, "#[allhands::main] goes on `fn main()`")?;
@@ -77,7 +79,8 @@ fn function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
     }
 }
 
-/// Generates a wrapper with the same name and return type. It runs `first`, and then the code that `last` builds around the call of the original function.
+/// Generates a wrapper with the same name and return type. It runs `first`, and then the code that
+/// `last` builds around the call of the original function.
 fn wrap_function(
     function: &ItemFn,
     outer: &Tokens,

@@ -1,7 +1,9 @@
 //! `#[task]`, `#[main]` and `#[test]` of allhands. Users get them from the crate `allhands`, where
 //! they are documented with the rest.
 //!
-//! Start at `task.rs`: it parses the attribute (`attribute.rs`), checks the signature (`signature.rs`), hashes the source (`digest.rs`) and generates the items. `entry_point.rs` has `#[main]` and `#[test]`.
+//! Start at `task.rs`: it parses the attribute (`attribute.rs`), checks the signature
+//! (`signature.rs`), hashes the source (`digest.rs`) and generates the items. `entry_point.rs` has
+//! `#[main]` and `#[test]`.
 //!
 //! On an error, the user's tokens are returned with it, so that editors can still analyse them.
 

@@ -1,4 +1,5 @@
-//! Checks that a function's signature can be that of a task, and finds the type that each parameter sends.
+//! Checks that a function's signature can be that of a task, and finds the type that each parameter
+//! sends.
 
 use proc_macro2::Span;
 use quote::format_ident;
@@ -15,7 +16,8 @@ const PARAMETERS_MAX: usize = 8;
 
 /// One parameter of a task.
 pub(crate) struct Parameter {
-    /// The name in generated functions: the parameter's own if its pattern is an identifier, otherwise `argN`.
+    /// The name in generated functions: the parameter's own if its pattern is an identifier,
+    /// otherwise `argN`.
     pub(crate) name: Ident,
     /// The parameter's type, without its outer reference.
     pub(crate) ty: Type,

@@ -1,4 +1,7 @@
-//! Generates the items that `#[task]` adds beside an unchanged function `f`. An empty enum `f` carries `f::delayed`; it does not clash with the function, because types have their own namespace. An unnamed constant holds the task's record, its registration and the checks of its types.
+//! Generates the items that `#[task]` adds beside an unchanged function `f`. An empty enum `f`
+//! carries `f::delayed`; it does not clash with the function, because types have their own
+//! namespace. An unnamed constant holds the task's record, its registration and the checks of its
+//! types.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::{quote, quote_spanned};
@@ -176,8 +179,8 @@ impl Task<'_> {
         let names: Vec<&Ident> = self.parameters.iter().map(|parameter| &parameter.name).collect();
         let types: Vec<Tokens> =
             self.parameters.iter().map(|parameter| self.owned_type(parameter)).collect();
-        // Inference finds the kind of result. A generic function is called with a turbofish, though, which leaves no
-        // room for an extra parameter. So its kind is always `Value`.
+        // Inference finds the kind of result. A generic function is called with a turbofish,
+        // though, which leaves no room for an extra parameter. So its kind is always `Value`.
         let mut generics = self.generics.clone();
         let kind = if self.is_generic() {
             quote!(#krate::Value)

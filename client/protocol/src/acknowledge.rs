@@ -10,10 +10,12 @@ use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 
 use super::{Action, Client, Peer, RESEND_WINDOW};
 
-/// Acknowledgements are delayed so that they can travel with another message, until this many batches are waiting. That many fit in one frame.
+/// Acknowledgements are delayed so that they can travel with another message, until this many
+/// batches are waiting. That many fit in one frame.
 const WAITING_MAX: usize = 64;
 
-/// Acknowledgements are sent at once when they cover this many bytes. An eighth of the delivery window keeps outcomes flowing.
+/// Acknowledgements are sent at once when they cover this many bytes. An eighth of the delivery
+/// window keeps outcomes flowing.
 const WAITING_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
 
 /// The maximum number of batches in one message. Each adds 16 bytes and a number to the log entry.

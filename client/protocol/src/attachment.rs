@@ -1,4 +1,5 @@
-//! Detached jobs: opening one, or attaching to another client's and reading its batches a few at a time.
+//! Detached jobs: opening one, or attaching to another client's and reading its batches a few at a
+//! time.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -25,7 +26,8 @@ pub enum JobKind {
     Detached { retention_ms: u64 },
     /// A detached job that another session has opened.
     Attach(JobId),
-    /// A detached job for named runs. Their results are in the cache, so it keeps none once it is over.
+    /// A detached job for named runs. Their results are in the cache, so it keeps none once it is
+    /// over.
     NamedRuns,
 }
 
@@ -93,8 +95,9 @@ impl Client {
         self.send(peer, message, out);
     }
 
-    /// Offers the program to the leader, so that it arrives before the first call. A detached job's program is then offered to
-    /// the other coordinators, which fetch it from the leader. So it is uploaded once.
+    /// Offers the program to the leader, so that it arrives before the first call. A detached job's
+    /// program is then offered to the other coordinators, which fetch it from the leader. So it is
+    /// uploaded once.
     pub(crate) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let leads = self.leader == Some(peer);
         let is_wanted = match self.config.job_kind {
@@ -233,7 +236,9 @@ impl Client {
         self.read_more(out);
     }
 
-    /// Handles an expired lease. A session that was attached to another session's job reattaches and keeps reading. A session that opened a detached job loses it, except that a job for named runs is replaced by a new one.
+    /// Handles an expired lease. A session that was attached to another session's job reattaches
+    /// and keeps reading. A session that opened a detached job loses it, except that a job for
+    /// named runs is replaced by a new one.
     pub(crate) fn on_lease_expired(&mut self, out: &mut Vec<Action>) {
         match (self.config.job_kind, self.job) {
             (_, JobState::Refused) => {}
@@ -255,7 +260,8 @@ impl Client {
         }
     }
 
-    /// Handles the response to `AttachJob`. If `more` is set, further batches follow in another message.
+    /// Handles the response to `AttachJob`. If `more` is set, further batches follow in another
+    /// message.
     pub(crate) fn on_job_attached(
         &mut self,
         request: RequestId,
@@ -334,7 +340,8 @@ impl Client {
         }
     }
 
-    /// Notes that the caller has consumed the first `segments` outcome segments of a batch that is being read.
+    /// Notes that the caller has consumed the first `segments` outcome segments of a batch that is
+    /// being read.
     pub(crate) fn consume_attached(&mut self, id: BatchId, segments: u32, out: &mut Vec<Action>) {
         let Some(inbox) = self.attachment.reading.get_mut(&id) else { return };
         let Some(bytes) = inbox.consume(segments) else { return };

@@ -1,4 +1,6 @@
-//! Requests outcomes that the leader does not push: those in batches of other sessions or of tasks, and forwarded ones. Each request goes to each leader once. A task of the session's own batch is requested only after it is committed.
+//! Requests outcomes that the leader does not push: those in batches of other sessions or of tasks,
+//! and forwarded ones. Each request goes to each leader once. A task of the session's own batch is
+//! requested only after it is committed.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,5 @@
-//! One batch as its submitter sees it: an outbox of what a new leader would need again, and an inbox of outcomes.
+//! One batch as its submitter sees it: an outbox of what a new leader would need again, and an
+//! inbox of outcomes.
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -108,7 +109,8 @@ pub(crate) struct PendingSegment {
 /// The leader's approximate memory for one run of a segment's `needs`.
 const NEEDS_RUN_BYTES: usize = 128;
 
-/// The leader's approximate memory per segment besides its bytes: the message, and the command that waits for its entry.
+/// The leader's approximate memory per segment besides its bytes: the message, and the command that
+/// waits for its entry.
 const SEGMENT_OVERHEAD_BYTES: usize = 512;
 
 impl PendingSegment {
@@ -176,7 +178,8 @@ impl Outbox {
         self.appended += tasks;
     }
 
-    /// Notes that the first `tasks` tasks are committed. Returns the bytes of send credit that this frees.
+    /// Notes that the first `tasks` tasks are committed. Returns the bytes of send credit that this
+    /// frees.
     pub(crate) fn commit(&mut self, tasks: u32) -> usize {
         self.committed = self.committed.max(tasks.min(self.appended));
         let mut freed = 0;
@@ -219,7 +222,8 @@ impl Outbox {
 }
 
 impl Inbox {
-    /// Accepts a segment, and passes all segments that are now in order to `deliver`. Drops duplicates.
+    /// Accepts a segment, and passes all segments that are now in order to `deliver`. Drops
+    /// duplicates.
     pub(crate) fn receive(
         &mut self,
         sequence: u32,
@@ -238,7 +242,8 @@ impl Inbox {
         }
     }
 
-    /// Notes that the caller has consumed the first `segments`. Returns the newly consumed bytes, or `None` if nothing is new.
+    /// Notes that the caller has consumed the first `segments`. Returns the newly consumed bytes,
+    /// or `None` if nothing is new.
     pub(crate) fn consume(&mut self, segments: u32) -> Option<usize> {
         let more =
             segments.min(self.received).checked_sub(self.consumed).filter(|more| *more > 0)?;
@@ -247,8 +252,8 @@ impl Inbox {
         Some(self.sizes.drain(..sizes).sum())
     }
 
-    /// Returns `Some` exactly once: when the end is known and all segments are delivered. It holds the failure of the tasks
-    /// without an outcome.
+    /// Returns `Some` exactly once: when the end is known and all segments are delivered. It holds
+    /// the failure of the tasks without an outcome.
     pub(crate) fn take_end(&mut self) -> Option<Option<Failed>> {
         match &mut self.end {
             Some((segments, rest)) if !self.has_ended && *segments <= self.received => {

@@ -1,4 +1,5 @@
-//! Large results that this process needs. It requests their holders once, again if fetching fails, and from each new leader.
+//! Large results that this process needs. It requests their holders once, again if fetching fails,
+//! and from each new leader.
 
 use alloc::vec::Vec;
 

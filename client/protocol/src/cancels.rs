@@ -1,4 +1,6 @@
-//! Cancellations of groups, and of batches that the session does not track, such as calls made by tasks. They are not acknowledged, so they are resent if the leader changes before it can have committed them.
+//! Cancellations of groups, and of batches that the session does not track, such as calls made by
+//! tasks. They are not acknowledged, so they are resent if the leader changes before it can have
+//! committed them.
 
 use alloc::vec::Vec;
 
@@ -37,8 +39,8 @@ impl Client {
         });
     }
 
-    /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is dropped if one of those is
-    /// committed: the cancel is then committed too.
+    /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is
+    /// dropped if one of those is committed: the cancel is then committed too.
     pub(crate) fn resend_cancels(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let committed = self.batches.values().map(|batch| batch.outbox.committed_to).max();
         let committed = committed.unwrap_or(0);

@@ -1,7 +1,8 @@
-//! Direct links: the client keeps large arguments for workers to fetch, and receives large outcomes from them. The log has stubs of both.
+//! Direct links: the client keeps large arguments for workers to fetch, and receives large outcomes
+//! from them. The log has stubs of both.
 //!
-//! Arguments stay here only while some worker has a link. So a program that reaches neither workers nor the relay sends
-//! everything through the log.
+//! Arguments stay here only while some worker has a link. So a program that reaches neither workers
+//! nor the relay sends everything through the log.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -26,10 +27,13 @@ use super::{Action, Client, JobKind, JobState, Peer};
 /// The maximum size of all arguments that stay here. Further ones go to the coordinators' disks.
 const ARGUMENT_BYTES_MAX: usize = 256 << 20;
 
-/// The maximum size of all outcomes that wait for their stubs, twice what one batch may have unread. Further ones are declined.
+/// The maximum size of all outcomes that wait for their stubs, twice what one batch may have
+/// unread. Further ones are declined.
 const OUTCOME_BYTES_MAX: usize = 512 << 20;
 
-/// Fetching a range's arguments costs a round trip, however small they are. It is worth that if each task has this many bytes, plus [`TASK_BYTES_PER_MS`] for each millisecond of the round trip.
+/// Fetching a range's arguments costs a round trip, however small they are. It is worth that if
+/// each task has this many bytes, plus [`TASK_BYTES_PER_MS`] for each millisecond of the round
+/// trip.
 const TASK_BYTES_MIN: usize = 512;
 const TASK_BYTES_PER_MS: usize = 256;
 
@@ -108,7 +112,8 @@ impl DirectLinks {
         self.first_link_deadline
     }
 
-    /// Returns the segment that committed outcomes stand for. Returns `None` for a stub whose segment has not arrived.
+    /// Returns the segment that committed outcomes stand for. Returns `None` for a stub whose
+    /// segment has not arrived.
     pub(crate) fn resolve(
         &mut self,
         batch: BatchId,
@@ -210,7 +215,8 @@ impl DirectLinks {
 }
 
 impl Client {
-    /// Replaces a batch's large unsent arguments by stubs. Returns `false` while they wait for the first link.
+    /// Replaces a batch's large unsent arguments by stubs. Returns `false` while they wait for the
+    /// first link.
     pub(crate) fn stub_arguments(
         &mut self,
         id: BatchId,
@@ -230,7 +236,8 @@ impl Client {
         let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
             return true;
         };
-        // Use the minimum, because a link that is set up while others are busy overestimates the round trip.
+        // Use the minimum, because a link that is set up while others are busy overestimates the
+        // round trip.
         let round_trip = direct.links.values().map(|(round_trip, _)| *round_trip).min();
         for pending in outbox.uncommitted.iter_mut().skip(outbox.sent) {
             if !direct.is_worth_keeping(pending, round_trip.unwrap_or_default()) {
@@ -264,7 +271,8 @@ impl Client {
         let (Some(worker), JobState::Open(job)) = (worker, self.job) else {
             return self.direct.first_link_deadline = None;
         };
-        // If all links so far are relayed, request the relay at once instead of waiting for the direct dial to fail.
+        // If all links so far are relayed, request the relay at once instead of waiting for the
+        // direct dial to fail.
         let links = &self.direct.links;
         if !links.is_empty() && links.values().all(|(_, is_relayed)| *is_relayed) {
             self.request_relay(worker.node.name.clone(), out);
@@ -272,7 +280,8 @@ impl Client {
         out.push(Action::Dial { job, worker });
     }
 
-    /// Requests a link to `worker` through the relay. Does nothing without a leader, since the worker will ask for a link again.
+    /// Requests a link to `worker` through the relay. Does nothing without a leader, since the
+    /// worker will ask for a link again.
     pub(crate) fn request_relay(&mut self, worker: String, out: &mut Vec<Action>) {
         if let Some(peer) = self.leader {
             self.send(peer, FromClient::WantRelay { worker }, out);

@@ -27,7 +27,8 @@ use bytes::Bytes;
 use super::attachment::AttachedJob;
 use super::direct::{WorkerEvent, WorkerLink};
 
-/// The link to one coordinator, by its index in the list of addresses. Stable for the life of the session.
+/// The link to one coordinator, by its index in the list of addresses. Stable for the life of the
+/// session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer(pub usize);
 
@@ -55,8 +56,8 @@ pub enum Event {
         spec: Arc<BatchSpec>,
         /// The data that all tasks share, which `map_with` sends only once.
         context: Bytes,
-        /// Whether its tasks are executions, whose outcomes stay in the cluster until the batch is released. Segments of kept
-        /// batches are sent in the order in which they were given.
+        /// Whether its tasks are executions, whose outcomes stay in the cluster until the batch is
+        /// released. Segments of kept batches are sent in the order in which they were given.
         kept: bool,
     },
     /// The caller adds tasks to a batch, after those of the last `Append`.
@@ -122,7 +123,8 @@ pub enum Event {
     UnwantBlob { blob: BlobId },
     /// The process has one more handle on each of these results.
     Pin { blobs: Vec<KeepRequest> },
-    /// A lost result that the process has handles on was recomputed by this worker. `None` if it cannot be recomputed.
+    /// A lost result that the process has handles on was recomputed by this worker. `None` if it
+    /// cannot be recomputed.
     Recomputed { blob: BlobId, by: Option<WorkerId> },
     /// The process has one handle fewer on each of these results.
     Unpin { blobs: Vec<BlobId> },
@@ -154,7 +156,8 @@ pub enum Event {
 pub enum Action {
     /// Send a message to a coordinator.
     Send { peer: Peer, message: FromClient },
-    /// Deliver outcomes to the caller. Each task is delivered once, and segments come in commit order.
+    /// Deliver outcomes to the caller. Each task is delivered once, and segments come in commit
+    /// order.
     Deliver {
         batch: BatchId,
         range: TaskRange,
@@ -206,7 +209,8 @@ pub enum Action {
     JobSummary(JobSummary),
     /// The placement of persisted blobs has changed.
     PlacementsChanged(Vec<(BlobId, Placement)>),
-    /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even without a handle.
+    /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even
+    /// without a handle.
     Hold {
         blobs: Vec<BlobId>,
         /// Whether they are needed.

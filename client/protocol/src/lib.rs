@@ -1,14 +1,15 @@
-//! The program's half of the protocol. The shell around it, in the crate `allhands-session`, owns links and clocks.
+//! The program's half of the protocol. The shell around it, in the crate `allhands-session`, owns
+//! links and clocks.
 //!
-//! Everything not known to be committed is kept and resent to each new leader. Resending is idempotent, because a batch is
-//! identified by its id and an append by its position. Each batch's outcome segments are numbered: duplicates are dropped, and
-//! early ones wait.
+//! Everything not known to be committed is kept and resent to each new leader. Resending is
+//! idempotent, because a batch is identified by its id and an append by its position. Each batch's
+//! outcome segments are numbered: duplicates are dropped, and early ones wait.
 //!
-//! `receive` handles messages from coordinators, and `send` produces messages to them. Nothing here survives the process: the
-//! calls of a program that dies are cancelled when its lease runs out.
+//! `receive` handles messages from coordinators, and `send` produces messages to them. Nothing here
+//! survives the process: the calls of a program that dies are cancelled when its lease runs out.
 //!
-//! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and threads out, so that the
-//! simulator drives the same code as the session.
+//! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and
+//! threads out, so that the simulator drives the same code as the session.
 #![no_std]
 #![forbid(unsafe_code)]
 
@@ -78,12 +79,12 @@ use allhands_common::sorted::SortedMap;
 /// The client sends the leader a message at least this often.
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
-/// A leader is assumed to have committed final acknowledgements and cancels after this long. Until then, a new
-/// leader gets them again.
+/// A leader is assumed to have committed final acknowledgements and cancels after this long. Until
+/// then, a new leader gets them again.
 const RESEND_WINDOW: Duration = Duration::from_secs(10);
 
-/// The most batches open at a leader at a time, besides [`KEPT_BATCHES_MAX`] kept ones. An attach lists them all, with at most
-/// 21 bytes each, and must fit a frame's head of 6 MiB.
+/// The most batches open at a leader at a time, besides [`KEPT_BATCHES_MAX`] kept ones. An attach
+/// lists them all, with at most 21 bytes each, and must fit a frame's head of 6 MiB.
 pub const BATCHES_MAX: usize = (1 << 18) - KEPT_BATCHES_MAX;
 pub const KEPT_BATCHES_MAX: usize = 1 << 16;
 
@@ -98,7 +99,8 @@ pub struct Config {
     pub job_kind: JobKind,
     /// How long a call waits for a leader.
     pub leader_timeout: Duration,
-    /// How long the cluster keeps the calls of a disconnected session. `None` for the cluster's default.
+    /// How long the cluster keeps the calls of a disconnected session. `None` for the cluster's
+    /// default.
     pub lease: Option<Duration>,
     /// The most batches open at a leader at a time: [`BATCHES_MAX`], except in tests.
     pub batches_max: usize,
@@ -226,7 +228,8 @@ impl Client {
             .then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
-    /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
+    /// When a batch stops waiting for a leader. Without a leader, the client also enforces the
+    /// batch's deadline.
     fn leader_deadline(&self, batch: &Batch) -> Instant {
         let timeout_at = batch.opened_at.max(self.leaderless_since) + self.config.leader_timeout;
         batch.deadline().map_or(timeout_at, |deadline| deadline.min(timeout_at))

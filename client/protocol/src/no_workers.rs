@@ -7,7 +7,8 @@ use allhands_common::time::Instant;
 
 use super::{Action, Batch, Client};
 
-/// How long calls wait for a first worker before the user is told. A cluster that is just starting needs less.
+/// How long calls wait for a first worker before the user is told. A cluster that is just starting
+/// needs less.
 pub(crate) const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]

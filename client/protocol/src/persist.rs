@@ -1,4 +1,5 @@
-//! Blobs that workers must keep for a detached job. They are sent to each leader until workers keep them.
+//! Blobs that workers must keep for a detached job. They are sent to each leader until workers keep
+//! them.
 
 use alloc::vec::Vec;
 

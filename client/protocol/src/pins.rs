@@ -1,4 +1,6 @@
-//! Pins the results that this process has handles on, so that workers keep them. The pins are resent to each new leader. Also reports which results have been fetched, so that workers can delete them.
+//! Pins the results that this process has handles on, so that workers keep them. The pins are
+//! resent to each new leader. Also reports which results have been fetched, so that workers can
+//! delete them.
 
 use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::vec::Vec;
@@ -61,7 +63,8 @@ impl Client {
         }
     }
 
-    /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be recomputed.
+    /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be
+    /// recomputed.
     pub(crate) fn on_recomputed(
         &mut self,
         blob: BlobId,

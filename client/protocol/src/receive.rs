@@ -229,8 +229,8 @@ impl Client {
         }
     }
 
-    /// Handles the refusal of a batch. If part of it is committed, as when an append is refused, the batch is cancelled.
-    /// Otherwise the cluster would keep it open and run that part.
+    /// Handles the refusal of a batch. If part of it is committed, as when an append is refused,
+    /// the batch is cancelled. Otherwise the cluster would keep it open and run that part.
     fn on_batch_refused(&mut self, id: BatchId, end: BatchEnd, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get(&id) else {
             return;
@@ -275,7 +275,8 @@ impl Client {
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());
         out.push(Action::SessionReplaced(self.config.session));
-        // Reset the request counter: a leader treats an unknown session that claims completed requests as expired.
+        // Reset the request counter: a leader treats an unknown session that claims completed
+        // requests as expired.
         self.first_pending_request = RequestId(0);
         self.on_lease_expired(out);
         self.lose_leader();

@@ -1,4 +1,5 @@
-//! Fetches [resident values](allhands_common::resident) from their replicas, and tells the leader which large values the program has dropped.
+//! Fetches [resident values](allhands_common::resident) from their replicas, and tells the leader
+//! which large values the program has dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -114,7 +115,8 @@ impl Client {
         out.extend(all.map(|resident| Action::Value(resident.id, Err(why.into()))));
     }
 
-    /// Records that the program has dropped a large value. This is sent to the leader with the next acknowledgement.
+    /// Records that the program has dropped a large value. This is sent to the leader with the next
+    /// acknowledgement.
     pub(crate) fn drop_value(&mut self, TaskId { batch, index }: TaskId, bytes: u64) {
         if let Some(kept) = self.batches.get_mut(&batch).filter(|_| self.residents.is_allowed) {
             let one = TaskRange::new(index, index + 1);
@@ -131,7 +133,8 @@ impl Client {
         }
     }
 
-    /// Queues the value requests and the dropped values again for a new leader, since the previous one may not have forwarded them.
+    /// Queues the value requests and the dropped values again for a new leader, since the previous
+    /// one may not have forwarded them.
     pub(crate) fn resume_values(&mut self) {
         self.residents.fetcher.leader_changed();
         let dropped = self.batches.iter().filter(|(_, batch)| !batch.dropped.is_empty());

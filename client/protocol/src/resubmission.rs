@@ -1,4 +1,5 @@
-//! Plans what to resubmit after a lease has expired and the cluster has cancelled the program's calls.
+//! Plans what to resubmit after a lease has expired and the cluster has cancelled the program's
+//! calls.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -6,7 +7,8 @@ use core::time::Duration;
 use allhands_common::policy::Policy;
 use allhands_common::range::{RangeSet, TaskRange};
 
-/// A new batch for consecutive tasks of a cancelled batch. A task's old index is its new one plus `tasks.start`.
+/// A new batch for consecutive tasks of a cancelled batch. A task's old index is its new one plus
+/// `tasks.start`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resubmission {
     pub tasks: TaskRange,
@@ -16,8 +18,9 @@ pub struct Resubmission {
 }
 
 impl Resubmission {
-    /// The batches that replace one which was opened `age` ago. `next` is the index of its next task, unless it was sealed.
-    /// Returns `None` if its tasks must not run again: nobody knows which of them had begun.
+    /// The batches that replace one which was opened `age` ago. `next` is the index of its next
+    /// task, unless it was sealed. Returns `None` if its tasks must not run again: nobody knows
+    /// which of them had begun.
     pub fn plan(
         policy: &Policy,
         age: Duration,
@@ -31,7 +34,8 @@ impl Resubmission {
         let deadline_ms = policy.deadline_ms.map(|limit| limit.saturating_sub(age_ms));
         let policy = Policy { deadline_ms, ..policy.clone() };
         let open = next.map(|next| {
-            // The caller aligns ranges to its original first task. If this batch is not aligned with them, the caller would wait for a range that never fills.
+            // The caller aligns ranges to its original first task. If this batch is not aligned
+            // with them, the caller would wait for a range that never fills.
             let batch_size = policy.batch_size.filter(|size| next.is_multiple_of(*size));
             let policy = Policy { batch_size, ..policy.clone() };
             Self { tasks: TaskRange::new(next, next), policy, is_sealed: false }

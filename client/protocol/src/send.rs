@@ -15,7 +15,8 @@ use bytes::Bytes;
 use super::batch::PendingSegment;
 use super::{Action, Batch, Client, JobKind, JobState, Peer, SendState};
 
-/// How long to keep asking a leader that does not list a committed batch. Its response may predate the batch or be a duplicate, but no response is delayed for this long.
+/// How long to keep asking a leader that does not list a committed batch. Its response may predate
+/// the batch or be a duplicate, but no response is delayed for this long.
 pub(crate) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
 
 /// What waits to be sent, and how much of the leader's credit is used.
@@ -27,7 +28,8 @@ pub(crate) struct SendQueue {
     waiting: VecDeque<BatchId>,
     /// The number of argument segments received from callers.
     pub(crate) appended_segments: u64,
-    /// Batches that were sent and are not over, which an attach must list. Kept batches do not count: callers limit those.
+    /// Batches that were sent and are not over, which an attach must list. Kept batches do not
+    /// count: callers limit those.
     pub(crate) open_batches: usize,
     /// Argument bytes sent to the leader and not known to be committed.
     pub(crate) sent_bytes: usize,
@@ -112,8 +114,8 @@ impl Client {
         self.queue.entries.front().copied()
     }
 
-    /// Whether a batch's unsent segments depend on unsent tasks of this session. Never true of kept batches,
-    /// which are sent in order.
+    /// Whether a batch's unsent segments depend on unsent tasks of this session. Never true of kept
+    /// batches, which are sent in order.
     fn has_unsent_dependencies(&self, batch: &Batch) -> bool {
         let unsent = batch.outbox.uncommitted.iter().skip(batch.outbox.sent);
         let is_unsent = |dependency: &Dependency| {
@@ -136,7 +138,8 @@ impl Client {
             return true;
         };
         let Batch { sequence, call, spec, context, outbox, cancel_reason, is_kept, .. } = batch;
-        // A kept batch opens with its first segment. Opened empty, it could be referred to before it has a task.
+        // A kept batch opens with its first segment. Opened empty, it could be referred to before
+        // it has a task.
         if *is_kept && cancel_reason.is_none() && outbox.is_untouched() {
             outbox.queued = false;
             return true;
@@ -148,7 +151,8 @@ impl Client {
             QueueEntry::Control(_) => false,
         };
         let mut send = |message| out.push(Action::Send { peer, message });
-        // Even a cancelled batch is opened: an earlier message about it may still be on its way to this leader.
+        // Even a cancelled batch is opened: an earlier message about it may still be on its way to
+        // this leader.
         let has_room = |sent: usize, pending: &PendingSegment| {
             sent == 0 || sent + pending.cost() <= SUBMIT_BYTES_MAX
         };
@@ -253,7 +257,8 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    /// Resynchronises with a leader that has listed the batches it knows: everything else is resent.
+    /// Resynchronises with a leader that has listed the batches it knows: everything else is
+    /// resent.
     pub(crate) fn resume(
         &mut self,
         task_counts: &SortedMap<BatchId, u32>,
@@ -300,7 +305,8 @@ impl Client {
     }
 }
 
-/// The send queue for a new leader: first the segments of kept batches, in their original order, then all the rest.
+/// The send queue for a new leader: first the segments of kept batches, in their original order,
+/// then all the rest.
 fn resend_queue(batches: &SortedMap<BatchId, Batch>) -> VecDeque<QueueEntry> {
     let kept = batches.iter().filter(|(_, batch)| batch.is_kept);
     let segments = kept.flat_map(|(id, batch)| {

@@ -1,4 +1,5 @@
-//! Tests the client against a small model of a cluster: three coordinators that share the committed state, one of which leads.
+//! Tests the client against a small model of a cluster: three coordinators that share the committed
+//! state, one of which leads.
 
 mod attaching;
 mod blob_requests;
@@ -635,7 +636,8 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// With dropped links, leader changes and duplicated messages, every outcome is delivered once, every batch ends once, and nothing is left unacknowledged.
+    /// With dropped links, leader changes and duplicated messages, every outcome is delivered once,
+    /// every batch ends once, and nothing is left unacknowledged.
     #[test]
     #[ignore = "slow"]
     fn every_outcome_is_delivered_once_despite_faults(steps in prop::collection::vec(any::<Do>(), 1..250)) {
@@ -649,8 +651,9 @@ proptest! {
     }
 }
 
-/// A coordinator that leads again reads what was said to it before. Had that opened a batch of executions without its
-/// first segment, the one with it would change nothing, and who names those tasks would name what nobody knows.
+/// A coordinator that leads again reads what was said to it before. Had that opened a batch of
+/// executions without its first segment, the one with it would change nothing, and who names those
+/// tasks would name what nobody knows.
 #[test]
 fn task_is_never_committed_to_the_raft_log_before_its_dependency_across_elections() {
     let hear = |who| Do::Hear(who, false);

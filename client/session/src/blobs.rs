@@ -79,7 +79,8 @@ impl SessionBlobs {
         }
     }
 
-    /// Takes over a blob that `task` has left with a local worker. A cached result has no task, and is found by its id.
+    /// Takes over a blob that `task` has left with a local worker. A cached result has no task, and
+    /// is found by its id.
     pub fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
         self.local_worker()?.claim(task, id).or_else(|| self.result(id))
     }

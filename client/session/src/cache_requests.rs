@@ -11,7 +11,8 @@ use allhands_protocol::Event;
 
 use super::Session;
 
-/// How long to wait for cache hits to be committed. That takes one log entry, so a call that takes longer is being computed after all.
+/// How long to wait for cache hits to be committed. That takes one log entry, so a call that takes
+/// longer is being computed after all.
 const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open requests of this process.
@@ -57,7 +58,8 @@ impl Session {
     /// No response arrives in time, the cache reports a failure, or the session has ended.
     pub fn ask_cache(&self, request: CacheRequest, timeout: Duration) -> Result<CacheResponse> {
         if matches!(request, CacheRequest::Reduce { .. }) {
-            // The leader checks the cache again when a call is committed. Wait for that, or it would run calls whose results this request has removed.
+            // The leader checks the cache again when a call is committed. Wait for that, or it
+            // would run calls whose results this request has removed.
             self.wait_for_hits(HIT_COMMIT_TIMEOUT);
         }
         let sent_at = Instant::now();

@@ -1,9 +1,11 @@
-//! The data plane serves chunks to workers, [fetches](super::fetching) large results from them, and owns the direct links. It has its own endpoint and threads, so that calls never wait behind bulk data. Both start on first use.
+//! The data plane serves chunks to workers, [fetches](super::fetching) large results from them, and
+//! owns the direct links. It has its own endpoint and threads, so that calls never wait behind bulk
+//! data. Both start on first use.
 //!
-//! A program accepts no connections. When a worker wants one of its blobs, the leader tells the program
-//! ([`ToClient::BlobWanted`](allhands_common::wire::client::ToClient::BlobWanted)). The program dials the worker, which requests
-//! chunks over that connection. There is one such connection per worker. Fetching from a worker that was not dialled before
-//! opens another.
+//! A program accepts no connections. When a worker wants one of its blobs, the leader tells the
+//! program ([`ToClient::BlobWanted`](allhands_common::wire::client::ToClient::BlobWanted)). The
+//! program dials the worker, which requests chunks over that connection. There is one such
+//! connection per worker. Fetching from a worker that was not dialled before opens another.
 
 pub mod trees;
 
@@ -43,7 +45,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of workers that are dialled at a time.
 const DIALS_MAX: usize = 64;
 
-/// The maximum number of workers that wait to be dialled. A worker whose request is dropped asks again.
+/// The maximum number of workers that wait to be dialled. A worker whose request is dropped asks
+/// again.
 const DIAL_QUEUE_MAX: usize = 1024;
 
 /// How long the node may take to shut down.
@@ -122,8 +125,9 @@ impl DataPlane {
         }
     }
 
-    /// Fetches the bytes `range` of `result` into this process's store, and waits for them. The returned guard keeps them
-    /// there. After that, a [`receive`](Holdings::receive) guard keeps them while there is room.
+    /// Fetches the bytes `range` of `result` into this process's store, and waits for them. The
+    /// returned guard keeps them there. After that, a [`receive`](Holdings::receive) guard keeps
+    /// them while there is room.
     ///
     /// # Errors
     /// The bytes are lost, or unavailable for now.
@@ -151,7 +155,8 @@ impl DataPlane {
 impl Node {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(DIAL_QUEUE_MAX);
-        // The session bounds this channel: it has at most `deliveries::FETCHES_MAX` fetches, and the leader's responses about them.
+        // The session bounds this channel: it has at most `deliveries::FETCHES_MAX` fetches, and
+        // the leader's responses about them.
         let (fetching, orders) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);

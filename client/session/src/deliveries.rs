@@ -1,10 +1,12 @@
-//! A queue of outcomes that wait for large results. It decides when to fetch each result, and when to deliver.
+//! A queue of outcomes that wait for large results. It decides when to fetch each result, and when
+//! to deliver.
 //!
-//! A batch's outcomes are delivered in order, and its end after them, so waiting outcomes hold up later ones. Other batches
-//! are not held up. Undelivered outcomes are not acknowledged, so workers still keep their results.
+//! A batch's outcomes are delivered in order, and its end after them, so waiting outcomes hold up
+//! later ones. Other batches are not held up. Undelivered outcomes are not acknowledged, so workers
+//! still keep their results.
 //!
-//! The queue does no I/O: the session's loop drives it. The leader bounds the queued bytes through each batch's credit. This
-//! module bounds the concurrent fetches.
+//! The queue does no I/O: the session's loop drives it. The leader bounds the queued bytes through
+//! each batch's credit. This module bounds the concurrent fetches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,10 +21,12 @@ use allhands_common::range::TaskRange;
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 
-/// The maximum number of concurrent fetches: enough to keep that many workers busy, and few enough for the leader to track.
+/// The maximum number of concurrent fetches: enough to keep that many workers busy, and few enough
+/// for the leader to track.
 pub(super) const FETCHES_MAX: usize = 64;
 
-/// The maximum total size of concurrent fetches, unless there is only one. Early results are thus delivered before the last ones arrive.
+/// The maximum total size of concurrent fetches, unless there is only one. Early results are thus
+/// delivered before the last ones arrive.
 pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 
 /// Outcomes that wait for large results. `T` is a fetched result.
@@ -137,7 +141,8 @@ impl<T: Clone> Deliveries<T> {
         self.blobs.contains_key(blob)
     }
 
-    /// A task that produced `blob`, if it may be rerun, and whether it is the only task with this result.
+    /// A task that produced `blob`, if it may be rerun, and whether it is the only task with this
+    /// result.
     pub(super) fn producer(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
         let needed = self.blobs.get(blob)?;
         let (batch, number) = *needed.waiters.first()?;
@@ -153,8 +158,8 @@ impl<T: Clone> Deliveries<T> {
         (!names.has_called).then_some((task, alone))
     }
 
-    /// Replaces the outcome of the only task that produced `blob` by `outcome`, a segment of one row. Returns the items that
-    /// are now ready.
+    /// Replaces the outcome of the only task that produced `blob` by `outcome`, a segment of one
+    /// row. Returns the items that are now ready.
     ///
     /// # Errors
     /// `outcome` cannot be merged into the queued segment.

@@ -1,5 +1,5 @@
-//! The callers' side of detached jobs, which outlive their program: the job that this session has opened or attached to, and
-//! the outcomes read from its batches.
+//! The callers' side of detached jobs, which outlive their program: the job that this session has
+//! opened or attached to, and the outcomes read from its batches.
 
 mod persistence;
 
@@ -202,7 +202,8 @@ impl DetachedJobs {
 }
 
 impl Table {
-    /// Takes the next finished task. Returns `Some(None)` if no more will come, and `None` if the caller must wait.
+    /// Takes the next finished task. Returns `Some(None)` if no more will come, and `None` if the
+    /// caller must wait.
     fn take(&mut self) -> Option<Option<(TaskId, Settled)>> {
         loop {
             match self.arrivals.front_mut() {
@@ -300,7 +301,8 @@ impl Session {
         if !self.has_task_ended.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // A call that is not awaited may outlive the task that made it. Only the leader knows of such calls.
+        // A call that is not awaited may outlive the task that made it. Only the leader knows of
+        // such calls.
         let mut pause = POLL_INTERVAL_MIN;
         while self.job_summary(LEADER_TIMEOUT)?.open_executions > 0 {
             match self.detached.wait(Some(pause), |_| None::<()>) {
@@ -318,7 +320,8 @@ impl Session {
         self.update_job_table(|table| table.events.push(Event::CancelJob { reason }));
     }
 
-    /// Starts reading batches of the job, each given with its number of tasks. See [`next_read`](Self::next_read).
+    /// Starts reading batches of the job, each given with its number of tasks. See
+    /// [`next_read`](Self::next_read).
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
         self.update_job_table(|table| {
             let read = |tasks| BatchReader {
@@ -332,13 +335,14 @@ impl Session {
         });
     }
 
-    /// Waits for the next finished task of the batches being read. Returns `None` after the last one. If the session ends,
-    /// each remaining task is first returned with that end.
+    /// Waits for the next finished task of the batches being read. Returns `None` after the last
+    /// one. If the session ends, each remaining task is first returned with that end.
     pub fn next_read(&self) -> Option<(TaskId, Settled)> {
         // When the session ends, every batch being read gets its end first.
         let next = self.detached.wait(None, |table| {
             let next = table.take();
-            // Wake the loop even if this call goes on to wait: consumed outcomes give the leader credit to send more.
+            // Wake the loop even if this call goes on to wait: consumed outcomes give the leader
+            // credit to send more.
             if !table.events.is_empty() {
                 self.wake_loop.notify_one();
             }

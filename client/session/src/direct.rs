@@ -1,5 +1,6 @@
-//! Direct links to workers, on the connections and the threads of the [`data_plane`](super::data_plane).
-//! [`Client`](allhands_protocol::Client) decides what they carry.
+//! Direct links to workers, on the connections and the threads of the
+//! [`data_plane`](super::data_plane). [`Client`](allhands_protocol::Client) decides what they
+//! carry.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -70,7 +71,8 @@ impl WorkerLinks {
         self.pending.entry(node.to_owned()).or_default().push(order);
     }
 
-    /// Opens the links that wait for `node`, unless they exist. `connection` is `None` if it cannot be reached.
+    /// Opens the links that wait for `node`, unless they exist. `connection` is `None` if it cannot
+    /// be reached.
     pub(super) fn on_dial_finished(&mut self, node: &str, connection: Option<&Connection>) {
         while self.tasks.try_join_next().is_some() {}
         for order in self.pending.remove(node).unwrap_or_default() {

@@ -1,7 +1,8 @@
 //! The embedded cluster: a coordinator and a worker on the session's own thread, with channels
 //! between them. Executors are real processes of this very program.
 //!
-//! Only cached results and the history survive the process. A change is acknowledged as soon as it is applied in memory.
+//! Only cached results and the history survive the process. A change is acknowledged as soon as it
+//! is applied in memory.
 
 mod history;
 
@@ -100,7 +101,8 @@ impl LocalWorker for Blobs {
     }
 }
 
-/// Starts a cluster as tasks of this thread (`spawn_local`). Also returns the session's channel to the coordinator.
+/// Starts a cluster as tasks of this thread (`spawn_local`). Also returns the session's channel to
+/// the coordinator.
 ///
 /// # Errors
 /// The temporary directory cannot be written.
@@ -139,7 +141,8 @@ pub(super) fn start(
     command.cache = std::path::absolute(&cache_directory).ok();
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
-        // Executors start with the current environment. Each call carries the variables that have changed since.
+        // Executors start with the current environment. Each call carries the variables that have
+        // changed since.
         command.environment = Environment::Cleared(std::env::vars_os().collect());
     }
     let worker = Config {

@@ -1,4 +1,5 @@
-//! Fetches large results from the workers that keep them, on the thread of the [`data_plane`](super::data_plane).
+//! Fetches large results from the workers that keep them, on the thread of the
+//! [`data_plane`](super::data_plane).
 //!
 //! ```text
 //! session's loop ── FetchOrder ──► Fetching ── fetch ──► Transfer ◄══► workers
@@ -6,7 +7,8 @@
 //!       └────── wants, fetched ───────┘
 //! ```
 //!
-//! The session's loop starts fetches, and relays their requests to the leader and its responses. The loop is notified however a fetch or this thread ends, so no caller waits forever.
+//! The session's loop starts fetches, and relays their requests to the leader and its responses.
+//! The loop is notified however a fetch or this thread ends, so no caller waits forever.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -219,7 +221,8 @@ impl Fetching {
             () = join_whole_fetches(&mut self.running, &mut self.whole_fetches, &self.session) => {}
             Some(ended) = self.loading.join_next() => match ended {
                 Ok(key) => _ = self.loads.remove(&key),
-                // The load panicked, which closed its caller's channel. Its inquiry stays in `loads`.
+                // The load panicked, which closed its caller's channel. Its inquiry stays in
+                // `loads`.
                 Err(error) => tracing::error!(
                     %error,
                     "a tokio task that downloads results panicked; this is a bug in allhands"
@@ -246,7 +249,8 @@ async fn join_whole_fetches(
                     session.report_fetched(blob, result.map_err(LoadError::from));
                 }
             }
-            // The fetch was cancelled, or it panicked. After a panic it is still open, and must be reported.
+            // The fetch was cancelled, or it panicked. After a panic it is still open, and must be
+            // reported.
             Some(Err(error)) => {
                 let found = open.iter().find(|(_, (_, task))| task.id() == error.id());
                 if let Some(blob) = found.map(|(blob, _)| *blob) {
@@ -292,8 +296,8 @@ async fn fetch(
     complete(received).await?.map_err(|_| FetchError::LocalCopyMissing { blob })
 }
 
-/// Fetches `bytes` of a blob (`None`: all) into the store, from a process on this machine or from holders that the leader
-/// names.
+/// Fetches `bytes` of a blob (`None`: all) into the store, from a process on this machine or from
+/// holders that the leader names.
 async fn obtain(
     reference: BlobRef,
     bytes: Option<Range<u64>>,
@@ -311,7 +315,8 @@ async fn obtain(
     obtain::obtain(&transfer, &fetch, &mut want).await
 }
 
-/// Returns `Ok(Ok(_))` if the whole blob is in the store. Otherwise hands `received` back as `Ok(Err(_))`.
+/// Returns `Ok(Ok(_))` if the whole blob is in the store. Otherwise hands `received` back as
+/// `Ok(Err(_))`.
 async fn complete(
     mut received: ReceivedBlob,
 ) -> Result<Result<Arc<ReceivedBlob>, ReceivedBlob>, FetchError> {

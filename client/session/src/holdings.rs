@@ -1,10 +1,11 @@
-//! The blobs that this process holds for a remote cluster: bytes in its own store, and files in place. A blob is offered to
-//! the cluster while an [`OfferGuard`] guard on it exists. Handles and calls hold such guards. The session holds one when tasks
-//! have passed the blob to their own calls.
+//! The blobs that this process holds for a remote cluster: bytes in its own store, and files in
+//! place. A blob is offered to the cluster while an [`OfferGuard`] guard on it exists. Handles and
+//! calls hold such guards. The session holds one when tasks have passed the blob to their own
+//! calls.
 //!
-//! The store is in a temporary directory, which is removed on drop. If the program is killed, the user's next program removes
-//! it. Nothing has to survive: a program's blobs end with it, except those that workers already keep for a
-//! [detached](super::detached) job.
+//! The store is in a temporary directory, which is removed on drop. If the program is killed, the
+//! user's next program removes it. Nothing has to survive: a program's blobs end with it, except
+//! those that workers already keep for a [detached](super::detached) job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,7 +29,8 @@ use allhands_transfer::store::{BlobGuard, ChunkLookup, ChunkStore, StoreError, V
 
 use super::Session;
 
-/// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone removes the store.
+/// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone
+/// removes the store.
 #[derive(Debug, Clone)]
 pub struct Holdings(Arc<Shared>);
 
@@ -145,8 +147,8 @@ impl Holdings {
         self.offer(reference(blob.manifest()), Some(blob), None)
     }
 
-    /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read again when they are
-    /// requested.
+    /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read
+    /// again when they are requested.
     pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<OfferGuard, HoldError> {
         let manifest = file.manifest()?;
         self.offer(reference(&manifest), None, Some(file))
@@ -253,7 +255,8 @@ impl Holdings {
 }
 
 impl ReceivedBlob {
-    /// Returns the blob if all of it is here. If a file in place has the same content, blocks while copying that file.
+    /// Returns the blob if all of it is here. If a file in place has the same content, blocks while
+    /// copying that file.
     pub(super) fn complete(&mut self) -> Result<Option<&Blob>, HoldError> {
         let shared = &self.holdings.0;
         if self.blob.is_none() {
@@ -285,7 +288,8 @@ impl ReceivedBlob {
         stored(range.clone()).or_else(|| copied(range))
     }
 
-    /// Copies `bytes` into the store from a file in place with the same content. The file may change, and a result must not.
+    /// Copies `bytes` into the store from a file in place with the same content. The file may
+    /// change, and a result must not.
     fn copy_of_file(&self, bytes: Range<u64>) -> Option<InUse> {
         let LentBlob { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
@@ -464,8 +468,9 @@ impl Holdings {
         Some(all_chunks(&*file.manifest().ok()?))
     }
 
-    /// Handles a failed read of a file in place, which the requester sees as absent. If the file has changed and there is no
-    /// other source, tells the cluster, so that no task waits for the blob.
+    /// Handles a failed read of a file in place, which the requester sees as absent. If the file
+    /// has changed and there is no other source, tells the cluster, so that no task waits for the
+    /// blob.
     fn handle_read_error(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
         let mut inventory = shared.inventory();

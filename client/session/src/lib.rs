@@ -1,10 +1,11 @@
 //! A session: this process's connection to a cluster, and the thread that runs it.
 //!
-//! [`Client`](allhands_protocol::Client) decides what to send. The loop ([`run`]) owns links and clocks,
-//! and carries out the client's actions. The loop runs wherever `spawn_local` works. The embedded cluster shares its thread,
-//! because waking another thread costs as much as all the rest of a short call. A caller hands over a batch through its
-//! [`outbox`](allhands_calls::outbox) and finds the outcomes in its [`inbox`](allhands_calls::inbox). Changes are queued in the session, with one wake for any number of
-//! them.
+//! [`Client`](allhands_protocol::Client) decides what to send. The loop ([`run`]) owns links and
+//! clocks, and carries out the client's actions. The loop runs wherever `spawn_local` works. The
+//! embedded cluster shares its thread, because waking another thread costs as much as all the rest
+//! of a short call. A caller hands over a batch through its [`outbox`](allhands_calls::outbox) and
+//! finds the outcomes in its [`inbox`](allhands_calls::inbox). Changes are queued in the session,
+//! with one wake for any number of them.
 //!
 //! Nothing here survives the process. A program's state in the cluster ends with its lease.
 
@@ -86,7 +87,8 @@ pub struct EmbeddedConfig {
     pub cache: PathBuf,
     /// The size limit of the result cache.
     pub cache_bytes: u64,
-    /// The arguments for starting this program as an executor: its own or, in a test binary, those that select a single `#[allhands::test]`.
+    /// The arguments for starting this program as an executor: its own or, in a test binary, those
+    /// that select a single `#[allhands::test]`.
     pub arguments: Vec<OsString>,
 }
 
@@ -268,7 +270,8 @@ impl Session {
         state.fetching.as_ref().is_some_and(|fetching| fetching.send(order).is_ok())
     }
 
-    /// Asks the leader for the holders of a blob. Set `via_relay` if the holders named so far are unreachable.
+    /// Asks the leader for the holders of a blob. Set `via_relay` if the holders named so far are
+    /// unreachable.
     fn request_holders(&self, blob: BlobRef, via_relay: bool) {
         self.state().holder_queries.push(Event::WantBlob { blob, via_relay });
         self.wake_loop.notify_one();

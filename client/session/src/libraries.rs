@@ -1,4 +1,5 @@
-//! The shared libraries of a Rust program. Workers get them as a tree, and they are a part of its build.
+//! The shared libraries of a Rust program. Workers get them as a tree, and they are a part of its
+//! build.
 
 use std::path::{self, PathBuf};
 use std::sync::{LazyLock, OnceLock};
@@ -9,7 +10,9 @@ use allhands_store::tree::libraries::needed_by;
 
 static LOADED: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
-/// Records which shared libraries the loader has loaded. Call this before the program can change its directory, since their paths may be relative. An interpreter does not call it: its libraries are a part of its environment.
+/// Records which shared libraries the loader has loaded. Call this before the program can change
+/// its directory, since their paths may be relative. An interpreter does not call it: its libraries
+/// are a part of its environment.
 pub fn record_loaded() {
     LOADED.get_or_init(|| {
         loaded::libraries().iter().filter_map(|it| path::absolute(it).ok()).collect()

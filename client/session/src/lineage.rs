@@ -1,6 +1,9 @@
-//! Lineage: everything needed to rerun a task whose output was lost with a worker. `shell/lineage.rs` does the rerun.
+//! Lineage: everything needed to rerun a task whose output was lost with a worker.
+//! `shell/lineage.rs` does the rerun.
 //!
-//! A handle on an array holds the array's lineage. For an undelivered large result, the session does. The lineage in turn keeps alive the values that the arguments refer to. It lives in this process's memory, within a budget. If the budget is used up, lost data stays lost.
+//! A handle on an array holds the array's lineage. For an undelivered large result, the session
+//! does. The lineage in turn keeps alive the values that the arguments refer to. It lives in this
+//! process's memory, within a budget. If the budget is used up, lost data stays lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +17,8 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
 use bytes::Bytes;
 
-/// The maximum size of all arguments in one session's lineage, including those that are stored as blobs.
+/// The maximum size of all arguments in one session's lineage, including those that are stored as
+/// blobs.
 const BYTES_MAX: usize = 64 << 20;
 
 /// The error message for a task without lineage.
@@ -68,7 +72,8 @@ impl Lineage {
         })
     }
 
-    /// The specification, context and arguments of a batch that reruns the task with a higher priority.
+    /// The specification, context and arguments of a batch that reruns the task with a higher
+    /// priority.
     pub(super) fn rerun_batch(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
         let caching = self.spec.policy.caching.clone();
         let policy = Policy {

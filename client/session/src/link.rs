@@ -1,5 +1,6 @@
-//! The session's links to the coordinators. [`dial`](allhands_common::net::dial) keeps them up, and this module turns their
-//! events into [`LinkEvent`]s. The session's credit bounds the queue of outgoing messages.
+//! The session's links to the coordinators. [`dial`](allhands_common::net::dial) keeps them up, and
+//! this module turns their events into [`LinkEvent`]s. The session's credit bounds the queue of
+//! outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, ready};
@@ -84,8 +85,8 @@ impl Links {
         self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
     }
 
-    /// Keeps a link to the coordinator at `address` until the session ends. A connected link then flushes its queue. An
-    /// unconnected one is abandoned.
+    /// Keeps a link to the coordinator at `address` until the session ends. A connected link then
+    /// flushes its queue. An unconnected one is abandoned.
     async fn maintain(self: Rc<Self>, peer: Peer, address: HostPort) {
         let endpoint = self.endpoint.clone();
         let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build: BUILD };
@@ -150,7 +151,8 @@ impl Links {
     }
 }
 
-/// Serves a channel until it closes, and returns the cause. Returns `None` if the session ended first.
+/// Serves a channel until it closes, and returns the cause. Returns `None` if the session ended
+/// first.
 #[cfg_attr(
     not(any(feature = "embedded", test)),
     expect(dead_code, reason = "the cluster is never in this process")

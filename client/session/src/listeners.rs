@@ -1,5 +1,6 @@
-//! Passes the notes of tasks to the program's callbacks. Each callback has its own thread, so a slow one blocks nothing else.
-//! Without callbacks, log lines become `tracing` events. Forwarded output of tasks is printed.
+//! Passes the notes of tasks to the program's callbacks. Each callback has its own thread, so a
+//! slow one blocks nothing else. Without callbacks, log lines become `tracing` events. Forwarded
+//! output of tasks is printed.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -8,7 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use allhands_common::wire::note::{Level, Line, Note, PRINTED_FIELD, TaskMessage};
 use allhands_os::printer::{Piece, Printer};
 
-/// The maximum number of notes queued for one callback, or for the printer. Further ones are dropped.
+/// The maximum number of notes queued for one callback, or for the printer. Further ones are
+/// dropped.
 const WAITING_MAX: usize = 1024;
 
 /// The callbacks of a session, and the thread that prints the tasks' output.

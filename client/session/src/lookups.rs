@@ -1,4 +1,6 @@
-//! Compares what tasks on other machines have [looked up](allhands_calls::lookups) with what this program has, and builds a warning if they lack something. It reads the disk, so it runs on the thread that writes outputs.
+//! Compares what tasks on other machines have [looked up](allhands_calls::lookups) with what this
+//! program has, and builds a warning if they lack something. It reads the disk, so it runs on the
+//! thread that writes outputs.
 
 use std::path::{Path, PathBuf};
 
@@ -10,14 +12,16 @@ use crate::data_plane::trees;
 use crate::libraries;
 use crate::program::SCRIPT;
 
-/// Variables that describe a machine, a terminal or a login. Libraries read many of them, so they cause no warning. `*` matches any text.
+/// Variables that describe a machine, a terminal or a login. Libraries read many of them, so they
+/// cause no warning. `*` matches any text.
 const MACHINE_VARIABLES: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
     FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
     MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
     RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
     VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
 
-/// Returns the subject and the text of the warning for a file lookup, if it needs one. `is_output` tells whether a path is a declared output.
+/// Returns the subject and the text of the warning for a file lookup, if it needs one. `is_output`
+/// tells whether a path is a declared output.
 pub(crate) fn file_warning(
     lookup: &Lookup,
     is_output: impl Fn(&Path) -> bool,
@@ -104,7 +108,8 @@ pub(crate) fn variable_warning(name: &str) -> Option<String> {
     })
 }
 
-/// The warning for a task that has read its whole environment. Users who set `ALLHANDS_ENV` already know that other variables are not sent, and get no warning.
+/// The warning for a task that has read its whole environment. Users who set `ALLHANDS_ENV` already
+/// know that other variables are not sent, and get no warning.
 fn whole_environment_warning() -> Option<String> {
     let assigned = variables::assigned();
     let inherited = std::env::vars_os().filter(|variable| !assigned.contains(variable));
@@ -138,10 +143,12 @@ fn argument(what: &str, path: &Path) -> String {
     lookups::option_hint(what, path, SCRIPT.get().is_none())
 }
 
-/// Appends advice on sending the file at `path`. The advice names the entry of the working directory that contains the file.
+/// Appends advice on sending the file at `path`. The advice names the entry of the working
+/// directory that contains the file.
 fn with_advice(path: &Path, what: String) -> (String, String) {
     let near = display_path(path);
-    // A file inside a listed directory was excluded on purpose, and is sent only if it is listed itself.
+    // A file inside a listed directory was excluded on purpose, and is sent only if it is listed
+    // itself.
     let is_alone = near.is_absolute() || trees::named_files().iter().any(|it| path.starts_with(it));
     let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
     let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);

@@ -1,4 +1,6 @@
-//! The thread that writes the [outputs](allhands_calls::outputs) of tasks into the program's directory. Outcomes pass through it on their way to the caller, so a task's files and its warnings about missing files arrive before its result.
+//! The thread that writes the [outputs](allhands_calls::outputs) of tasks into the program's
+//! directory. Outcomes pass through it on their way to the caller, so a task's files and its
+//! warnings about missing files arrive before its result.
 
 use std::io;
 use std::path::PathBuf;
@@ -45,7 +47,8 @@ pub(super) enum WriterCommand {
     Write(Arrival),
 }
 
-/// Starts the thread, which ends with the sender. `done` gets each arrival back, in order. The leader's credit limits how many wait.
+/// Starts the thread, which ends with the sender. `done` gets each arrival back, in order. The
+/// leader's credit limits how many wait.
 pub(super) fn start(
     warnings: Arc<Warnings>,
     done: impl Fn(Arrival) + Send + 'static,
@@ -87,7 +90,8 @@ fn write(receiver: &mut OutputReceiver, warnings: &Warnings, mut arrival: Arriva
     arrival
 }
 
-/// Writes the outputs of `outcomes`, and lets the workers drop the large archives among the `named` arrays.
+/// Writes the outputs of `outcomes`, and lets the workers drop the large archives among the `named`
+/// arrays.
 fn write_all(
     receiver: &mut OutputReceiver,
     first: TaskId,

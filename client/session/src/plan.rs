@@ -1,4 +1,5 @@
-//! Tracks the total number of tasks that a program expects to submit, and how the program exits. Both are shown with its job.
+//! Tracks the total number of tasks that a program expects to submit, and how the program exits.
+//! Both are shown with its job.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -9,7 +10,8 @@ use super::Session;
 /// The sum of a session's plans.
 #[derive(Debug, Default)]
 pub(super) struct Plans {
-    /// The total tasks of all plans of known size, including dropped ones. A `u128` cannot overflow.
+    /// The total tasks of all plans of known size, including dropped ones. A `u128` cannot
+    /// overflow.
     tasks: u128,
     /// The number of plans of unknown size.
     open_ended: usize,
@@ -19,7 +21,8 @@ pub(super) struct Plans {
     submitted_before: u64,
 }
 
-/// The expected number of tasks from one source of calls. A known number still counts after the plan is dropped.
+/// The expected number of tasks from one source of calls. A known number still counts after the
+/// plan is dropped.
 #[derive(Debug)]
 pub struct Plan {
     session: Arc<Session>,
@@ -59,7 +62,8 @@ pub fn exit_with(exit: Option<Exit>) {
     *EXIT.lock().unwrap_or_else(PoisonError::into_inner) = exit;
 }
 
-/// How the program exits, if that is known. A panic is detected here, because it drops sessions before anything can call `exit_with`.
+/// How the program exits, if that is known. A panic is detected here, because it drops sessions
+/// before anything can call `exit_with`.
 pub(super) fn exit() -> Option<Exit> {
     let exit = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
     exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
@@ -82,7 +86,8 @@ impl Session {
         *plans = Plans { generation: plans.generation + 1, submitted_before, ..Plans::default() };
     }
 
-    /// The tasks of all plans, and the calls that were submitted one by one. `None` while a plan is unknown.
+    /// The tasks of all plans, and the calls that were submitted one by one. `None` while a plan is
+    /// unknown.
     pub(super) fn planned_tasks(&self) -> Option<u64> {
         let submitted = self.submits.total_calls();
         let plans = self.plans();

@@ -1,7 +1,7 @@
 //! The user's executable: its description for the cluster, and its bytes on request.
 //!
-//! The file is opened once, so that a rebuild while the program runs changes nothing: the process, the
-//! hash and the bytes that are shipped stay those of one build.
+//! The file is opened once, so that a rebuild while the program runs changes nothing: the process,
+//! the hash and the bytes that are shipped stay those of one build.
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
@@ -73,8 +73,8 @@ impl Executable {
         Ok(Self { file, manifest: Some(manifest), program })
     }
 
-    /// Opens the executable for the embedded cluster, which starts the running file itself. The name comes from the file's
-    /// metadata, so nothing has to be read before the first task.
+    /// Opens the executable for the embedded cluster, which starts the running file itself. The
+    /// name comes from the file's metadata, so nothing has to be read before the first task.
     ///
     /// # Errors
     /// The file or its metadata cannot be read.
@@ -118,8 +118,8 @@ impl Executable {
     }
 }
 
-/// Identifies one build: the id that a cluster would give this executable, unless it has shared libraries, which count too. The
-/// files are read once.
+/// Identifies one build: the id that a cluster would give this executable, unless it has shared
+/// libraries, which count too. The files are read once.
 pub fn own_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
         let of_file = |path: &Path| Some(id_of(&manifest_of(&File::open(path).ok()?).ok()?));

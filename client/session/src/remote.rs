@@ -1,7 +1,8 @@
-//! An array that a task has left with a worker on another machine, and of which this process has a handle.
+//! An array that a task has left with a worker on another machine, and of which this process has a
+//! handle.
 //!
-//! While a [`RemoteArray`] exists, the leader makes workers keep the array. Chunks are fetched only when they are read, and then
-//! stay in this process's store for later reads.
+//! While a [`RemoteArray`] exists, the leader makes workers keep the array. Chunks are fetched only
+//! when they are read, and then stay in this process's store for later reads.
 
 use std::any::Any;
 use std::ops::Range;
@@ -44,7 +45,8 @@ pub struct Producer {
 }
 
 impl RemoteArray {
-    /// The caller must already have counted the handle with the session. Dropping the value releases it.
+    /// The caller must already have counted the handle with the session. Dropping the value
+    /// releases it.
     pub fn new(
         reference: BlobRef,
         producer: Producer,
@@ -156,7 +158,8 @@ impl RemoteBlob for RemoteArray {
     }
 }
 
-/// Calls `inspect` with the array `id` of `cluster`. Returns `None` if this process has no handle on it.
+/// Calls `inspect` with the array `id` of `cluster`. Returns `None` if this process has no handle
+/// on it.
 fn with_remote<R>(
     cluster: ClusterId,
     id: &BlobId,
@@ -168,7 +171,8 @@ fn with_remote<R>(
     remote.downcast_ref().map(inspect)
 }
 
-/// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has no handle on it.
+/// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has
+/// no handle on it.
 pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Lineage>, String>> {
     with_remote(cluster, id, |remote| remote.lineage().cloned())
 }

@@ -46,7 +46,8 @@ use crate::direct::LinkRequest;
 use crate::notice::notice;
 use crate::outputs::Arrival;
 
-/// The interval at which open segments are checked. It takes two checks to see that a segment is old and send it, so this is half of the 5 ms that a user would notice.
+/// The interval at which open segments are checked. It takes two checks to see that a segment is
+/// old and send it, so this is half of the 5 ms that a user would notice.
 const FLUSH_INTERVAL: Duration = Duration::from_micros(2_500);
 
 /// The deadline when no timer is due.
@@ -106,14 +107,16 @@ enum ActiveBatch {
     Singles(SingleCalls),
 }
 
-/// Caps the measured round trip. A slower response was delayed by something else, such as an election.
+/// Caps the measured round trip. A slower response was delayed by something else, such as an
+/// election.
 const ROUND_TRIP_US_MAX: u64 = 500_000;
 
 /// Runs `session` until it is closed. However the loop ends, no caller is left waiting.
 pub async fn run(session: Arc<Session>, parameters: LoopParameters) {
     let (mut shell, mut links) = Shell::new(session, parameters);
     let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-    // The alarm's deadline. An elapsed alarm is always ready, so it is not polled until it is set again.
+    // The alarm's deadline. An elapsed alarm is always ready, so it is not polled until it is set
+    // again.
     let mut armed = Instant(0);
     while shell.end.is_none() {
         tokio::select! {
@@ -134,7 +137,8 @@ pub async fn run(session: Arc<Session>, parameters: LoopParameters) {
                 armed = NEVER;
             }
         }
-        // The alarm is only moved earlier. If it rings too early it is set again, so postponing a deadline costs nothing.
+        // The alarm is only moved earlier. If it rings too early it is set again, so postponing a
+        // deadline costs nothing.
         let next = shell.next_alarm();
         if next < armed {
             shell.set_alarm(alarm.as_mut(), next);
@@ -292,8 +296,9 @@ impl Shell {
         }
     }
 
-    /// Takes the single calls, and puts their events first. Call it after taking outboxes: their tasks may name executions
-    /// that were submitted a moment ago, and the cluster would not know them.
+    /// Takes the single calls, and puts their events first. Call it after taking outboxes: their
+    /// tasks may name executions that were submitted a moment ago, and the cluster would not know
+    /// them.
     fn take_submits(&mut self) {
         let submits = self.session.take_submits(self.now());
         self.events.splice(..0, submits);
@@ -411,7 +416,8 @@ impl Shell {
                         Some(ActiveBatch::Call(PartBatch { outbox, first, .. })) => {
                             outbox.inbox.commit(outbox.part, tasks.saturating_add(*first));
                         }
-                        // Commits only matter for backpressure, which a call of one task does not need.
+                        // Commits only matter for backpressure, which a call of one task does not
+                        // need.
                         Some(ActiveBatch::Singles(_)) => {}
                         None => self.session.on_submits_committed(batch, tasks),
                     }
@@ -517,7 +523,8 @@ impl Shell {
 }
 
 impl ActiveBatch {
-    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as consuming.
+    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as
+    /// consuming.
     fn deliver(
         &mut self,
         range: TaskRange,

@@ -1,14 +1,14 @@
-//! The callers' side of calls that are submitted one by one. Each becomes a task of a *kept* batch: the cluster keeps its
-//! outcomes until this process has dropped all executions of it.
+//! The callers' side of calls that are submitted one by one. Each becomes a task of a *kept* batch:
+//! the cluster keeps its outcomes until this process has dropped all executions of it.
 //!
 //! ```text
 //! caller ── submit ──► the open batch of its specification ── events ──► the session's loop
 //!   ▲                                                                        │
 //!   └─── promise ◄──── deliver, given ◄──────────────────────────────────────┘
 //! ```
-//! A caller picks the task's id and writes its arguments into the open segment. It does so on its own thread, under one lock
-//! that is nearly always free. The loop is woken once for many calls, cuts the open segments, and takes the events in order.
-//! `open` decides which batch a call joins.
+//! A caller picks the task's id and writes its arguments into the open segment. It does so on its
+//! own thread, under one lock that is nearly always free. The loop is woken once for many calls,
+//! cuts the open segments, and takes the events in order. `open` decides which batch a call joins.
 
 mod batch;
 mod open_batches;
@@ -47,7 +47,8 @@ pub(super) use batch::copy_or_share;
 use open_batches::OpenBatch;
 use requested::RequestedOutcomes;
 
-/// The maximum number of uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
+/// The maximum number of uncommitted calls. Each takes about a hundred bytes for its promise and
+/// bookkeeping.
 const UNCOMMITTED_CALLS_MAX: usize = 1 << 17;
 
 /// The submitted calls of a session.
@@ -176,7 +177,8 @@ impl Submits {
 }
 
 impl Table {
-    /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is accepted alone.
+    /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is
+    /// accepted alone.
     const fn has_room(&self, bytes: usize) -> bool {
         let alone = self.uncommitted_calls == 0;
         let fits = self.uncommitted_bytes + bytes <= SUBMIT_BYTES_MAX
@@ -220,7 +222,8 @@ impl Session {
         self.submits.wait_ended();
     }
 
-    /// Waits until the cache hits that were delivered early are committed too. Returns `false` after `timeout`.
+    /// Waits until the cache hits that were delivered early are committed too. Returns `false`
+    /// after `timeout`.
     pub(super) fn wait_for_hits(&self, timeout: Duration) -> bool {
         let mut table = self.submits.table();
         let early = table
@@ -256,7 +259,8 @@ impl Session {
         }
     }
 
-    /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first call has an effect.
+    /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first
+    /// call has an effect.
     pub(super) fn begin_submits(&self, cluster: ClusterId, session: SessionId) {
         self.submits
             .table()
@@ -347,7 +351,8 @@ impl Session {
         }
     }
 
-    /// Settles promises with outcomes. Returns how many outcome segments of the batch have arrived in total.
+    /// Settles promises with outcomes. Returns how many outcome segments of the batch have arrived
+    /// in total.
     pub(super) fn settle_outcomes(
         &self,
         id: BatchId,
@@ -411,7 +416,8 @@ impl Session {
         ended.settle(end);
     }
 
-    /// Switches to a new session id after the lease has expired. All unfinished batches end as `Expired`.
+    /// Switches to a new session id after the lease has expired. All unfinished batches end as
+    /// `Expired`.
     pub(super) fn replace_session_id(&self, session: SessionId) {
         let mut table = self.submits.table();
         if let Some(names) = &mut table.batch_ids {
@@ -484,7 +490,8 @@ impl Session {
             table.batches.iter().filter(|(_, batch)| batch.group.as_deref() == Some(group));
         let theirs: Vec<BatchId> = theirs.map(|(id, _)| *id).collect();
         for id in theirs {
-            // The cluster cannot cancel calls that it has not received, so they are cancelled by range.
+            // The cluster cannot cancel calls that it has not received, so they are cancelled by
+            // range.
             table.flush_segment(id);
             let Some(batch) = table.batches.get_mut(&id) else { continue };
             batch.mark_all_cancelled();
@@ -495,7 +502,8 @@ impl Session {
         self.notify_loop(table);
     }
 
-    /// Returns the existing promise for `of`. If there is none, the error says whether a new promise counts as a reference to its batch.
+    /// Returns the existing promise for `of`. If there is none, the error says whether a new
+    /// promise counts as a reference to its batch.
     pub fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&of.task.batch) else { return Err(false) };

@@ -25,7 +25,8 @@ use super::{EmbeddedConfig, LoopParameters, Session, link, run};
 use crate::blobs::SessionBlobs;
 use crate::notice::notice;
 
-/// How long a call waits for a leader before it fails. This is longer than any failover, but short enough for a waiting user.
+/// How long a call waits for a leader before it fails. This is longer than any failover, but short
+/// enough for a waiting user.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the last handle waits for the thread to detach and end its executors.
@@ -82,7 +83,8 @@ pub struct RunningSession {
     /// The session's blobs.
     pub data: SessionBlobs,
     pub timeouts: SessionTimeouts,
-    /// The separate session for named runs. It lives as long as this one, because arrays in their results need it.
+    /// The separate session for named runs. It lives as long as this one, because arrays in their
+    /// results need it.
     named_runs: Mutex<Option<Arc<Self>>>,
     /// Closed when the thread has ended.
     ended: Mutex<mpsc::Receiver<()>>,
@@ -105,9 +107,11 @@ pub fn has_sessions() -> bool {
     all_sessions().iter().any(|running| running.strong_count() > 0)
 }
 
-/// This process's session with the cluster `id`. A zero id matches if all sessions are with one cluster.
+/// This process's session with the cluster `id`. A zero id matches if all sessions are with one
+/// cluster.
 pub fn session_with(id: ClusterId) -> Option<Arc<RunningSession>> {
-    // Collected first: this may drop the last handle of a session, which must not happen under the lock.
+    // Collected first: this may drop the last handle of a session, which must not happen under the
+    // lock.
     let all: Vec<Arc<RunningSession>> = all_sessions().iter().filter_map(Weak::upgrade).collect();
     if id == ClusterId::default() {
         // A task does not know its cluster's id. If there is only one cluster, it must be that one.
@@ -121,8 +125,8 @@ pub fn session_with(id: ClusterId) -> Option<Arc<RunningSession>> {
 /// Starts a session on a thread of its own.
 ///
 /// # Errors
-/// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are not an error here: see
-/// [`Session::wait_attached`].
+/// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are
+/// not an error here: see [`Session::wait_attached`].
 pub fn start(source: ClusterLocation, timeouts: SessionTimeouts) -> Result<RunningSession, Error> {
     let session = Arc::new(Session::default());
     let (started, begins) = mpsc::sync_channel(1);
@@ -300,7 +304,8 @@ async fn embedded(
     cluster.end().await;
 }
 
-/// Runs the session against a coordinator on this thread. The coordinator sets `why` before it ends unexpectedly.
+/// Runs the session against a coordinator on this thread. The coordinator sets `why` before it ends
+/// unexpectedly.
 #[cfg(any(feature = "embedded", test, feature = "played"))]
 async fn run_over_channel(
     session: Arc<Session>,

@@ -1,4 +1,5 @@
-//! Warnings about the environment of tasks. A Rust program prints them. An interpreter collects them on a user thread, and reports them in its own way.
+//! Warnings about the environment of tasks. A Rust program prints them. An interpreter collects
+//! them on a user thread, and reports them in its own way.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,7 +31,8 @@ pub(crate) struct Warnings {
 #[derive(Debug)]
 enum Pending {
     Warning(String),
-    /// A task has found this variable unset. The check is deferred to the interpreter's thread, because an interpreter sets variables without Rust's lock.
+    /// A task has found this variable unset. The check is deferred to the interpreter's thread,
+    /// because an interpreter sets variables without Rust's lock.
     Variable(String),
 }
 
@@ -54,7 +56,8 @@ impl Warnings {
         all
     }
 
-    /// Warns about files that only this program has. `is_output` tells whether a path is a declared output. Blocks.
+    /// Warns about files that only this program has. `is_output` tells whether a path is a declared
+    /// output. Blocks.
     pub(crate) fn check(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
         let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
         for (about, text) in warnings {

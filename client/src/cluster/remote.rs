@@ -64,7 +64,8 @@ impl RemoteBuilder {
             start(ClusterLocation::Remote { identity, places, job: JobSpec::ORDINARY }, timeouts)?;
         let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
-            // There may be more causes than addresses, because followers report further coordinators.
+            // There may be more causes than addresses, because followers report further
+            // coordinators.
             let others = std::iter::repeat_with(|| "another coordinator".to_owned());
             let causes = names.into_iter().chain(others).zip(causes).collect();
             Error::new(ErrorKind::NoCluster { causes })

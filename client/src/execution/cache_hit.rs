@@ -1,6 +1,8 @@
 //! Calls whose results this process finds in the cache itself, without sending anything.
 //!
-//! The execution of such a call has no task until its id is needed. Then a task is submitted that returns the value found, whatever the cache holds by then. If the value is large or holds arrays, the original call is submitted instead, and the cluster finds the same result.
+//! The execution of such a call has no task until its id is needed. Then a task is submitted that
+//! returns the value found, whatever the cache holds by then. If the value is large or holds
+//! arrays, the original call is submitted instead, and the cluster finds the same result.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -79,7 +81,8 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
     Arguments::from_encoded(Codec::from_byte(found.codec)?, &found.bytes).ok()
 }
 
-/// Drops a call. Freeing the pages of a large vector takes half as long as hashing it, so another thread does that.
+/// Drops a call. Freeing the pages of a large vector takes half as long as hashing it, so another
+/// thread does that.
 fn drop_call(call: Call) {
     if call.arguments.bytes() >= BACKGROUND_DROP_BYTES_MIN {
         // If the thread cannot start, the call is dropped here.

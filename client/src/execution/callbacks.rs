@@ -1,5 +1,5 @@
-//! The thread that runs `on_done` callbacks. They are user code and may block. On the thread that delivers outcomes, a
-//! callback that waits for another outcome would deadlock.
+//! The thread that runs `on_done` callbacks. They are user code and may block. On the thread that
+//! delivers outcomes, a callback that waits for another outcome would deadlock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;

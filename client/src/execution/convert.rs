@@ -1,9 +1,10 @@
-//! Executions as arguments. A parameter of type `T` accepts an execution of a `T`, of a `Result` of it, or of an
-//! execution of it. A `Vec` or a slice accepts several executions.
+//! Executions as arguments. A parameter of type `T` accepts an execution of a `T`, of a `Result` of
+//! it, or of an execution of it. A `Vec` or a slice accepts several executions.
 //!
-//! If the parameter is a value, the argument is a stand-in. The cluster starts the task when the outcome exists, and
-//! the executor builds the argument with the [`Conversion`] that the stand-in names. If the parameter is itself an
-//! `Execution`, the argument is the handle, and the task does not wait.
+//! If the parameter is a value, the argument is a stand-in. The cluster starts the task when the
+//! outcome exists, and the executor builds the argument with the [`Conversion`] that the stand-in
+//! names. If the parameter is itself an `Execution`, the argument is the handle, and the task does
+//! not wait.
 
 use std::any::type_name;
 use std::marker::PhantomData;
@@ -23,7 +24,8 @@ use crate::function::into_arg::IntoArg;
 use crate::payload::{ArgWriter, EncodeError};
 use crate::task_ref::Slice;
 
-/// Builds an argument from outcomes. Each conversion has an entry in the program, by which executors find it.
+/// Builds an argument from outcomes. Each conversion has an entry in the program, by which
+/// executors find it.
 pub(crate) trait Conversion: 'static {
     /// The type of each outcome.
     type Reads: Serialize + DeserializeOwned + 'static;
@@ -124,7 +126,8 @@ fn put<'a, C: Conversion>(
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), &cause);
     match type_probe::classify::<C::Reads>() {
         TypeKind::Value => {}
-        // The parameter wants the inner execution. Pass a handle that follows the outer one, without waiting.
+        // The parameter wants the inner execution. Pass a handle that follows the outer one,
+        // without waiting.
         TypeKind::Execution => {
             let handle = |promise| Execution::from_untyped(UntypedExecution::following(promise));
             let handles: Vec<Execution<()>> = promises.map(handle).collect();

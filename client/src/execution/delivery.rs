@@ -20,7 +20,8 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use crate::init_check;
 
-/// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches for a session again on each use.
+/// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches
+/// for a session again on each use.
 #[derive(Debug)]
 struct NoSession;
 
@@ -55,7 +56,8 @@ pub(super) fn no_session() -> Arc<dyn OutcomeSource> {
     Arc::clone(&HOME)
 }
 
-/// Keeps an execution's session open, so that its outcome can arrive. A session ends with its last `Cluster` handle.
+/// Keeps an execution's session open, so that its outcome can arrive. A session ends with its last
+/// `Cluster` handle.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterRef(Option<Cluster>);
 
@@ -75,7 +77,8 @@ impl ClusterRef {
     }
 }
 
-/// The source of outcomes for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
+/// The source of outcomes for a decoded handle that names `cluster`. A zero id means that the
+/// cluster is not known.
 pub(crate) fn for_decoded_handle(cluster: ClusterId) -> (Arc<dyn OutcomeSource>, ClusterRef) {
     if executor::is_executor() {
         return (calls::caller(), ClusterRef::none());
@@ -91,7 +94,8 @@ pub(super) fn in_task_error(error: TaskCallError) -> Error {
     Error::new(ErrorKind::InTask(error.to_string()))
 }
 
-/// Blocks until `signal` is set for one of the outcomes `on`. Returns `false` if `deadline` passes first.
+/// Blocks until `signal` is set for one of the outcomes `on`. Returns `false` if `deadline` passes
+/// first.
 ///
 /// # Errors
 /// The task of this thread cannot wait, or was cancelled.
@@ -110,8 +114,8 @@ pub(crate) fn park(
     Ok(signal.wait(deadline))
 }
 
-/// In a task, registers that a future awaits `promises`, so that the task can free its slot. The registration ends when
-/// the returned guard is dropped.
+/// In a task, registers that a future awaits `promises`, so that the task can free its slot. The
+/// registration ends when the returned guard is dropped.
 pub(super) fn register_await<'a>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<AwaitGuard> {
@@ -121,7 +125,8 @@ pub(super) fn register_await<'a>(
     executor::is_executor().then(|| tasks::awaiting(promises.flat_map(of).collect::<Vec<_>>()))
 }
 
-/// Whether a pending future on this thread is polled again when its outcome arrives. If not, the thread must block.
+/// Whether a pending future on this thread is polled again when its outcome arrives. If not, the
+/// thread must block.
 ///
 /// # Errors
 /// The task was cancelled, or this thread of an executor runs no task.

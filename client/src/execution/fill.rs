@@ -1,5 +1,5 @@
-//! Builds arguments from outcomes: in an executor, through the trampoline of a [`Conversion`], or on the caller's
-//! thread for `n_jobs(1)`.
+//! Builds arguments from outcomes: in an executor, through the trampoline of a [`Conversion`], or
+//! on the caller's thread for `n_jobs(1)`.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,8 @@ use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
 use crate::payload::{Codec, decode_checked, encode};
 
-/// Encodes the argument that `C` builds from outcomes. Each string is one outcome: a codec byte, then the value.
+/// Encodes the argument that `C` builds from outcomes. Each string is one outcome: a codec byte,
+/// then the value.
 pub(crate) fn convert<C: Conversion>(
     codec: Codec,
     strings: &[&[u8]],
@@ -54,7 +55,8 @@ pub(crate) fn convert<C: Conversion>(
     }
 }
 
-/// Waits for the outcomes that a call depends on, and returns its arguments with the stand-ins replaced.
+/// Waits for the outcomes that a call depends on, and returns its arguments with the stand-ins
+/// replaced.
 ///
 /// # Errors
 /// A dependency failed, or its value cannot be converted. The call must not run.
@@ -105,7 +107,8 @@ fn fill(
     }
 }
 
-/// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the value.
+/// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the
+/// value.
 fn encoded_outcome(named: &ReferencedExecution) -> Result<Vec<u8>, Cause> {
     let Awaited { task: root, .. } = named.promise.awaited();
     let failed = |message: String| Cause::DependencyFailed { root, message };

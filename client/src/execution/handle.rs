@@ -86,7 +86,8 @@ thread_local! {
     static ORIGIN: RefCell<Option<Origin>> = const { RefCell::new(None) };
 }
 
-/// Runs `read`, which decodes the result in `promise`. Executions inside that result keep `promise` alive, and get their outcomes from the same source.
+/// Runs `read`, which decodes the result in `promise`. Executions inside that result keep `promise`
+/// alive, and get their outcomes from the same source.
 pub(super) fn with_origin<R>(
     promise: &Arc<Promise>,
     keep_alive: &ClusterRef,

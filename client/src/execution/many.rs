@@ -1,4 +1,5 @@
-//! Several executions at once: waiting for some of them, taking them as they end, and submitting calls as results are taken.
+//! Several executions at once: waiting for some of them, taking them as they end, and submitting
+//! calls as results are taken.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -83,7 +84,8 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
     }
     match until {
         Until::All => {
-            // Wait for each in turn. Each wait also names the next few, so that their outcomes come along.
+            // Wait for each in turn. Each wait also names the next few, so that their outcomes come
+            // along.
             for at in 0..executions.len() {
                 let near = || unfinished(&executions[at..executions.len().min(at + WAIT_WINDOW)]);
                 let ended =
@@ -124,8 +126,9 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
     Waited { done, open }
 }
 
-/// Chooses the executions that a task names when it waits for any of many. The first wait names all open ones. Later
-/// waits name at most [`BLOCKED_ON_MAX`]: from that number on, the task is also told about the others.
+/// Chooses the executions that a task names when it waits for any of many. The first wait names all
+/// open ones. Later waits name at most [`BLOCKED_ON_MAX`]: from that number on, the task is also
+/// told about the others.
 #[derive(Debug, Default)]
 struct WaitCursor {
     has_named_all: bool,
@@ -321,7 +324,8 @@ impl<R: DeserializeOwned> AsCompleted<R> {
         Some(Some((place, result)))
     }
 
-    /// Yields the next remaining execution when the task cannot wait. An unfinished one gets `error`.
+    /// Yields the next remaining execution when the task cannot wait. An unfinished one gets
+    /// `error`.
     fn stop(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
         self.wait_error = Some(error);
         let place = self.remaining.first()?;

@@ -51,7 +51,8 @@ impl OutcomeBytes {
 /// The prefix of the type name of an `Execution`.
 const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
-/// Long enough for the dials to both replicas of a resident value to fail, and for fetching it through the leader.
+/// Long enough for the dials to both replicas of a resident value to fail, and for fetching it
+/// through the leader.
 const RESIDENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An outcome's tag, codec and bytes.
@@ -61,9 +62,11 @@ fn undecodable(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
-/// Returns the outcome with all its bytes, or registers `waker`. A large outcome is fetched first, and gets the tag [`DONE`].
+/// Returns the outcome with all its bytes, or registers `waker`. A large outcome is fetched first,
+/// and gets the tag [`DONE`].
 fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
-    // If the outer execution returned an `Err`, there is no inner one, and the error has another type.
+    // If the outer execution returned an `Err`, there is no inner one, and the error has another
+    // type.
     if let Some(outer) = promise.flattened_origin()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
@@ -154,8 +157,8 @@ fn end_error_kind(end: &BatchEnd) -> TaskErrorKind {
     }
 }
 
-/// Blocks this thread until `poll` returns a value. Returns `None` if `deadline` passes first. `open` lists the awaited
-/// outcomes.
+/// Blocks this thread until `poll` returns a value. Returns `None` if `deadline` passes first.
+/// `open` lists the awaited outcomes.
 ///
 /// # Errors
 /// The task of this thread cannot wait, or was cancelled.
@@ -183,8 +186,8 @@ pub(super) fn unfinished<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     open.map(|execution| execution.untyped.promise().awaited()).collect()
 }
 
-/// Whether two type names certainly denote different types. This is known only for standard types: the reading program
-/// may define its own type for another program's result.
+/// Whether two type names certainly denote different types. This is known only for standard types:
+/// the reading program may define its own type for another program's result.
 fn certainly_differ(one: &str, other: &str) -> bool {
     let is_std = |name: &str| {
         let mut paths = name.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
@@ -270,7 +273,8 @@ impl UntypedExecution {
         self.read_until(deadline).or_else(|| self.read_resident())
     }
 
-    /// Waits briefly for the value, if the execution has ended with a resident one. Programs expect a result of this size to be readable as soon as the execution is done.
+    /// Waits briefly for the value, if the execution has ended with a resident one. Programs expect
+    /// a result of this size to be readable as soon as the execution is done.
     pub(super) fn read_resident(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.promise()
             .resident()
@@ -283,7 +287,8 @@ impl UntypedExecution {
         read.unwrap_or_else(|error| Some(Err(wait_error_kind(error))))
     }
 
-    /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first, or the task cannot wait.
+    /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first,
+    /// or the task cannot wait.
     pub(super) fn wait_end(&self, deadline: Option<Instant>) -> bool {
         let ended = |waker: &Waker| self.promise().poll(waker).map(|_| ());
         let ended = block_until(
@@ -334,7 +339,8 @@ impl UntypedExecution {
         read.map_err(|message| self.task_error(undecodable(message)))
     }
 
-    /// The message for a result that does not decode as `R`. It names the function's return type, if that is known.
+    /// The message for a result that does not decode as `R`. It names the function's return type,
+    /// if that is known.
     fn decode_error_message(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
         match self.promise().return_type_name() {
             Some(returns) if returns != wanted => {

@@ -21,7 +21,8 @@ use crate::prepare::{Offloader, PreparedCall, caller_of};
 /// An argument above this size is stored once as a blob, as for a `Parallel`.
 const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 
-/// Submitted calls share a batch if they have the same function and options, and the same variables and directory.
+/// Submitted calls share a batch if they have the same function and options, and the same variables
+/// and directory.
 #[derive(Debug, Clone)]
 struct BatchKey {
     entry: &'static Entry,

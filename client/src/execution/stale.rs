@@ -1,6 +1,7 @@
 //! Computes a cached result again if its type has changed since it was stored.
 //!
-//! A type's digest does not capture every change, so the cache key cannot always detect one. In that case the call is kept until its outcome is known to fit the type.
+//! A type's digest does not capture every change, so the cache key cannot always detect one. In
+//! that case the call is kept until its outcome is known to fit the type.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -56,7 +57,8 @@ impl UntypedExecution {
         }
     }
 
-    /// Checks `read`, which is the first outcome. Returns whether the call was repeated, now or earlier.
+    /// Checks `read`, which is the first outcome. Returns whether the call was repeated, now or
+    /// earlier.
     pub(super) fn repeat_if_stale(&self, (tag, codec, value): &RawOutcome) -> bool {
         let Some(recheck) = &self.recheck else { return false };
         // The lock is held to the end, so that no other thread reads the stale result meanwhile.
@@ -76,7 +78,8 @@ impl UntypedExecution {
         recheck.repeated.get().is_some()
     }
 
-    /// The promise for another task to depend on. That task cannot check for a stale result, so a cached outcome is awaited and checked here.
+    /// The promise for another task to depend on. That task cannot check for a stale result, so a
+    /// cached outcome is awaited and checked here.
     pub(super) fn dependency_promise(&self) -> &Arc<Promise> {
         let Some(recheck) = &self.recheck else { return &self.original };
         let unchecked = || recheck.call.lock().unwrap_or_else(PoisonError::into_inner);

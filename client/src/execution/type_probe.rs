@@ -1,7 +1,7 @@
 //! Detects, without a value, whether a type is an execution or a `Result` of one.
 //!
-//! The cluster follows returned executions to their final outcome. So an argument of these types cannot be built from
-//! an outcome, only from a handle.
+//! The cluster follows returned executions to their final outcome. So an argument of these types
+//! cannot be built from an outcome, only from a handle.
 
 use std::fmt;
 

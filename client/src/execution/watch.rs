@@ -12,7 +12,8 @@ use super::outcome::block_until;
 use super::{Execution, delivery};
 use crate::error::Result;
 
-/// A set of executions, each with a number. Any thread may change the set, but only one may wait at a time.
+/// A set of executions, each with a number. Any thread may change the set, but only one may wait at
+/// a time.
 #[derive(Debug, Clone, Default)]
 pub struct Watch(Arc<Mutex<State>>);
 
@@ -55,7 +56,8 @@ impl Watch {
         }
     }
 
-    /// Returns the numbers of the executions that have ended since the last call, or `None` if `deadline` passes first.
+    /// Returns the numbers of the executions that have ended since the last call, or `None` if
+    /// `deadline` passes first.
     ///
     /// # Errors
     /// The task of this thread cannot wait, or was cancelled.

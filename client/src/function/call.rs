@@ -1,7 +1,7 @@
 //! A call in bytes: a function's entry, its encoded arguments and its options.
 //!
-//! `Parallel`, `submit`, calls in tasks and Python all send this type. It has no type parameter, so the code that handles
-//! it is compiled once, in this crate, and not again in each program.
+//! `Parallel`, `submit`, calls in tasks and Python all send this type. It has no type parameter, so
+//! the code that handles it is compiled once, in this crate, and not again in each program.
 
 mod key;
 mod options;
@@ -42,7 +42,8 @@ pub(crate) struct Call {
     extra: Option<Box<Extra>>,
 }
 
-/// An iterator of calls. Unlike with `dyn Iterator`, the compiler generates only these two methods for each of the user's iterator types.
+/// An iterator of calls. Unlike with `dyn Iterator`, the compiler generates only these two methods
+/// for each of the user's iterator types.
 pub(crate) trait CallSource {
     /// The next call. After `None`, always `None`.
     fn next(&mut self) -> Option<Call>;
@@ -101,7 +102,8 @@ impl Call {
         call
     }
 
-    /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were stored for this call.
+    /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were
+    /// stored for this call.
     pub(crate) fn put_handles(&mut self, put: EncodeArguments<'_>, stored_bytes: usize) {
         let (written, needs) = referenced::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
         self.set_references(handles::take(), needs);
@@ -115,7 +117,8 @@ impl Call {
         self.extra.get_or_insert_default().error = Some(error);
     }
 
-    /// Encodes the arguments in their final place: copying freshly written bytes would stall on the stores.
+    /// Encodes the arguments in their final place: copying freshly written bytes would stall on the
+    /// stores.
     #[inline(always)]
     pub(super) fn write(
         &mut self,
@@ -136,7 +139,8 @@ impl Call {
         }
     }
 
-    /// Encodes the arguments, and appends their key. With `is_owned`, the encoding of large arguments may be postponed.
+    /// Encodes the arguments, and appends their key. With `is_owned`, the encoding of large
+    /// arguments may be postponed.
     #[cold]
     fn write_with_key(&mut self, cached: &CacheSettings, put: EncodeArguments<'_>, is_owned: bool) {
         let arguments = &mut self.arguments;
@@ -165,7 +169,8 @@ impl Call {
         extra.dependencies = apply_wait_mask(needs, waits);
     }
 
-    /// Caches the result with the settings in `memory`. `put` encodes the arguments again, for the key.
+    /// Caches the result with the settings in `memory`. `put` encodes the arguments again, for the
+    /// key.
     pub(super) fn cache_in(&mut self, memory: &MemorySettings, put: EncodeArguments<'_>) {
         let extra = self.extra.get_or_insert_default();
         extra.cluster = Some(memory.cluster.clone());
@@ -184,7 +189,8 @@ impl Call {
         self.arguments.set_key(Some(digest)).unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
-    /// Makes a call with already encoded arguments a cached one. `change` derives the final key from the usual one.
+    /// Makes a call with already encoded arguments a cached one. `change` derives the final key
+    /// from the usual one.
     pub(crate) fn rekey(
         &mut self,
         cached: Arc<CacheSettings>,
@@ -226,7 +232,8 @@ impl Call {
             && self.cached().is_some_and(|cached| cached.may_be_stale)
     }
 
-    /// A call that ends with the cached result of this one, or with no bytes if there is none. It needs no worker.
+    /// A call that ends with the cached result of this one, or with no bytes if there is none. It
+    /// needs no worker.
     pub(crate) fn lookup(&self) -> Option<Self> {
         let mut lookup = Self::with_arguments(
             entry::identity(),
@@ -253,7 +260,8 @@ impl Call {
         self.arguments.codec()
     }
 
-    /// Takes the error from encoding the arguments. Check it before sending the call: `run` and `submit` return it.
+    /// Takes the error from encoding the arguments. Check it before sending the call: `run` and
+    /// `submit` return it.
     #[inline]
     pub(crate) fn take_error(&mut self) -> Option<ArgumentError> {
         self.extra.as_mut().and_then(|extra| extra.error.take())
@@ -271,7 +279,8 @@ impl Call {
         self.extra.as_ref().map_or(&[], |extra| &extra.dependencies)
     }
 
-    /// Bytes of the arrays that the caller has stored for this call. They count towards the limit on data in flight.
+    /// Bytes of the arrays that the caller has stored for this call. They count towards the limit
+    /// on data in flight.
     pub(crate) fn stored_bytes(&self) -> usize {
         self.extra.as_ref().map_or(0, |extra| extra.stored_bytes)
     }
@@ -344,7 +353,8 @@ impl Call {
         self.entry.name()
     }
 
-    /// The batch specification for a call that is submitted alone. The variables in `env` come before the call's own.
+    /// The batch specification for a call that is submitted alone. The variables in `env` come
+    /// before the call's own.
     pub(crate) fn spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
         let base = self.patch().and_then(|patch| patch.base.as_deref());
         let call_options =

@@ -1,7 +1,7 @@
 //! [`Delayed`]: a [`Call`] with the type of its result.
 //!
-//! Building a call of `fn(u64) -> u64` costs about as much as writing eight bytes: the arguments are stored inline, the
-//! function's state is found with one comparison, and nothing is formatted.
+//! Building a call of `fn(u64) -> u64` costs about as much as writing eight bytes: the arguments
+//! are stored inline, the function's state is found with one comparison, and nothing is formatted.
 
 mod options;
 
@@ -20,11 +20,12 @@ use crate::function::registry::state_of;
 use crate::function::{Args, CapturesNothing, Function, Ret};
 use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 
-/// Turns a function into one that records its calls: `delayed(f)(a, b)` is the call `f(a, b)`, which
-/// [`Parallel`](crate::Parallel) can run later.
+/// Turns a function into one that records its calls: `delayed(f)(a, b)` is the call `f(a, b)`,
+/// which [`Parallel`](crate::Parallel) can run later.
 ///
-/// `f` is a safe `fn` item or a closure that captures nothing, of up to eight owned serde arguments.
-/// It may return a serde value, a `Result`, or a future of either. A `#[task]` function keeps its policy.
+/// `f` is a safe `fn` item or a closure that captures nothing, of up to eight owned serde
+/// arguments. It may return a serde value, a `Result`, or a future of either. A `#[task]` function
+/// keeps its policy.
 ///
 /// ```
 /// use allhands::{Delayed, delayed};
@@ -36,10 +37,11 @@ use crate::payload::{ArgWriter, Codec, DecodeError, Decoder, EncodeError};
 /// assert_eq!(calls.len(), 10);
 /// ```
 ///
-/// Closures must not capture. `cargo build` reports it, but `cargo check` misses references and `Copy` values.
+/// Closures must not capture. `cargo build` reports it, but `cargo check` misses references and
+/// `Copy` values.
 ///
-/// A captured value of size zero is not detected. Do not capture proof tokens (CPU features, "initialised" markers):
-/// they would be re-created in another process.
+/// A captured value of size zero is not detected. Do not capture proof tokens (CPU features,
+/// "initialised" markers): they would be re-created in another process.
 #[inline]
 #[track_caller]
 pub fn delayed<F, A, K>(f: F) -> F::Call<<F::Ret as Ret<K>>::Value>
@@ -53,8 +55,8 @@ where
     f.into_call::<K>()
 }
 
-/// Builds a call of `f` from a tuple of arguments. [`IntoArg`](crate::IntoArg) converts each one: a `&str` to a
-/// `String`, a slice to a `Vec`.
+/// Builds a call of `f` from a tuple of arguments. [`IntoArg`](crate::IntoArg) converts each one: a
+/// `&str` to a `String`, a slice to a `Vec`.
 ///
 /// ```
 /// use allhands::call;
@@ -97,8 +99,8 @@ where
 
 /// A call that has not been made, of a function that returns `R`.
 ///
-/// Nothing runs until the call is passed to [`Parallel`](crate::Parallel). Options set on the call override the
-/// function's `#[task]`, which overrides the batch's policy:
+/// Nothing runs until the call is passed to [`Parallel`](crate::Parallel). Options set on the call
+/// override the function's `#[task]`, which overrides the batch's policy:
 ///
 /// ```
 /// # use std::time::Duration;
@@ -124,7 +126,8 @@ impl<R: DeserializeOwned> Delayed<R> {
         delayed
     }
 
-    /// Builds a call that owns `args`. `put` encodes them, but may postpone large ones until the call is sent. `give` then moves those into the call.
+    /// Builds a call that owns `args`. `put` encodes them, but may postpone large ones until the
+    /// call is sent. `give` then moves those into the call.
     #[inline]
     pub(crate) fn from_owned<X>(
         entry: &'static Entry,
@@ -181,7 +184,8 @@ impl<R, I: Iterator<Item = Delayed<R>>> Calls<R, I> {
         Self { calls: calls.fuse().peekable(), decoder: None }
     }
 
-    /// The decoder of the results. Only a call knows it, so this may take the first one from the iterator.
+    /// The decoder of the results. Only a call knows it, so this may take the first one from the
+    /// iterator.
     #[inline]
     pub(crate) fn decoder(&mut self) -> Decoder<R> {
         if self.decoder.is_none() {

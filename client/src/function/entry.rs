@@ -1,9 +1,9 @@
 //! The record of a function in the program, and the name by which other processes find it.
 //!
-//! Every function that is delayed somewhere has one read-only [`Entry`] in the executable, with its trampoline and type
-//! information. The function's name is the record's offset from the ELF header of its module, so it is the same in
-//! every process that runs the same executable. A code address would not work as a name: a release build merges
-//! functions with equal code.
+//! Every function that is delayed somewhere has one read-only [`Entry`] in the executable, with its
+//! trampoline and type information. The function's name is the record's offset from the ELF header
+//! of its module, so it is the same in every process that runs the same executable. A code address
+//! would not work as a name: a release build merges functions with equal code.
 //!
 //! An offset from another process is trusted only if it lies in a readable segment of the file, is
 //! aligned, and the record there carries the magic and points into executable code.
@@ -39,11 +39,12 @@ pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
 pub(crate) use builtin::{for_recurrence, identity};
 pub(crate) use result::{ResultType, write as write_result};
 
-/// Limit on the name of a result type. Names of generic types can have any length, and are stored in the log.
+/// Limit on the name of a result type. Names of generic types can have any length, and are stored
+/// in the log.
 const RESULT_TYPE_NAME_BYTES_MAX: usize = 256;
 
-/// Starts an `async fn` whose future is `Send`: decodes one byte string per argument, and returns the future unpolled.
-/// It does not catch panics.
+/// Starts an `async fn` whose future is `Send`: decodes one byte string per argument, and returns
+/// the future unpolled. It does not catch panics.
 pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 
 /// See [`Args::rewrite`].
@@ -110,12 +111,14 @@ impl Entry {
         (self.type_id)()
     }
 
-    /// The `#[task]` that generated this entry. For an entry from `delayed`, ask the [`registry`](crate::function::registry).
+    /// The `#[task]` that generated this entry. For an entry from `delayed`, ask the
+    /// [`registry`](crate::function::registry).
     pub(crate) const fn own_task(&self) -> Option<&'static Task> {
         self.task
     }
 
-    /// Decodes arguments, and encodes them into `writer`. Skips those whose bit is set in `skipped`.
+    /// Decodes arguments, and encodes them into `writer`. Skips those whose bit is set in
+    /// `skipped`.
     pub(crate) fn rewrite(
         &self,
         codec: Codec,
@@ -135,7 +138,8 @@ impl Entry {
     ///
     /// # Errors
     ///
-    /// The function does not lie in the executable (a plugin, an extension module, a notebook cell).
+    /// The function does not lie in the executable (a plugin, an extension module, a notebook
+    /// cell).
     pub fn name(&'static self) -> Result<FunctionName, NotInExecutable> {
         if let Some(name) = extension::name(self) {
             return Ok(name);
@@ -168,7 +172,8 @@ impl Entry {
             return None;
         }
         let record = std::ptr::with_exposed_provenance::<Self>(address);
-        // SAFETY: `address` is aligned, and a whole entry at it lies in a readable segment of the program, which is mapped for as long as the process lives.
+        // SAFETY: `address` is aligned, and a whole entry at it lies in a readable segment of the
+        // program, which is mapped for as long as the process lives.
         let magic = unsafe { record.cast::<[u8; 16]>().read_volatile() };
         let call = std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, call));
         // SAFETY: as above, further on in the record; read as a number, not as a function yet.
@@ -177,13 +182,16 @@ impl Entry {
         if magic != MAGIC || !program.contains(code, 1, Access::Execute) {
             return None;
         }
-        // SAFETY: the record is aligned, lies in this program, and has the magic followed by a pointer into code. Only a static entry, as `TypedEntry` makes it, looks like this, and those are never written.
+        // SAFETY: the record is aligned, lies in this program, and has the magic followed by a
+        // pointer into code. Only a static entry, as `TypedEntry` makes it, looks like this, and
+        // those are never written.
         Some(unsafe { &*record })
     }
 }
 
 impl Entry {
-    /// The function's display name: the task's name, or else its path. A closure also gets its file and line.
+    /// The function's display name: the task's name, or else its path. A closure also gets its file
+    /// and line.
     pub(crate) fn label(&'static self) -> String {
         let state = state_of(self);
         if let Some(task) = state.task() {
@@ -198,7 +206,8 @@ impl Entry {
         }
     }
 
-    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for each stand-in.
+    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for
+    /// each stand-in.
     pub(crate) fn text(&self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
         let args = &args[..args.len().min(usize::from(self.arity()))];
         match stand_ins {
@@ -329,9 +338,9 @@ where
     }
 }
 
-/// Lets `#[task]` detect whether the future of an `async fn` is `Send`. If it is, `begin` resolves to the inherent
-/// method, otherwise to [`Stays`]. A trait bound would be checked too early: the future of an `async fn` that submits
-/// itself is not known yet at that point.
+/// Lets `#[task]` detect whether the future of an `async fn` is `Send`. If it is, `begin` resolves
+/// to the inherent method, otherwise to [`Stays`]. A trait bound would be checked too early: the
+/// future of an `async fn` that submits itself is not known yet at that point.
 #[derive(Debug)]
 pub struct Begins<F, A, K>(PhantomData<(F, A, K)>);
 
@@ -377,9 +386,9 @@ where
                 return Box::pin(std::future::ready((refused, Vec::new())));
             }
         };
-        // SAFETY: `F` has size 0 (asserted by `begin`, the only way to this code), so any aligned non-null
-        // address holds one. It is inhabited: `of` was given a value. It is `Copy + Send + Sync + 'static`,
-        // so one more of it on this thread is no more than a copy.
+        // SAFETY: `F` has size 0 (asserted by `begin`, the only way to this code), so any aligned
+        // non-null address holds one. It is inhabited: `of` was given a value. It is
+        // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
         let function: &F = unsafe { NonNull::dangling().as_ref() };
         let future = function.invoke(args);
         Box::pin(async move {
@@ -418,7 +427,9 @@ impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
 
     /// Returns `Done` to retry, `Failed` not to.
     fn call(codec: Codec, strings: &[&[u8]], _: &mut Vec<u8>) -> CallStatus {
-        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one. It is inhabited: the only way to this code, `for_predicate`, was given a value. It is `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
+        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one.
+        // It is inhabited: the only way to this code, `for_predicate`, was given a value. It is
+        // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
         let should_retry =
             predicate::parse_failure(strings).and_then(|judged| predicate.judge(codec, judged));
@@ -454,8 +465,8 @@ where
     TypedEntry::<F, A, K, M>::ENTRY
 }
 
-/// The entry of functions of type `F`. Used by the plain `fn` that `Function::into_call` returns, which cannot hold a
-/// value of `F`.
+/// The entry of functions of type `F`. Used by the plain `fn` that `Function::into_call` returns,
+/// which cannot hold a value of `F`.
 #[inline]
 pub(crate) fn of_type<F, A, K, M>() -> &'static Entry
 where
@@ -528,8 +539,8 @@ impl ElfImage {
         }
         let count = usize::from(u16_at(elf, 56)?);
         let table = std::ptr::with_exposed_provenance::<u8>(usize::try_from(table).ok()?);
-        // SAFETY: the kernel says that the executable's program headers are mapped at this address, and the ELF header
-        // gives their number.
+        // SAFETY: the kernel says that the executable's program headers are mapped at this address,
+        // and the ELF header gives their number.
         let table = unsafe { std::slice::from_raw_parts(table, count * PROGRAM_HEADER_BYTES) };
         let loads: Vec<&[u8]> = table
             .chunks_exact(PROGRAM_HEADER_BYTES)

@@ -1,8 +1,9 @@
 //! Conversions from a caller's values to the parameters of a `#[task]` function.
 //!
-//! One rule keeps type inference working: conversions start from references and arrays, never from a second
-//! *owned* type of the same constructor, and never go between numbers. (One owned conversion into
-//! `Vec<T>` breaks `vec![]` for every `Vec` parameter; `u32` into `u64` breaks every literal.)
+//! One rule keeps type inference working: conversions start from references and arrays, never from
+//! a second *owned* type of the same constructor, and never go between numbers. (One owned
+//! conversion into `Vec<T>` breaks `vec![]` for every `Vec` parameter; `u32` into `u64` breaks
+//! every literal.)
 
 use std::path::{Path, PathBuf};
 
@@ -14,8 +15,8 @@ use crate::task_ref::Slice;
 
 /// A value that can be passed for a parameter of type `T`.
 ///
-/// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first. `put` takes a reference
-/// because a cached call is encoded again for its key.
+/// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first.
+/// `put` takes a reference because a cached call is encoded again for its key.
 #[diagnostic::on_unimplemented(
     message = "cannot pass `{Self}` as a task argument of type `{T}`",
     label = "expected `{T}`, or an `&Execution<{T}>`",

@@ -1,7 +1,8 @@
 //! The items of `map` and its relatives: owned values, or references that [`borrowed`] has wrapped.
 //!
-//! The wrapper is needed because `&str` implements `Deserialize` for some lifetimes, and the compiler ignores lifetimes when it
-//! chooses between implementations. So no trait can take both every owned type and `&str`.
+//! The wrapper is needed because `&str` implements `Deserialize` for some lifetimes, and the
+//! compiler ignores lifetimes when it chooses between implementations. So no trait can take both
+//! every owned type and `&str`.
 
 use std::any::type_name;
 use std::borrow::Borrow;
@@ -261,10 +262,12 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByRef
     }
 }
 
-/// Marks a closure that only forwards to the user's function `F`, and so gets the name and the `#[task]` of `F`.
+/// Marks a closure that only forwards to the user's function `F`, and so gets the name and the
+/// `#[task]` of `F`.
 pub(crate) struct SameAs<F>(PhantomData<F>);
 
-/// Marks a closure that wraps `F`, and gets only its name. It must not share the cache of `F`, whose keys cover only the arguments of `F`.
+/// Marks a closure that wraps `F`, and gets only its name. It must not share the cache of `F`,
+/// whose keys cover only the arguments of `F`.
 pub(crate) struct WrapperOf<F>(PhantomData<F>);
 
 impl<F: CapturesNothing> Marker for SameAs<F> {

@@ -1,6 +1,9 @@
-//! Predicates on a task's outcome: whether a failure is retried ([`RetryWhen`]), and whether a recurrent task has finished ([`Recurs`]).
+//! Predicates on a task's outcome: whether a failure is retried ([`RetryWhen`]), and whether a
+//! recurrent task has finished ([`Recurs`]).
 //!
-//! They run in the executor right after the task, because the types are known there. The cluster sees only their verdict. Like a task's function, each has a record in the program and is sent by name.
+//! They run in the executor right after the task, because the types are known there. The cluster
+//! sees only their verdict. Like a task's function, each has a record in the program and is sent by
+//! name.
 
 use std::fmt::Display;
 use std::hash::{Hash, Hasher};

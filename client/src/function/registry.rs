@@ -1,6 +1,8 @@
 //! The program's `#[task]` functions, and this process's state for each function that it calls.
 //!
-//! `#[task]` puts a [`Task`] into a slice that the linker collects. So `delayed(f)` can find, by the type of `f`, the name and policy from its attribute. The result is kept per entry in a `FunctionState`: consecutive calls of one function pay for one comparison each.
+//! `#[task]` puts a [`Task`] into a slice that the linker collects. So `delayed(f)` can find, by
+//! the type of `f`, the name and policy from its attribute. The result is kept per entry in a
+//! `FunctionState`: consecutive calls of one function pay for one comparison each.
 
 mod cached;
 mod state;

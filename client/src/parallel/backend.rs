@@ -1,5 +1,5 @@
-//! How the calls of a `Parallel` reach the cluster: through this process's session or, inside a task, through the
-//! worker. The rest of a call works alike in both cases.
+//! How the calls of a `Parallel` reach the cluster: through this process's session or, inside a
+//! task, through the worker. The rest of a call works alike in both cases.
 
 use std::future::poll_fn;
 use std::sync::{Arc, MutexGuard};
@@ -19,10 +19,12 @@ use crate::cluster::Cluster;
 use crate::error::{PartialOutcomes, RunError};
 use crate::prepare::caller_of;
 
-/// The number of slots that a task assumes, because it does not know its cluster. It sizes the window.
+/// The number of slots that a task assumes, because it does not know its cluster. It sizes the
+/// window.
 const ASSUMED_SLOTS: u32 = 256;
 
-/// How long a task yields its slot when it checks whether its calls have ended. Those calls may need the slot.
+/// How long a task yields its slot when it checks whether its calls have ended. Those calls may
+/// need the slot.
 const END_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The connection through which a `Parallel` sends its tasks, and the cluster that runs them.
@@ -61,7 +63,8 @@ impl Backend {
         self.cluster.as_ref()
     }
 
-    /// The store for arrays and large arguments. It is `None` in a task, because the worker stores the arrays of a task and of its calls.
+    /// The store for arrays and large arguments. It is `None` in a task, because the worker stores
+    /// the arrays of a task and of its calls.
     pub(super) fn data(&self) -> Option<&SessionBlobs> {
         self.cluster.as_ref().map(Cluster::data)
     }
@@ -88,7 +91,8 @@ impl Backend {
 }
 
 impl Run {
-    /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly here.
+    /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly
+    /// here.
     pub(crate) fn has_ended(&self) -> bool {
         if self.backend.is_task() && !self.is_over() {
             drop(self.wait(WaitCondition::End, Some(END_CHECK_TIMEOUT)));

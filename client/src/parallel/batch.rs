@@ -46,7 +46,8 @@ pub struct Batch<R, M = FailFast> {
 enum Stage<R> {
     /// The batch was sent to a cluster.
     Sent(Box<Outcomes>, Decoder<R>),
-    /// The batch ran on the caller's thread. Holds the next outcome's index, and the remaining outcomes.
+    /// The batch ran on the caller's thread. Holds the next outcome's index, and the remaining
+    /// outcomes.
     RanInline(usize, std::vec::IntoIter<Result<R, TaskError>>),
 }
 

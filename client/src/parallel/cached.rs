@@ -1,4 +1,5 @@
-//! What a `Parallel` does for its cached calls: it adds its options to their keys, and computes stale results again.
+//! What a `Parallel` does for its cached calls: it adds its options to their keys, and computes
+//! stale results again.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,7 +25,8 @@ pub(super) struct CachedCalls {
     files: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
     initializer: Option<[u8; 32]>,
-    /// The digest of the settings above. It is computed on first use, because the files may be large.
+    /// The digest of the settings above. It is computed on first use, because the files may be
+    /// large.
     settings_digest: Option<Option<InputsDigest>>,
     /// Whether any call was added to `stale_checks`. Runs without such calls skip the lock.
     has_stale_checks: bool,
@@ -67,13 +69,15 @@ impl CachedCalls {
         }
     }
 
-    /// The environment variable that the tasks need to compute the keys of their own cached calls, if any.
+    /// The environment variable that the tasks need to compute the keys of their own cached calls,
+    /// if any.
     pub(super) fn env_variable(&mut self) -> Result<Option<(String, String)>> {
         let given = if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
         Ok(given.as_ref().map(InputsDigest::variable))
     }
 
-    /// Prepares a cached call for sending: adds the run's settings to its key, and schedules a check if its result may be stale.
+    /// Prepares a cached call for sending: adds the run's settings to its key, and schedules a
+    /// check if its result may be stale.
     #[cold]
     pub(super) fn prepare(
         &mut self,
@@ -93,7 +97,8 @@ impl CachedCalls {
         Ok(())
     }
 
-    /// Schedules a check that the result with this `index` still decodes as its type. If it does not, `call` is submitted again.
+    /// Schedules a check that the result with this `index` still decodes as its type. If it does
+    /// not, `call` is submitted again.
     pub(super) fn add_stale_check(&mut self, call: &Call, index: usize, inbox: &Inbox) {
         self.has_stale_checks = true;
         // The check needs the result's bytes, so large results must not stay on the workers.
@@ -112,7 +117,8 @@ impl CachedCalls {
 }
 
 impl Run {
-    /// Checks the cached results that have arrived for `range` of a part. Stale ones are computed again, all at once.
+    /// Checks the cached results that have arrived for `range` of a part. Stale ones are computed
+    /// again, all at once.
     pub(super) fn recompute_stale(&self, part: u32, range: TaskRange, outcomes: &Outcomes) {
         if !self.cached.has_stale_checks {
             return;
@@ -149,7 +155,8 @@ impl Run {
         }
     }
 
-    /// Waits for the value of the call with this `index` and gives it to `decode`, if the call was repeated.
+    /// Waits for the value of the call with this `index` and gives it to `decode`, if the call was
+    /// repeated.
     #[cold]
     pub(super) fn read_resubmitted(
         &self,

@@ -15,11 +15,13 @@ use super::{FailFast, OnError, Parallel};
 use crate::error::TaskError;
 use crate::function::delayed::Delayed;
 
-/// The capacity of the channel from the reading thread. Each call may be large, and a larger channel would save few wake-ups.
+/// The capacity of the channel from the reading thread. Each call may be large, and a larger
+/// channel would save few wake-ups.
 const WAITING_CALLS_MAX: usize = 16;
 
 impl<M: OnError> Parallel<M> {
-    /// Reads calls on a new thread, so that results never wait for a source that blocks: a channel, a socket, or standard input. Such a source may even wait for the result of its last call.
+    /// Reads calls on a new thread, so that results never wait for a source that blocks: a channel,
+    /// a socket, or standard input. Such a source may even wait for the result of its last call.
     ///
     /// `calls` runs on that thread, so the iterator that it returns need not be `Send`.
     ///
@@ -45,7 +47,8 @@ impl<M: OnError> Parallel<M> {
         let gate = Arc::new(Gate::default());
         let open = OpenGateOnDrop(Arc::clone(&gate));
         let thread = thread::spawn(move || {
-            // Dropped in reverse order, also by a panic: the channel is closed before the gate opens.
+            // Dropped in reverse order, also by a panic: the channel is closed before the gate
+            // opens.
             let open = &{ open };
             let send = send;
             for (index, call) in calls().into_iter().enumerate() {
@@ -98,7 +101,8 @@ impl<R, M: OnError> Feed<R, M> {
     }
 }
 
-/// The outcomes of a [`Feed`]. Its run opens with the first call, which says where the calls run and how results are read.
+/// The outcomes of a [`Feed`]. Its run opens with the first call, which says where the calls run
+/// and how results are read.
 struct FeedResults<R, M> {
     unopened: Option<Box<Feed<R, M>>>,
     results: Option<Results<R, ReceivedCalls<R>>>,

@@ -1,4 +1,5 @@
-//! Tells the reader of a [`Feed`](super::Feed) whether its thread has the next call, so that the reader never blocks on the source.
+//! Tells the reader of a [`Feed`](super::Feed) whether its thread has the next call, so that the
+//! reader never blocks on the source.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +11,8 @@ use futures_util::task::AtomicWaker;
 
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    /// The number of calls that the thread has put into the channel, or `usize::MAX` once it has ended.
+    /// The number of calls that the thread has put into the channel, or `usize::MAX` once it has
+    /// ended.
     ready_calls: AtomicUsize,
     waker: AtomicWaker,
 }
@@ -26,7 +28,9 @@ impl Gate {
         self.waker.wake();
     }
 
-    /// Waits for the call with this index. `register_other` registers the waker for a second event, or returns `false` if that event has already happened. With a `waker`, this does not block, and returns whether the caller must wait to be woken.
+    /// Waits for the call with this index. `register_other` registers the waker for a second event,
+    /// or returns `false` if that event has already happened. With a `waker`, this does not block,
+    /// and returns whether the caller must wait to be woken.
     pub(super) fn wait(
         &self,
         index: usize,

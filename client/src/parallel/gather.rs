@@ -1,7 +1,8 @@
 //! `run`: sends all calls, keeps all outcomes, and decodes them in order at the end.
 //!
-//! The caller is not woken for every segment: only when the window has room again, when a failure ends the call, and at
-//! the end. `run_async` differs only in how it waits, and `start` leaves the outcomes to a [`Batch`](super::batch::Batch).
+//! The caller is not woken for every segment: only when the window has room again, when a failure
+//! ends the call, and at the end. `run_async` differs only in how it waits, and `start` leaves the
+//! outcomes to a [`Batch`](super::batch::Batch).
 
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 
@@ -16,11 +17,13 @@ use crate::function::call::CallSource;
 use crate::indices::IndexRun;
 use crate::progress::ProgressDisplay;
 
-/// The most argument bytes in flight for one call. It equals a session's limit on uncommitted bytes, so that one call
-/// can use the whole link. It is enough for half a second of the smallest tasks.
+/// The most argument bytes in flight for one call. It equals a session's limit on uncommitted
+/// bytes, so that one call can use the whole link. It is enough for half a second of the smallest
+/// tasks.
 pub(super) const WINDOW_BYTES: usize = 16 << 20;
 
-/// After the window was full, the caller resumes when a quarter is free: one wake-up for many segments.
+/// After the window was full, the caller resumes when a quarter is free: one wake-up for many
+/// segments.
 const RESUME_FREE_BYTES: usize = WINDOW_BYTES / 4;
 
 /// Runs all calls, and gives their outcomes to `sink`.
@@ -49,7 +52,8 @@ pub(super) struct Gather {
 enum Target {
     /// There are no calls.
     Empty,
-    /// The calls run on this thread, when the outcomes are read. The second field is the number of failures that ends the run.
+    /// The calls run on this thread, when the outcomes are read. The second field is the number of
+    /// failures that ends the run.
     Inline(Box<Inline>, Option<u32>),
     Cluster(Box<Run>),
 }
@@ -144,7 +148,8 @@ impl Gather {
         }
     }
 
-    /// Returns the outcome stream and the progress display, if all calls were sent to a cluster. Otherwise returns `self`, on which the caller must call `finish`.
+    /// Returns the outcome stream and the progress display, if all calls were sent to a cluster.
+    /// Otherwise returns `self`, on which the caller must call `finish`.
     #[expect(clippy::result_large_err, reason = "it is no error")]
     pub(super) fn into_stream(self) -> Result<(Box<Outcomes>, Option<ProgressDisplay>), Self> {
         match self {
@@ -155,7 +160,8 @@ impl Gather {
         }
     }
 
-    /// Gives all outcomes to `sink`. If a function's own `Err` ends the call, that is the last value.
+    /// Gives all outcomes to `sink`. If a function's own `Err` ends the call, that is the last
+    /// value.
     pub(super) fn finish(
         mut self,
         source: &mut dyn CallSource,
@@ -265,7 +271,8 @@ fn has_too_few_in_flight(run: &Run) -> bool {
 struct Window {
     /// The most tasks in flight.
     tasks: Option<usize>,
-    /// Count uncommitted bytes instead of unfinished ones. Used by `start`, which takes no outcomes while it sends.
+    /// Count uncommitted bytes instead of unfinished ones. Used by `start`, which takes no outcomes
+    /// while it sends.
     until_committed: bool,
 }
 
@@ -274,7 +281,8 @@ impl Window {
     #[cold]
     fn wait_condition(self, run: &Run) -> Option<WaitCondition> {
         let (enough, wanted) = match self.tasks {
-            // Sending resumes when a quarter of the window is free, as it does for a window of bytes.
+            // Sending resumes when a quarter of the window is free, as it does for a window of
+            // bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
                 // The tasks of an incomplete range would never end.
@@ -300,7 +308,8 @@ fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> Reason {
     if at_first { Reason::Task(first) } else { Reason::TooManyFailures { failures, first } }
 }
 
-/// Gives the outcomes of a finished run to `sink`. If a function's own `Err` has ended the run, `sink` gets only that value.
+/// Gives the outcomes of a finished run to `sink`. If a function's own `Err` has ended the run,
+/// `sink` gets only that value.
 pub(super) fn deliver_outcomes(
     run: &Run,
     mut arrived: Vec<ArrivedSegment>,

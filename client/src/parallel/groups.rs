@@ -1,8 +1,8 @@
 //! Cuts the calls that a task makes into groups, each of which is sent together.
 //!
-//! A task that runs again must make the same batches, or their work would be done twice. So groups depend only on the
-//! count of calls, never on time or on a full window as in a program. Early groups are small, so that they start soon.
-//! Later ones are larger, so that they cost less.
+//! A task that runs again must make the same batches, or their work would be done twice. So groups
+//! depend only on the count of calls, never on time or on a full window as in a program. Early
+//! groups are small, so that they start soon. Later ones are larger, so that they cost less.
 
 use allhands_common::limit::SEGMENT_TASKS_MAX;
 

@@ -21,7 +21,8 @@ use crate::function::{Args, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Arguments, compact_form_is_lossy};
 use crate::shared::put::store;
 
-/// Arguments above this size are stored as a blob instead of in an environment variable, because every batch repeats its variables.
+/// Arguments above this size are stored as a blob instead of in an environment variable, because
+/// every batch repeats its variables.
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
 
 /// The longest name that an error shows.
@@ -30,7 +31,8 @@ const LABEL_BYTES_MAX: usize = 200;
 /// The call of an initializer, encoded.
 #[derive(Debug)]
 pub(crate) struct Initializer {
-    /// A digest of the function's name and of the arguments in canonical form. The results of tasks depend on it.
+    /// A digest of the function's name and of the arguments in canonical form. The results of tasks
+    /// depend on it.
     pub(crate) digest: [u8; 32],
     name: FunctionName,
     label: String,
@@ -53,8 +55,8 @@ impl<M: OnError> Parallel<M> {
     /// ```
     ///
     /// `arguments` is a tuple, as for [`call`], and may have any size. Tasks share a process only
-    /// if their initializers and arguments are the same, so with `n_jobs(1)` they run on the cluster.
-    /// The calls that they make have the same initializer, unless they name another.
+    /// if their initializers and arguments are the same, so with `n_jobs(1)` they run on the
+    /// cluster. The calls that they make have the same initializer, unless they name another.
     ///
     /// If `f` panics or returns an `Err`, the tasks fail with that error. Its time does not count
     /// towards a [`timeout`](Self::timeout).
@@ -107,7 +109,8 @@ impl Initializer {
         Ok(Self { digest, name, label, segment: segment.finish(), arrays: call.arrays().to_vec() })
     }
 
-    /// Returns the environment variable that passes the initializer to tasks on `cluster` or, with `None`, to the calls of a task. Adds the arrays that it needs to `arrays`.
+    /// Returns the environment variable that passes the initializer to tasks on `cluster` or, with
+    /// `None`, to the calls of a task. Adds the arrays that it needs to `arrays`.
     pub(super) fn env_variable(
         &self,
         cluster: Option<&Cluster>,
@@ -131,7 +134,8 @@ impl Initializer {
     }
 }
 
-/// Identifies this run of the program. A later run must not reuse its processes, since the initializer may have read files that have changed.
+/// Identifies this run of the program. A later run must not reuse its processes, since the
+/// initializer may have read files that have changed.
 fn program_run_id() -> String {
     static RUN_ID: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
     match is_executor() {

@@ -1,6 +1,6 @@
-//! `n_jobs(1)`: tasks run in the caller's thread, for debugging. Arguments and results are encoded and
-//! decoded as they are on a cluster, so that a fault of a serde type shows here as well. A call with an
-//! option that a thread cannot honour goes to the cluster.
+//! `n_jobs(1)`: tasks run in the caller's thread, for debugging. Arguments and results are encoded
+//! and decoded as they are on a cluster, so that a fault of a serde type shows here as well. A call
+//! with an option that a thread cannot honour goes to the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,8 @@ impl Inline {
         }
     }
 
-    /// Runs a task, with the retries that its policy allows. `decode` gets its result, even if that is an `Err` that counts as a failure.
+    /// Runs a task, with the retries that its policy allows. `decode` gets its result, even if that
+    /// is an `Err` that counts as a failure.
     pub(super) fn run(&mut self, mut call: Call, decode: Decode<'_>) -> Result<TaskResult, Reason> {
         let index = self.started;
         self.started += 1;
@@ -243,7 +244,8 @@ fn back_off(pause: Duration) {
     std::thread::sleep(pause);
 }
 
-/// The encoded outcomes so far. They become the partial results of a `RunError` if the run fails later.
+/// The encoded outcomes so far. They become the partial results of a `RunError` if the run fails
+/// later.
 pub(super) struct DoneSegments {
     open_segment: SegmentBuilder,
     /// The index in the call of the open segment's first task.

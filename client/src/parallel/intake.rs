@@ -1,11 +1,13 @@
-//! Reads the calls of a `Parallel` from their source. No call is held back while the next is read, because a source may block.
+//! Reads the calls of a `Parallel` from their source. No call is held back while the next is read,
+//! because a source may block.
 
 use std::sync::Arc;
 
 use super::gate::Gate;
 use crate::function::call::{Call, CallOptions, CallSource};
 
-/// The position in a source of calls. The source is passed to each method: as a field, it would keep the user's futures and iterators from being `Send`.
+/// The position in a source of calls. The source is passed to each method: as a field, it would
+/// keep the user's futures and iterators from being `Send`.
 #[derive(Debug)]
 pub(super) struct Intake {
     /// The first call, if it was read to see where the calls run.

@@ -1,5 +1,6 @@
-//! `run_iter` and `run_unordered`: an iterator or stream of results that sends calls as far ahead as the window allows.
-//! Dropping it cancels the rest. The source may block, so it is asked for a call only while no result is ready.
+//! `run_iter` and `run_unordered`: an iterator or stream of results that sends calls as far ahead
+//! as the window allows. Dropping it cancels the rest. The source may block, so it is asked for a
+//! call only while no result is ready.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,12 +24,14 @@ use crate::function::delayed::{Calls, Delayed};
 use crate::payload::{Decode, result_of};
 use crate::progress::ProgressDisplay;
 
-/// How often a task checks its [`Gate`] while it waits for an outcome. It must poll, because only outcomes can wake a task.
+/// How often a task checks its [`Gate`] while it waits for an outcome. It must poll, because only
+/// outcomes can wake a task.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The outcomes of a call, one by one.
 pub(super) struct Results<R, I: Iterator> {
-    /// This is dropped before `source`, so that the calls are cancelled even if dropping the source is slow.
+    /// This is dropped before `source`, so that the calls are cancelled even if dropping the source
+    /// is slow.
     reader: Box<Reader>,
     source: Calls<R, I>,
 }
@@ -148,7 +151,8 @@ impl Reader {
         Poll::Ready(None)
     }
 
-    /// Waits until there may be something to do. Returns `true` if `waker` will be woken for that instead.
+    /// Waits until there may be something to do. Returns `true` if `waker` will be woken for that
+    /// instead.
     fn wait(&mut self, waker: Option<&Waker>) -> bool {
         let mut run = match &mut self.engine {
             Engine::Cluster(cluster) => Some(&mut cluster.run),
@@ -299,7 +303,8 @@ impl ClusterEngine {
         }
         let run = &self.run.outcomes.run;
         if self.unsent > 0 || !calls.is_ready() || calls.next(source).is_some() {
-            // Do not wait for a source that has no call ready. A single error reports that the run is over.
+            // Do not wait for a source that has no call ready. A single error reports that the run
+            // is over.
             if self.unsent == 0 && !calls.is_ready() {
                 calls.close();
             }
@@ -314,7 +319,8 @@ impl ClusterEngine {
         )
     }
 
-    /// Sends calls until the window is full. Returns `true` if it has stopped before that, because outcomes have arrived.
+    /// Sends calls until the window is full. Returns `true` if it has stopped before that, because
+    /// outcomes have arrived.
     pub(super) fn fill_window(&mut self, calls: &mut Intake, source: &mut dyn CallSource) -> bool {
         if calls.is_closed() {
             return false;

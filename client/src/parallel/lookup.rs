@@ -1,7 +1,9 @@
-//! Sends the calls that need a cache lookup first: those with `cache_validation`, and those of a named run that has earlier results.
+//! Sends the calls that need a cache lookup first: those with `cache_validation`, and those of a
+//! named run that has earlier results.
 //!
-//! A lookup costs a round trip, so it should cover many calls. But a call must not wait for the next one, and the source may
-//! block. So a second thread looks up and sends whatever has been read, while the caller's thread reads on.
+//! A lookup costs a round trip, so it should cover many calls. But a call must not wait for the
+//! next one, and the source may block. So a second thread looks up and sends whatever has been
+//! read, while the caller's thread reads on.
 
 use std::panic::resume_unwind;
 use std::sync::{Arc, mpsc};
@@ -17,7 +19,8 @@ use crate::function::call::{Call, validate};
 /// The most calls that one lookup thread handles. Their keys take 128 KiB.
 pub(super) const LOOKUP_CALLS_MAX: usize = 4096;
 
-/// A lookup thread accepts no more calls once their arguments reach this size, because they stay in memory until they are sent.
+/// A lookup thread accepts no more calls once their arguments reach this size, because they stay in
+/// memory until they are sent.
 const LOOKUP_BYTES_MAX: usize = 1 << 20;
 
 impl Run {
@@ -29,7 +32,8 @@ impl Run {
             || keys.is_some_and(|(keys, cluster)| keys.previous.may_exist(cluster))
     }
 
-    /// Sends `call` without waiting for the cache. If the run is named, an earlier result is counted later.
+    /// Sends `call` without waiting for the cache. If the run is named, an earlier result is
+    /// counted later.
     #[inline]
     pub(super) fn append_without_lookup(
         &mut self,
@@ -42,7 +46,8 @@ impl Run {
         self.append_keyed(call, false)
     }
 
-    /// Looks up and sends `first`, and then calls from `more`, until `room` calls are sent or the inbox meets `wanted`. Returns how many were not sent, because the run is over.
+    /// Looks up and sends `first`, and then calls from `more`, until `room` calls are sent or the
+    /// inbox meets `wanted`. Returns how many were not sent, because the run is over.
     #[cold]
     pub(super) fn append_after_lookup(
         &mut self,

@@ -1,4 +1,5 @@
-//! `map` and similar methods, which run one function on each item, as rayon's methods of the same names do.
+//! `map` and similar methods, which run one function on each item, as rayon's methods of the same
+//! names do.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -90,7 +91,8 @@ impl<M: OnError> Parallel<M> {
     }
 }
 
-/// These methods have no place for a failed task among their results, so the first failure ends them.
+/// These methods have no place for a failed task among their results, so the first failure ends
+/// them.
 impl Parallel {
     /// Runs `f` on each item, for its effects on files or services. Items are read as tasks end, so
     /// the memory needed does not grow with their number.

@@ -1,6 +1,7 @@
 //! The context of `with` and `map_with`: a value that all tasks borrow.
 //!
-//! The context is sent once, with the batch. A large context is stored, and only its handle is sent. Each thread of an executor decodes it once per batch, and lends it to every call.
+//! The context is sent once, with the batch. A large context is stored, and only its handle is
+//! sent. Each thread of an executor decodes it once per batch, and lends it to every call.
 
 use std::any::Any;
 use std::borrow::Borrow;
@@ -41,7 +42,8 @@ pub(super) fn share<C: Referent + ?Sized>(
     store_if_large(options, bytes, canonical)
 }
 
-/// Builds the `MapContext` to send. An encoded `context` above `max_nbytes` is stored, and replaced by its handle.
+/// Builds the `MapContext` to send. An encoded `context` above `max_nbytes` is stored, and replaced
+/// by its handle.
 fn store_if_large(
     options: &Options,
     mut context: Bytes,
@@ -76,7 +78,8 @@ fn canonical_form(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, Run
     Ok(bytes)
 }
 
-/// Stores a large context in `cluster` or, in a task, with the worker. Returns the handle to send instead.
+/// Stores a large context in `cluster` or, in a task, with the worker. Returns the handle to send
+/// instead.
 fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = with_inline_cluster(cluster, || put(context))?;
     let mut bytes = vec![STORED_CONTEXT_TAG];
@@ -94,7 +97,8 @@ thread_local! {
 struct DecodedContext {
     batch: BatchId,
     context: Rc<dyn Any>,
-    /// The file-backed arrays that the context refers to. Every task that borrows the context uses them.
+    /// The file-backed arrays that the context refers to. Every task that borrows the context uses
+    /// them.
     file_arrays: Vec<Arc<Mapping>>,
 }
 
@@ -138,7 +142,8 @@ fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
     match decode_context(bytes) {
         Some(Ok(context)) => context,
         Some(Err(error)) => {
-            // If the cause was an array that was not found, the task fails with that cause instead of the panic.
+            // If the cause was an array that was not found, the task fails with that cause instead
+            // of the panic.
             task::fail(None);
             panic!("cannot decode the context of `map_with`: {error}")
         }

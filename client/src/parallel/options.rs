@@ -40,7 +40,8 @@ impl From<u32> for BatchSize {
 /// Arguments beyond this are stored and sent once, as in joblib.
 const MAX_NBYTES: usize = 1 << 20;
 
-/// How long the results of a named run are used, unless it says otherwise: a week, so that they survive a weekend.
+/// How long the results of a named run are used, unless it says otherwise: a week, so that they
+/// survive a weekend.
 const DEFAULT_KEEP_MS: u64 = 7 * 24 * 3_600_000;
 
 /// All options except the `OnError` mode.
@@ -53,7 +54,8 @@ pub(crate) struct Options {
     pub(crate) outputs: Vec<PathBuf>,
     /// The call that prepares each process, or why it cannot be sent.
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
-    /// Whether a Rust program has chosen `Prefer::Threads`. An interpreter leaves this unset, as its executors have a lower thread limit.
+    /// Whether a Rust program has chosen `Prefer::Threads`. An interpreter leaves this unset, as
+    /// its executors have a lower thread limit.
     pub(super) has_many_threads: bool,
     pub(crate) name: Option<String>,
     /// The name under which a later program can resume these calls.
@@ -101,12 +103,14 @@ impl Options {
         Self { env, files: named.existing_files(), outputs, ..Self::from_policy(call_options) }
     }
 
-    /// The digest of the settings that go into the keys of cached calls. Computing it reads the files.
+    /// The digest of the settings that go into the keys of cached calls. Computing it reads the
+    /// files.
     pub(super) fn settings_digest(&self) -> crate::Result<Option<InputsDigest>> {
         InputsDigest::compute(&self.env, &self.files, &self.outputs, self.initializer_digest())
     }
 
-    /// The options of batches on `cluster`, with the files and the initializer. Adds the initializer's arrays to `arrays`, which must be kept until the tasks have ended.
+    /// The options of batches on `cluster`, with the files and the initializer. Adds the
+    /// initializer's arrays to `arrays`, which must be kept until the tasks have ended.
     pub(super) fn batch_options(
         &self,
         cluster: Option<&Cluster>,
@@ -124,7 +128,8 @@ impl Options {
         Ok(options)
     }
 
-    /// A digest of the initializer's name and arguments, if there is one. The results of tasks depend on it.
+    /// A digest of the initializer's name and arguments, if there is one. The results of tasks
+    /// depend on it.
     pub(crate) fn initializer_digest(&self) -> Option<&[u8; 32]> {
         Some(&self.initializer.as_ref()?.as_ref().ok()?.digest)
     }
@@ -157,7 +162,8 @@ impl Options {
         ProgressDisplay::new(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
     }
 
-    /// Whether these options let tasks run in the caller's thread. A call's own options may still require a cluster.
+    /// Whether these options let tasks run in the caller's thread. A call's own options may still
+    /// require a cluster.
     pub(super) fn runs_inline(&self) -> bool {
         let is_remote = |cluster: &Cluster| cluster.data().data_plane().is_some();
         self.call_options.n_jobs == Some(1)
@@ -170,13 +176,15 @@ impl Options {
             && !self.cluster.as_ref().is_some_and(is_remote)
     }
 
-    /// The number of threads that `n_jobs` explicitly requests. It is 0 for processes, or if `pre_dispatch` is set.
+    /// The number of threads that `n_jobs` explicitly requests. It is 0 for processes, or if
+    /// `pre_dispatch` is set.
     pub(super) fn requested_threads(&self) -> usize {
         let wanted = self.call_options.n_jobs.and_then(|n| usize::try_from(n).ok()).unwrap_or(0);
         if self.has_many_threads && self.pre_dispatch.is_none() { wanted } else { 0 }
     }
 
-    /// The name of the run, if it can be resumed. A run inside a task cannot, because its calls end with the task.
+    /// The name of the run, if it can be resumed. A run inside a task cannot, because its calls end
+    /// with the task.
     pub(super) fn run_name(&self) -> Option<&str> {
         self.resume.as_deref().filter(|_| !executor::is_executor())
     }
@@ -236,7 +244,8 @@ impl Options {
         Ok(())
     }
 
-    /// Warns once about options that have no effect inside a task. Earlier releases accepted them, so they are not errors.
+    /// Warns once about options that have no effect inside a task. Earlier releases accepted them,
+    /// so they are not errors.
     fn warn_in_task(&self) {
         static WARNED: [Once; 2] = [const { Once::new() }; 2];
         if self.resume.is_some() {
@@ -308,7 +317,8 @@ impl<M: OnError> Parallel<M> {
     }
 
     /// Chooses between processes (the default) and threads in one process. Threads suit tasks that
-    /// wait more than they compute. They get their [`n_jobs`](Self::n_jobs), up to 4,096 on each worker.
+    /// wait more than they compute. They get their [`n_jobs`](Self::n_jobs), up to 4,096 on each
+    /// worker.
     pub fn prefer(mut self, prefer: Prefer) -> Self {
         self.options.call_options.prefer = Some(prefer);
         self.options.has_many_threads = prefer == Prefer::Threads;
@@ -396,7 +406,8 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets the priority. Of one identity's calls, those with a higher priority start first. The default is 0.
+    /// Sets the priority. Of one identity's calls, those with a higher priority start first. The
+    /// default is 0.
     pub fn priority(mut self, priority: i16) -> Self {
         self.options.call_options.priority = Some(priority);
         self
@@ -417,10 +428,11 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Sets whether a call that takes far longer than its peers starts again on an idle worker. The default is `false`.
+    /// Sets whether a call that takes far longer than its peers starts again on an idle worker. The
+    /// default is `false`.
     ///
-    /// The first result counts, and the other call is cancelled. Both run at once, so their side effects overlap.
-    /// It cannot be combined with [`idempotent(false)`](Self::idempotent).
+    /// The first result counts, and the other call is cancelled. Both run at once, so their side
+    /// effects overlap. It cannot be combined with [`idempotent(false)`](Self::idempotent).
     pub fn speculate(mut self, speculate: bool) -> Self {
         self.options.call_options.speculate = Some(speculate);
         self
@@ -439,8 +451,8 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Adds files or directories that the tasks read. On a cluster they are sent to the workers that lack
-    /// them, as they are at the start of each run, and tasks open them by their paths.
+    /// Adds files or directories that the tasks read. On a cluster they are sent to the workers
+    /// that lack them, as they are at the start of each run, and tasks open them by their paths.
     ///
     /// They are read-only there. Credentials, `.env` and `.git` in a directory are left out.
     pub fn files(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
@@ -448,8 +460,8 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Adds files or directories that the tasks write. What a task writes there is in this program's
-    /// directory before its result is, also if its worker does not see that directory.
+    /// Adds files or directories that the tasks write. What a task writes there is in this
+    /// program's directory before its result is, also if its worker does not see that directory.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -461,7 +473,8 @@ impl<M: OnError> Parallel<M> {
     /// ```
     ///
     /// On such a worker, a task finds the directories in its outputs, but only those files that are
-    /// named in [`files`](Self::files) too. Two tasks must not write different contents to one path.
+    /// named in [`files`](Self::files) too. Two tasks must not write different contents to one
+    /// path.
     pub fn outputs(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.outputs.extend(paths.into_iter().map(Into::into));
         self
@@ -486,12 +499,14 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// A call is the same only if the build of the program, its arguments, its context, the working directory,
-    /// [`env`](Self::env), [`outputs`](Self::outputs) and the contents of its [`files`](Self::files) are. Equal calls of one
-    /// program are separate calls. With `n_jobs(1)` the calls run on the cluster, one at a time. This
-    /// option has no effect inside a task, where it prints a warning.
+    /// A call is the same only if the build of the program, its arguments, its context, the working
+    /// directory, [`env`](Self::env), [`outputs`](Self::outputs) and the contents of its
+    /// [`files`](Self::files) are. Equal calls of one program are separate calls. With `n_jobs(1)`
+    /// the calls run on the cluster, one at a time. This option has no effect inside a task, where
+    /// it prints a warning.
     ///
-    /// The run reports on standard error how many results it has reused, and how many results of [other builds](Self::resume_any_build) it has ignored.
+    /// The run reports on standard error how many results it has reused, and how many results of
+    /// [other builds](Self::resume_any_build) it has ignored.
     pub fn resume(mut self, name: impl Into<String>) -> Self {
         let name = self.options.resume.insert(name.into());
         self.options.name.get_or_insert_with(|| name.clone());

@@ -1,5 +1,5 @@
-//! Decodes outcomes into values and errors. A successful task costs only its decoding: details such as arguments and
-//! worker names are looked up only for failures.
+//! Decodes outcomes into values and errors. A successful task costs only its decoding: details such
+//! as arguments and worker names are looked up only for failures.
 
 use allhands_calls::arrays::mapping::map_encoded_reference;
 use allhands_calls::inbox::{ArrivedSegment, PendingSegment};
@@ -85,7 +85,8 @@ impl Run {
         decode(&arrived.outcomes.map_stored(reference).map_err(|error| undecodable(&error))?)
     }
 
-    /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or cannot be mapped.
+    /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or
+    /// cannot be mapped.
     pub(super) fn map_stored(&self, arrived: &ArrivedSegment, row: u32) -> Option<PrivateMap> {
         let (_, reference) = arrived.outcomes.value(row).filter(|(tag, _)| *tag == STORED)?;
         if self.backend.is_task() {

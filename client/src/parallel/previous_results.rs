@@ -1,8 +1,9 @@
-//! The results that earlier starts of a program have left for a named run: counts them for the user, and uses those of other
-//! builds on request.
+//! The results that earlier starts of a program have left for a named run: counts them for the
+//! user, and uses those of other builds on request.
 //!
-//! The cache lists each function with its version, which names the build. From these, a call's key in that build can be
-//! computed. A call takes that key if it has a result, and keeps its own otherwise.
+//! The cache lists each function with its version, which names the build. From these, a call's key
+//! in that build can be computed. A call takes that key if it has a result, and keeps its own
+//! otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -56,7 +57,8 @@ pub(super) struct PreviousResults {
     reused: u64,
     /// Calls that have no result.
     missing: u64,
-    /// The keys of calls that were sent without a lookup, and the time when the first such call was sent.
+    /// The keys of calls that were sent without a lookup, and the time when the first such call was
+    /// sent.
     uncounted: Option<(Vec<CacheKey>, Instant)>,
 }
 
@@ -65,7 +67,8 @@ pub(super) struct PreviousResults {
 struct OtherBuild {
     listing: CachedFunction,
     cached: Arc<CacheSettings>,
-    /// Whether its build has no other function of this name and rank. Release 0.1.1 has recorded no ranks.
+    /// Whether its build has no other function of this name and rank. Release 0.1.1 has recorded no
+    /// ranks.
     is_unique: bool,
     /// Whether all its results are too old, so that they are not worth a notice.
     is_expired: bool,
@@ -133,7 +136,8 @@ impl PreviousResults {
 
     #[cold]
     fn load_functions(&mut self, cluster: &Cluster) -> bool {
-        // If the cache is unavailable, the calls get no cached results either, and the session warns about that.
+        // If the cache is unavailable, the calls get no cached results either, and the session
+        // warns about that.
         let Ok(CacheResponse::Functions { mut functions, more, now_ms, .. }) =
             cluster.session().ask_cache(CacheRequest::Functions, LEADER_TIMEOUT)
         else {
@@ -175,7 +179,8 @@ impl PreviousResults {
         more > 0 || !functions.is_empty()
     }
 
-    /// Whether to use other builds' results. `None` if neither the program nor the variable sets it.
+    /// Whether to use other builds' results. `None` if neither the program nor the variable sets
+    /// it.
     fn any_build_setting(&self) -> Result<Option<bool>, Reason> {
         let variable = std::env::var_os(RESUME_VARIABLE).filter(|it| !it.is_empty());
         match variable.filter(|_| self.any_build.is_none()) {
@@ -196,7 +201,9 @@ impl PreviousResults {
         Ok(ages.map(|age| age.filter(|age| *age <= self.keep_ms)).collect())
     }
 
-    /// Counts the calls that have a result. If other builds are allowed, gives each remaining call the key of another build's result, if there is one. `on_reuse` is called before a key is replaced.
+    /// Counts the calls that have a result. If other builds are allowed, gives each remaining call
+    /// the key of another build's result, if there is one. `on_reuse` is called before a key is
+    /// replaced.
     ///
     /// # Errors
     /// The cache does not answer.
@@ -216,7 +223,8 @@ impl PreviousResults {
         calls.retain(|_| ages.next().flatten().is_none());
         self.reused += (all - calls.len()) as u64;
 
-        // For each call with results of other builds: the best of them, which is the newest of a unique function.
+        // For each call with results of other builds: the best of them, which is the newest of a
+        // unique function.
         let mut best = BTreeMap::new();
         for (number, other) in
             self.other_builds.iter().enumerate().filter(|_| any_build == Some(true))
@@ -257,7 +265,8 @@ impl PreviousResults {
         }
     }
 
-    /// Counts how many of the calls from `count_later` have reused a result. Results that are younger than this run were computed by it, and do not count.
+    /// Counts how many of the calls from `count_later` have reused a result. Results that are
+    /// younger than this run were computed by it, and do not count.
     pub(super) fn count_reused(&mut self, cluster: &Cluster) {
         let Some((keys, begun)) = &mut self.uncounted else { return };
         let found = find(std::mem::take(keys), Some(cluster)).unwrap_or_default();
@@ -268,7 +277,8 @@ impl PreviousResults {
             found.iter().flatten().filter(|it| earlier.contains(&it.age_ms)).count() as u64;
     }
 
-    /// Counts a call without a result. At the first one, tells the user that other builds have results.
+    /// Counts a call without a result. At the first one, tells the user that other builds have
+    /// results.
     fn record_missing(&mut self, any_build: Option<bool>) {
         // A program may use one name for many `Parallel` calls.
         static NOTIFIED_RUNS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());

@@ -4,7 +4,8 @@
 //! call = the cache's key of the arguments, with the run's name, its variables, directory, files and context, and the build of the program
 //! key  = blake3-derive-key("allhands 2026 call of a run", call | how many equal calls came before, u32 LE)
 //! ```
-//! The cache does the rest: it has the finished results, and lets a call wait for an equal one that runs.
+//! The cache does the rest: it has the finished results, and lets a call wait for an equal one that
+//! runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr;
@@ -26,14 +27,17 @@ use crate::function::registry::CacheSettings;
 /// The first half of a call's key, and its number among the equal calls of this process.
 type Occurrence = ([u8; 16], u32);
 
-/// The calls that this process has made. An equal call gets a new key, even in another `Parallel`, because its result may be random.
+/// The calls that this process has made. An equal call gets a new key, even in another `Parallel`,
+/// because its result may be random.
 static OCCURRENCES: Mutex<BTreeSet<Occurrence>> = Mutex::new(BTreeSet::new());
 
 fn occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
     OCCURRENCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns a suffix for the version: nothing for the first function of a name in a run, `#2` for the second, and so on. The closures in a function share one name, and their line numbers change, so another build tells them apart by the order of their first calls.
+/// Returns a suffix for the version: nothing for the first function of a name in a run, `#2` for
+/// the second, and so on. The closures in a function share one name, and their line numbers change,
+/// so another build tells them apart by the order of their first calls.
 fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
     static OFFSETS_BY_NAME: Mutex<BTreeMap<(String, String), Vec<u64>>> =
         Mutex::new(BTreeMap::new());

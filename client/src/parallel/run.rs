@@ -1,7 +1,8 @@
-//! Sends the calls of one `Parallel` to a cluster, in *parts*: one batch for each distinct policy. Dropping it cancels the rest.
+//! Sends the calls of one `Parallel` to a cluster, in *parts*: one batch for each distinct policy.
+//! Dropping it cancels the rest.
 //!
-//! The caller's thread pulls the iterator and writes arguments straight into the open segment of the
-//! part; nothing else is done per task, and no clock is read.
+//! The caller's thread pulls the iterator and writes arguments straight into the open segment of
+//! the part; nothing else is done per task, and no clock is read.
 
 use std::ptr;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ use crate::payload::Codec;
 use crate::prepare::{Offloader, PreparedCall};
 use crate::progress::ProgressDisplay;
 
-/// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they can exceed it.
+/// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they
+/// can exceed it.
 pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 };
 
 /// A running `Parallel` call.
@@ -65,9 +67,11 @@ pub(crate) struct Run {
     /// Whether segments were sent since the last call of [`take_sent_flag`](Self::take_sent_flag).
     has_sent: bool,
     groups: Groups,
-    /// How many threaded calls may wait for each other, and so must be in flight whatever their size.
+    /// How many threaded calls may wait for each other, and so must be in flight whatever their
+    /// size.
     threads: usize,
-    /// This run's share of the job's expected task count. `None` in a task, and once all tasks are appended.
+    /// This run's share of the job's expected task count. `None` in a task, and once all tasks are
+    /// appended.
     expected_total: Option<plan::Plan>,
     /// The cache keys of a named run. `None` for other runs.
     pub(super) keys: Option<Box<RunKeys>>,
@@ -84,7 +88,8 @@ pub(super) struct Plan<'a> {
     pub(super) shared: MapContext,
 }
 
-/// The settings of a part, unless its calls override them. Calls with other defaults go to other parts.
+/// The settings of a part, unless its calls override them. Calls with other defaults go to other
+/// parts.
 #[derive(Debug, Clone)]
 pub(super) struct PartDefaults {
     pub(super) call_options: CallOptions,
@@ -146,13 +151,15 @@ pub(super) enum AppendStatus {
 }
 
 impl Run {
-    /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being taken one by one.
+    /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being
+    /// taken one by one.
     pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
         let Plan { options, stop_after, errors_count, mut shared } = plan;
         let mut call_options = options.call_options.clone();
         let unreadable = |error| RunError::new(Reason::Cluster(error), PartialOutcomes::default());
         let keys = RunKeys::new(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
-        // The cluster must not stop a named run on failures, since the run may outlive its program. Only the program stops it.
+        // The cluster must not stop a named run on failures, since the run may outlive its program.
+        // Only the program stops it.
         call_options.fail_after = stop_after.filter(|_| keys.is_none());
         call_options.errors_count = Some(errors_count);
         let stop_after = stop_after.map(u64::from);
@@ -262,7 +269,8 @@ impl Run {
         self.append_keyed(call, last)
     }
 
-    /// Gives the call with this `index` its final key in the cache, if it needs one. This must happen only once.
+    /// Gives the call with this `index` its final key in the cache, if it needs one. This must
+    /// happen only once.
     #[inline]
     pub(super) fn complete_key(&mut self, call: &mut Call, index: usize) -> Result<(), Reason> {
         if call.arguments.has_key() {
@@ -304,7 +312,9 @@ impl Run {
         Ok(self.push(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
     }
 
-    /// Adds a task whose only argument is `string`, without building a [`Call`]. Returns `None` if a `Call` is needed: the argument is large, the run is named, or the function differs from the last task's.
+    /// Adds a task whose only argument is `string`, without building a [`Call`]. Returns `None` if
+    /// a `Call` is needed: the argument is large, the run is named, or the function differs from
+    /// the last task's.
     #[inline]
     pub(super) fn append_string(&mut self, entry: &Entry, string: &[u8]) -> Option<AppendStatus> {
         let target = self.last_plain.filter(|target| ptr::eq(target.entry, entry))?;
@@ -397,7 +407,8 @@ impl Run {
         }
     }
 
-    /// Finds or creates the part and the function number for a task whose function or options differ from the last one's.
+    /// Finds or creates the part and the function number for a task whose function or options
+    /// differ from the last one's.
     #[cold]
     fn find_target(&mut self, call: &Call) -> Result<Target, Reason> {
         if let (Some((last_patch, target)), Some(patch)) = (&self.last_patched, call.patch())
@@ -495,7 +506,8 @@ impl Run {
         target
     }
 
-    /// Sends the open segments before the caller waits. Does nothing in a task, where only whole groups are sent.
+    /// Sends the open segments before the caller waits. Does nothing in a task, where only whole
+    /// groups are sent.
     pub(super) fn flush(&self) {
         if self.groups.size == 0 {
             self.send();
@@ -528,18 +540,18 @@ impl Run {
         mail.is_over() || mail.is_stopped(self.inbox.rules())
     }
 
-    /// The fewest tasks that must be in flight before the caller may wait. With a fixed `batch_size` that is one range
-    /// per part: an incomplete range would wait for the caller, and the caller for it. In a task it is at least one
-    /// group.
+    /// The fewest tasks that must be in flight before the caller may wait. With a fixed
+    /// `batch_size` that is one range per part: an incomplete range would wait for the caller, and
+    /// the caller for it. In a task it is at least one group.
     pub(super) fn min_in_flight(&self) -> usize {
         let size = self.defaults.call_options.batch_size.map_or(0, |size| size as usize);
         size.saturating_mul(self.parts.len().max(1)).max(self.groups.size + self.threads)
     }
 
-    /// Prevents a deadlock before the caller waits. With several parts and a fixed `batch_size`, the caller may wait
-    /// for a range that is never filled. Once nothing else is in flight, this seals such parts, so that their short
-    /// ranges run. Until then it returns the count of ended tasks at which to call it again. In a task, every group is
-    /// complete.
+    /// Prevents a deadlock before the caller waits. With several parts and a fixed `batch_size`,
+    /// the caller may wait for a range that is never filled. Once nothing else is in flight, this
+    /// seals such parts, so that their short ranges run. Until then it returns the count of ended
+    /// tasks at which to call it again. In a task, every group is complete.
     pub(super) fn complete_ranges(&mut self) -> Option<u64> {
         let size = self.defaults.call_options.batch_size?;
         if self.parts.len() < 2 || self.groups.size > 0 {

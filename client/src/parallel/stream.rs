@@ -1,5 +1,6 @@
-//! Yields outcomes one by one, in the order of the call or of arrival. This underlies `run_iter`, `run_unordered` and
-//! `Batch`. Taken outcomes are acknowledged, so memory stays bounded even if the results together do not fit into it.
+//! Yields outcomes one by one, in the order of the call or of arrival. This underlies `run_iter`,
+//! `run_unordered` and `Batch`. Taken outcomes are acknowledged, so memory stays bounded even if
+//! the results together do not fit into it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,7 +111,8 @@ impl Outcomes {
         self.next_with(&mut |run, arrived, row, index| run.read(arrived, row, index, decode))
     }
 
-    /// Like [`next`](Self::next). `read` gets the segment, the row in it, and the task's index in the call.
+    /// Like [`next`](Self::next). `read` gets the segment, the row in it, and the task's index in
+    /// the call.
     #[inline]
     pub(super) fn next_with(&mut self, read: &mut impl ReadOutcome) -> Option<IndexedOutcome> {
         if let Some(piece) = &mut self.current
@@ -161,8 +163,9 @@ impl Outcomes {
         }
     }
 
-    /// Acknowledges all buffered segments, although they were not taken. Otherwise flow control could hold back the
-    /// next outcome in order. The read-ahead window bounds how much is buffered.
+    /// Acknowledges all buffered segments, although they were not taken. Otherwise flow control
+    /// could hold back the next outcome in order. The read-ahead window bounds how much is
+    /// buffered.
     pub(super) fn acknowledge_buffered(&mut self) {
         for part in 0..self.counts.len() {
             self.acknowledge(part, self.counts[part].received, DELIVER_BYTES_MAX);

@@ -1,6 +1,8 @@
-//! A `Parallel` in bytes: open it, append calls while its window has room, read outcomes, drop it to cancel the rest.
+//! A `Parallel` in bytes: open it, append calls while its window has room, read outcomes, drop it
+//! to cancel the rest.
 //!
-//! The iterators and streams of `Parallel` are built on this, and so is the Python extension. Nothing here is generic over the user's types.
+//! The iterators and streams of `Parallel` are built on this, and so is the Python extension.
+//! Nothing here is generic over the user's types.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +35,8 @@ pub struct UntypedRun {
     /// The defaults of all parts, from the run's options.
     base: Arc<PartDefaults>,
     is_sealed: bool,
-    /// Calls that were appended after the run had stopped, and whose errors are not read yet. They are numbered from the first such call.
+    /// Calls that were appended after the run had stopped, and whose errors are not read yet. They
+    /// are numbered from the first such call.
     refused: Range<usize>,
 }
 
@@ -83,7 +86,8 @@ impl UntypedRun {
         })
     }
 
-    /// A part whose tasks run `entry`, are shown as `label`, and have `context` and the further variables `env`.
+    /// A part whose tasks run `entry`, are shown as `label`, and have `context` and the further
+    /// variables `env`.
     pub(crate) fn part(
         &self,
         entry: &'static Entry,
@@ -106,7 +110,8 @@ impl UntypedRun {
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 
-    /// Cancels the remaining calls because the run has failed. If it is named, this process may resume it later.
+    /// Cancels the remaining calls because the run has failed. If it is named, this process may
+    /// resume it later.
     pub fn fail(self) {
         self.outcomes.run.mark_failed();
     }
@@ -166,7 +171,8 @@ impl UntypedRun {
         Ok(())
     }
 
-    /// Sends a call of `part` whose function gets `string`. Faster than [`Part::call`] and [`Self::append`].
+    /// Sends a call of `part` whose function gets `string`. Faster than [`Part::call`] and
+    /// [`Self::append`].
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -241,7 +247,8 @@ impl UntypedRun {
         self.outcomes.run.seal();
     }
 
-    /// Gives the next value that has arrived to `take`. Returns its task's index, and its error if it has no value.
+    /// Gives the next value that has arrived to `take`. Returns its task's index, and its error if
+    /// it has no value.
     #[inline]
     pub fn read(
         &mut self,
@@ -272,7 +279,8 @@ impl UntypedRun {
         self.outcomes.is_done() && self.refused.is_empty()
     }
 
-    /// Waits until an outcome can be read, or `timeout` has passed. May return early. Returns whether an outcome can be read.
+    /// Waits until an outcome can be read, or `timeout` has passed. May return early. Returns
+    /// whether an outcome can be read.
     pub fn wait(&mut self, timeout: Option<Duration>) -> bool {
         self.prepare_wait();
         let run = &self.outcomes.run;
@@ -308,7 +316,8 @@ impl Part {
 }
 
 impl UntypedCall {
-    /// Sets the digest of the function and the arguments, which every call of a named run needs. It is appended to the call's byte strings.
+    /// Sets the digest of the function and the arguments, which every call of a named run needs. It
+    /// is appended to the call's byte strings.
     #[must_use]
     pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
         if let Some(digest) = digest {
@@ -317,8 +326,8 @@ impl UntypedCall {
         self
     }
 
-    /// Appends a string with the encoded `handles` on arrays and executions, which the cluster then keeps for the task.
-    /// `stored_bytes` of the arrays were stored for this call.
+    /// Appends a string with the encoded `handles` on arrays and executions, which the cluster then
+    /// keeps for the task. `stored_bytes` of the arrays were stored for this call.
     #[must_use]
     pub fn with_handles(mut self, handles: &impl Serialize, stored_bytes: usize) -> Self {
         self.call.put_handles(&|writer| writer.put(handles), stored_bytes);

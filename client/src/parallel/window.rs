@@ -10,13 +10,16 @@ use super::Options;
 use super::gather::WINDOW_BYTES;
 use super::stream::Outcomes;
 
-/// The largest window, in tasks. A task may take no bytes but its index, so the byte limit is not enough.
+/// The largest window, in tasks. A task may take no bytes but its index, so the byte limit is not
+/// enough.
 const TASKS_MAX: usize = 1 << 20;
 
-/// With fewer free bytes than this for temporary files, the window starts small: the size of results is not known yet.
+/// With fewer free bytes than this for temporary files, the window starts small: the size of
+/// results is not known yet.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
-/// A *lap* is the time in which one window of calls is completed. The window grows if a lap is shorter than the target duration of this many ranges, plus `LAP_ROUND_TRIPS` round trips.
+/// A *lap* is the time in which one window of calls is completed. The window grows if a lap is
+/// shorter than the target duration of this many ranges, plus `LAP_ROUND_TRIPS` round trips.
 const LAP_RANGES: u64 = 5;
 const LAP_ROUND_TRIPS: u32 = 3;
 
@@ -32,7 +35,8 @@ pub struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Uses `pre_dispatch` if it is set. The default is large enough that no executor waits for its next task.
+    /// Uses `pre_dispatch` if it is set. The default is large enough that no executor waits for its
+    /// next task.
     pub(super) const fn from_options(options: &Options) -> Self {
         match options.pre_dispatch {
             Some(calls) => Self { per_slot: 0, calls, grows: false },
@@ -115,7 +119,8 @@ impl Window {
             outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
     }
 
-    /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
+    /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once
+    /// per lap.
     fn grow(&mut self, taken: usize, slots: u32, round_trip: Duration) {
         if taken < self.lap_end {
             return;
@@ -132,7 +137,8 @@ impl Window {
                 lap if lap < fast => 2,
                 _ => 1,
             };
-            // Growth counts as due to quick calls only if a lap of two calls for each slot would be fast on a small cluster too.
+            // Growth counts as due to quick calls only if a lap of two calls for each slot would be
+            // fast on a small cluster too.
             self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.tasks as u32;
             self.tasks = (factor * self.tasks).min(TASKS_MAX);
         }

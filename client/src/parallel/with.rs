@@ -1,4 +1,5 @@
-//! `with`: variants of `map` and similar methods whose function borrows a context, in place of what a rayon closure captures.
+//! `with`: variants of `map` and similar methods whose function borrows a context, in place of what
+//! a rayon closure captures.
 
 use std::iter;
 
@@ -11,7 +12,8 @@ use crate::function::delayed::Delayed;
 use crate::function::items::{Decoded, Form, Items, Lent, Referent, WrapperOf, calls, entry_of};
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
-/// The size of a `fold` task is the number of earlier items divided by this. Thus a small input still makes many tasks, and a large one makes relatively few.
+/// The size of a `fold` task is the number of earlier items divided by this. Thus a small input
+/// still makes many tasks, and a large one makes relatively few.
 const FOLD_SIZE_DIVISOR: usize = 64;
 
 /// The most items in a task of `fold`. More would save little, and make the last tasks long.
@@ -21,8 +23,8 @@ impl<M: OnError> Parallel<M> {
     /// Shares `context` with all tasks. Each function that you pass to the methods of [`With`] gets
     /// it as its first argument. For several values, pass a tuple or a struct.
     ///
-    /// The context is sent once for each method that you call. It may have any size: a context above
-    /// [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
+    /// The context is sent once for each method that you call. It may have any size: a context
+    /// above [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -106,8 +108,8 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     /// Folds runs of neighbouring items with `f`, each from a clone of `identity`, and combines the
     /// values as [`Parallel::reduce`] does. Returns `identity` if there are no items.
     ///
-    /// Each run is one task. The first runs have one item, and later ones grow to 1,024. They depend
-    /// only on the number of items, so floating-point sums are reproducible.
+    /// Each run is one task. The first runs have one item, and later ones grow to 1,024. They
+    /// depend only on the number of items, so floating-point sums are reproducible.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;

@@ -1,6 +1,8 @@
 //! Large values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
 //!
-//! This applies only to arrays of numbers and to texts: they can be large, and cannot change while the `Arc` is held. A large [row](rows) that was moved into a call is also kept here until it is encoded.
+//! This applies only to arrays of numbers and to texts: they can be large, and cannot change while
+//! the `Arc` is held. A large [row](rows) that was moved into a call is also kept here until it is
+//! encoded.
 
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -101,7 +103,8 @@ impl LargeArgument {
         Ok(())
     }
 
-    /// The value as a blob of `cluster`. Calls `store` unless the blob exists. Also returns whether it was stored now.
+    /// The value as a blob of `cluster`. Calls `store` unless the blob exists. Also returns whether
+    /// it was stored now.
     pub(crate) fn get_or_store<E>(
         &self,
         cluster: ClusterId,
@@ -160,7 +163,9 @@ type Key = (usize, TypeId, Codec);
 /// Encoded values that a call may still hold.
 static ENCODED: Mutex<Vec<(Key, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
 
-/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is small or of another type. For the canonical codec, this only finds an existing encoding, in any codec.
+/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is
+/// small or of another type. For the canonical codec, this only finds an existing encoding, in any
+/// codec.
 pub(super) fn get_or_encode(
     codec: Codec,
     value: &dyn Any,
@@ -220,7 +225,8 @@ impl DecodedValue {
 /// Recently decoded values, the newest last.
 static DECODED: Mutex<Vec<DecodedValue>> = Mutex::new(Vec::new());
 
-/// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry the blob share one value.
+/// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry
+/// the blob share one value.
 #[inline]
 pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     match content_of_argument(bytes) {

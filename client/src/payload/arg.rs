@@ -3,7 +3,9 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// An argument of a task: an owned type that implements `Serialize` and `Deserialize`. A large array of numbers or a large string behind an [`Arc`](std::sync::Arc) is encoded, stored and sent once for all calls of a batch.
+/// An argument of a task: an owned type that implements `Serialize` and `Deserialize`. A large
+/// array of numbers or a large string behind an [`Arc`](std::sync::Arc) is encoded, stored and sent
+/// once for all calls of a batch.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be an argument of a task",
     label = "not a serde type",
@@ -24,8 +26,8 @@ impl<
 {
 }
 
-/// `Deserialize` by another name. For a parameter such as `&str` the compiler reports a lifetime error, which no attribute can
-/// reword. That error names this trait, so the name is the advice.
+/// `Deserialize` by another name. For a parameter such as `&str` the compiler reports a lifetime
+/// error, which no attribute can reword. That error names this trait, so the name is the advice.
 #[doc(hidden)]
 #[expect(non_camel_case_types, reason = "it is read as a sentence")]
 pub trait to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task<'de>:

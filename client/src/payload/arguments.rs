@@ -1,5 +1,5 @@
-//! The encoded arguments of one call: one byte string each, followed by the key if the call is cached. Small arguments
-//! need no heap allocation.
+//! The encoded arguments of one call: one byte string each, followed by the key if the call is
+//! cached. Small arguments need no heap allocation.
 
 use std::any::{Any, type_name};
 use std::cell::Cell;
@@ -23,18 +23,19 @@ use super::{Codec, Encode, EncodeError, canonical, encoder, locks};
 /// The most arguments that a function may have.
 const ARGUMENTS_MAX: usize = 8;
 
-/// Bytes of arguments stored inline: seven numbers, a short string or a small struct. A larger buffer would have to be copied
-/// for every call, even one with a single number.
+/// Bytes of arguments stored inline: seven numbers, a short string or a small struct. A larger
+/// buffer would have to be copied for every call, even one with a single number.
 const INLINE_BYTES_MAX: usize = 64;
 
-/// An argument of this size is not copied out of the buffer that it was written in: copying it costs
-/// more than allocating the next buffer.
+/// An argument of this size is not copied out of the buffer that it was written in: copying it
+/// costs more than allocating the next buffer.
 const MOVED_BYTES_MIN: usize = 4 << 10;
 
 /// From this size on, an argument's buffer is allocated in advance: growing it would copy it.
 const PREALLOCATE_BYTES_MIN: usize = 1 << 20;
 
-/// Spare capacity after a large argument, so that a few small ones and the key fit without a reallocation.
+/// Spare capacity after a large argument, so that a few small ones and the key fit without a
+/// reallocation.
 const SPARE_BYTES: usize = 256;
 
 /// The largest scratch buffer that a thread keeps for its next argument.
@@ -49,9 +50,11 @@ pub(crate) struct Arguments {
     count: u8,
     has_key: bool,
     codec: Codec,
-    /// A bit for each argument that is a placeholder for the outcomes of executions. In canonical form, the bits mark ignored arguments instead.
+    /// A bit for each argument that is a placeholder for the outcomes of executions. In canonical
+    /// form, the bits mark ignored arguments instead.
     stand_ins: u8,
-    /// Arguments that are encoded once for many calls, or when the call is sent. Their strings in `buffer` are placeholders.
+    /// Arguments that are encoded once for many calls, or when the call is sent. Their strings in
+    /// `buffer` are placeholders.
     external: Option<Box<[Option<Arc<LargeArgument>>; ARGUMENTS_MAX]>>,
 }
 
@@ -60,7 +63,8 @@ pub(crate) struct Arguments {
 struct Buffer {
     inline: [u8; INLINE_BYTES_MAX],
     inline_len: u8,
-    /// Holds all bytes once they have outgrown `inline`. Until then it is empty, and has no allocation.
+    /// Holds all bytes once they have outgrown `inline`. Until then it is empty, and has no
+    /// allocation.
     heap: Vec<u8>,
 }
 
@@ -114,7 +118,8 @@ fn preallocate(scratch: &mut Vec<u8>, bytes: usize) {
     }
 }
 
-/// Encodes a value of `size` bytes into the scratch buffer, then appends it to `buffer`. A large first argument is moved, not copied.
+/// Encodes a value of `size` bytes into the scratch buffer, then appends it to `buffer`. A large
+/// first argument is moved, not copied.
 fn encode_in_scratch(
     codec: Codec,
     place: u8,
@@ -122,7 +127,8 @@ fn encode_in_scratch(
     size: usize,
     buffer: &mut Buffer,
 ) -> Result<(), EncodeError> {
-    // If a `Serialize` builds another call, that call finds the cell empty and allocates its own buffer.
+    // If a `Serialize` builds another call, that call finds the cell empty and allocates its own
+    // buffer.
     let mut scratch = SCRATCH.take();
     scratch.clear();
     preallocate(&mut scratch, size);
@@ -157,7 +163,8 @@ impl Arguments {
         Ok(arguments)
     }
 
-    /// An empty list for the canonical form. `ignored` has a bit for each argument that is left out of the key.
+    /// An empty list for the canonical form. `ignored` has a bit for each argument that is left out
+    /// of the key.
     pub(crate) const fn for_key(ignored: u8) -> Self {
         let mut arguments = Self::new(Codec::Canonical);
         arguments.stand_ins = ignored;
@@ -283,7 +290,8 @@ impl<'a> ArgWriter<'a> {
         Self { arguments, is_moved: false, is_next_moved: false }
     }
 
-    /// A writer that postpones the encoding of large vectors of numbers. The caller must pass them to [`move_in`](Self::move_in) afterwards.
+    /// A writer that postpones the encoding of large vectors of numbers. The caller must pass them
+    /// to [`move_in`](Self::move_in) afterwards.
     pub(crate) const fn deferring(arguments: &'a mut Arguments) -> Self {
         Self { arguments, is_moved: true, is_next_moved: false }
     }
@@ -352,7 +360,8 @@ impl<'a> ArgWriter<'a> {
         Ok(())
     }
 
-    /// Like [`put`](Self::put), for an owned argument. A large array behind an `Arc` is encoded once, for all calls that carry it.
+    /// Like [`put`](Self::put), for an owned argument. A large array behind an `Arc` is encoded
+    /// once, for all calls that carry it.
     #[inline(always)]
     pub(crate) fn put_owned<T: Arg>(&mut self, value: &T) -> Result<(), EncodeError> {
         // Only such a type can be a `Vec` or an `Arc`.
@@ -393,7 +402,8 @@ impl<'a> ArgWriter<'a> {
         self.put_encoded(encode, row.map_or(0, |row| row.bytes.len()), type_name)
     }
 
-    /// Appends the next argument's canonical form, which `write` produces, unless the argument is ignored.
+    /// Appends the next argument's canonical form, which `write` produces, unless the argument is
+    /// ignored.
     #[cold]
     fn put_canonical(
         &mut self,
@@ -417,14 +427,16 @@ impl<'a> ArgWriter<'a> {
         self.end_argument(type_name::<()>())
     }
 
-    /// Appends a stand-in as the next argument. `filling` says how the argument is built from outcomes.
+    /// Appends a stand-in as the next argument. `filling` says how the argument is built from
+    /// outcomes.
     ///
     /// # Errors
     ///
     /// As [`put`](Self::put).
     pub(crate) fn put_filling(&mut self, filling: Filling) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
-            // Only an ignored argument gets here: otherwise a call that depends on outcomes has no key.
+            // Only an ignored argument gets here: otherwise a call that depends on outcomes has no
+            // key.
             return self.put_ignored();
         }
         self.arguments.stand_ins |= 1 << self.arguments.count;

@@ -1,15 +1,20 @@
-//! The canonical form of a value: an encoding that is independent of the codec, from which cache keys are computed.
+//! The canonical form of a value: an encoding that is independent of the codec, from which cache
+//! keys are computed.
 //!
-//! It is never decoded. Each value starts with its kind, so that equal values of different types differ. Numbers are
-//! little-endian, floats are written as their bits. Names of types, fields and variants are included, so that a changed
-//! type gives other keys. Maps and sets whose type is known to have no order are written in the order of their entries' bytes.
+//! It is never decoded. Each value starts with its kind, so that equal values of different types
+//! differ. Numbers are little-endian, floats are written as their bits. Names of types, fields and
+//! variants are included, so that a changed type gives other keys. Maps and sets whose type is
+//! known to have no order are written in the order of their entries' bytes.
 //!
-//! The form stays small for any value. Arrays of numbers ([`array`]) and texts above 1 KiB are replaced by the id that they would have as a [blob](allhands_common::blob). In other sequences, each 64 KiB are replaced by a hash.
+//! The form stays small for any value. Arrays of numbers ([`array`]) and texts above 1 KiB are
+//! replaced by the id that they would have as a [blob](allhands_common::blob). In other sequences,
+//! each 64 KiB are replaced by a hash.
 //!
 //! # The key
 //!
-//! The client computes the key, because it knows the types. The key has 32 bytes and is the last string of the call's
-//! row. It is empty if an argument is or contains an execution, whose value is not known yet.
+//! The client computes the key, because it knows the types. The key has 32 bytes and is the last
+//! string of the call's row. It is empty if an argument is or contains an execution, whose value is
+//! not known yet.
 //!
 //! ```text
 //! function = blake3-derive-key("allhands 2026 cached function",
@@ -28,12 +33,14 @@
 //! | shape of the result | the [digest](super::released::shape) that releases up to 0.1.1 have put there, so that their results are found; and the byte `01` where those cannot be trusted |
 //! | value | each argument, as below; one that `ignore` names is the byte `00` |
 //!
-//! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or the compiler. The
-//! exception is *instance*, which the compiler writes: with another compiler, a generic task may be recomputed.
+//! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or
+//! the compiler. The exception is *instance*, which the compiler writes: with another compiler, a
+//! generic task may be recomputed.
 //!
 //! # Values
 //!
-//! Numbers are little-endian. A *name* is serde's name of a type, field or variant, followed by `ff`.
+//! Numbers are little-endian. A *name* is serde's name of a type, field or variant, followed by
+//! `ff`.
 //!
 //! | value | bytes |
 //! |---|---|
@@ -58,7 +65,9 @@
 //! | `Shared<[T]>`, all of a blob, one axis, numbers | the same: it is what a `Vec` of them is |
 //! | another `Shared<[T]>` | the tuple struct `part of a blob` of the type's name (or an element's bytes as a `u64`), the blob id, the first byte as a `u64`, and the shape as numbers in a row |
 //!
-//! When the elements of a value (or the entries of a map) reach 64 KiB, they are replaced by `22` and their blake3. The size is checked after each element, so the hashed bytes are never all in memory. A large array is copied a mebibyte at a time, or not at all.
+//! When the elements of a value (or the entries of a map) reach 64 KiB, they are replaced by `22`
+//! and their blake3. The size is checked after each element, so the hashed bytes are never all in
+//! memory. A large array is copied a mebibyte at a time, or not at all.
 
 pub(crate) mod array;
 mod maps;
@@ -131,11 +140,13 @@ enum Kind {
 }
 
 thread_local! {
-    /// How many more levels of nesting the stack can hold, while a canonical form is being written. It is negative once the value has exceeded them.
+    /// How many more levels of nesting the stack can hold, while a canonical form is being written.
+    /// It is negative once the value has exceeded them.
     static DEPTH_LEFT: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
-/// Whether this thread is writing a canonical form. A handle then serialises its content's identity, not its location.
+/// Whether this thread is writing a canonical form. A handle then serialises its content's
+/// identity, not its location.
 pub(crate) fn is_being_written() -> bool {
     DEPTH_LEFT.get().is_some()
 }
@@ -189,7 +200,8 @@ fn write_nested<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(
     Ok(())
 }
 
-/// Appends the canonical form of a vector of numbers, given as the name of their type and their bytes.
+/// Appends the canonical form of a vector of numbers, given as the name of their type and their
+/// bytes.
 pub(super) fn encode_row(
     number: &'static str,
     bytes: &[u8],
@@ -448,7 +460,8 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(())
     }
 
-    /// Selects a type's compact form. If that form omits data, `function/call/key.rs` adds the human-readable form to the key.
+    /// Selects a type's compact form. If that form omits data, `function/call/key.rs` adds the
+    /// human-readable form to the key.
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -480,7 +493,8 @@ impl Compound<'_> {
     }
 }
 
-/// Replaces the bytes from `page` on by their hash, if they fill a page. Returns the start of the current page.
+/// Replaces the bytes from `page` on by their hash, if they fill a page. Returns the start of the
+/// current page.
 fn hash_full_page(out: &mut Vec<u8>, page: usize) -> usize {
     if out.len() - page < PAGE_BYTES {
         return page;

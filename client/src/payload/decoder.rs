@@ -23,7 +23,8 @@ impl<R> Decoder<R> {
         Self(decode::<R>)
     }
 
-    /// Calls `read` with a [`Decode`] callback. Returns what `read` returns, and the value if one was decoded.
+    /// Calls `read` with a [`Decode`] callback. Returns what `read` returns, and the value if one
+    /// was decoded.
     #[inline]
     pub(crate) fn with_decode<T>(self, read: impl FnOnce(Decode<'_>) -> T) -> (T, Option<R>) {
         let mut value = None;

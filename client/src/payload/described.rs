@@ -1,4 +1,5 @@
-//! The encoding of users' values. It describes itself, has all of serde's data model, and knows fields and variants by name.
+//! The encoding of users' values. It describes itself, has all of serde's data model, and knows
+//! fields and variants by name.
 //!
 //! ```text
 //! encoding  value | table, if the value has a struct or a variant other than `Ok` and `Err`
@@ -7,12 +8,15 @@
 //! layout    kind u8 | count of fields, or index of the variant | count of bytes | name...
 //! name      count of bytes | UTF-8
 //! ```
-//! Numbers are little-endian, and counts are LEB128. A newtype is written as its content. A struct or variant has the number of
-//! its layout for a tag, so each name is written once. Cached results keep these bytes: only add tags.
+//! Numbers are little-endian, and counts are LEB128. A newtype is written as its content. A struct
+//! or variant has the number of its layout for a tag, so each name is written once. Cached results
+//! keep these bytes: only add tags.
 //!
-//! * `write` and `read` are the serializer and the deserializer. `names` builds the table, and `parse` takes bytes apart.
+//! * `write` and `read` are the serializer and the deserializer. `names` builds the table, and
+//!   `parse` takes bytes apart.
 //! * `rows` moves vectors of numbers in bulk. `depth` finds a stack for deeply nested values.
-//! * `fallback` decides how to read a type whose `Serialize` and `Deserialize` are not symmetric. It uses `compare`, `transcode` and `positional`.
+//! * `fallback` decides how to read a type whose `Serialize` and `Deserialize` are not symmetric.
+//!   It uses `compare`, `transcode` and `positional`.
 //!
 //! `docs/decisions/0029-one-encoding-for-values.md` says why this is not a library.
 
@@ -36,7 +40,8 @@ pub(crate) use fallback::{
 pub(super) use positional::decode as decode_bincode;
 pub(super) use write::encode;
 
-/// The tag that precedes a value. Tags above 255 stand for layouts with high numbers, or are internal to the reader.
+/// The tag that precedes a value. Tags above 255 stand for layouts with high numbers, or are
+/// internal to the reader.
 type Tag = u32;
 
 const UNIT: Tag = 0x00;
@@ -55,12 +60,14 @@ const SEQUENCE: Tag = 0x08;
 const TUPLE: Tag = 0x09;
 /// This tag is followed by a count, and that many pairs of key and value.
 const MAP: Tag = 0x0a;
-/// `OK` and `ERR` are followed by a value. These two variants are so common that they have tags instead of layouts.
+/// `OK` and `ERR` are followed by a value. These two variants are so common that they have tags
+/// instead of layouts.
 const OK: Tag = 0x0b;
 const ERR: Tag = 0x0c;
 /// Stands for a field that `skip_serializing_if` has left out.
 const GAP: Tag = 0x0d;
-/// For a type that checks `is_human_readable`, this tag is followed by two values: the compact form, and the human-readable one.
+/// For a type that checks `is_human_readable`, this tag is followed by two values: the compact
+/// form, and the human-readable one.
 const TWO_FORMS: Tag = 0x0e;
 /// This tag is followed by the number of a layout that is too high to fit into a tag byte.
 const FAR_LAYOUT: Tag = 0x0f;
@@ -79,11 +86,13 @@ const I128: Tag = 0x19;
 const F32: Tag = 0x1a;
 const F64: Tag = 0x1b;
 
-/// Adding this to the tag of a number type gives the tag of a *row*, which is followed by a count, and that many untagged numbers.
+/// Adding this to the tag of a number type gives the tag of a *row*, which is followed by a count,
+/// and that many untagged numbers.
 const ROW: Tag = 0x10;
 const TUPLE_ROW: Tag = 0x20;
 
-/// Adding this to the number of a layout gives the tag of a struct or variant, which is followed by its fields or its content.
+/// Adding this to the number of a layout gives the tag of a struct or variant, which is followed by
+/// its fields or its content.
 const LAYOUT: Tag = 0x40;
 
 /// The kinds of layout.
@@ -92,7 +101,8 @@ const STRUCT_WITH_GAPS: u8 = 1;
 const UNIT_VARIANT: u8 = 2;
 const VARIANT: u8 = 3;
 
-/// The longest name. One byte can stand for a name, so this bounds how far a value grows when it is read.
+/// The longest name. One byte can stand for a name, so this bounds how far a value grows when it is
+/// read.
 const NAME_BYTES_MAX: usize = 1 << 10;
 
 /// The size of the number with this tag, if it is one.

@@ -1,9 +1,10 @@
 //! Detects whether a value of any type is an `Err` or an execution.
 //!
-//! Retries, fail-fast and the cache must see the `Err` of a function's `Result`, and the cluster follows a returned
-//! execution. Stable Rust has no specialisation, so a serializer detects both. serde writes an `Err` as the newtype
-//! variant `("Result", "Err")`, and an execution as a newtype with a reserved name, alone or in an `Ok`. The serializer
-//! rejects everything else at the first call, so it costs a fraction of a nanosecond for a value of any size.
+//! Retries, fail-fast and the cache must see the `Err` of a function's `Result`, and the cluster
+//! follows a returned execution. Stable Rust has no specialisation, so a serializer detects both.
+//! serde writes an `Err` as the newtype variant `("Result", "Err")`, and an execution as a newtype
+//! with a reserved name, alone or in an `Ok`. The serializer rejects everything else at the first
+//! call, so it costs a fraction of a nanosecond for a value of any size.
 
 use std::fmt;
 

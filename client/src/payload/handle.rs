@@ -3,7 +3,8 @@
 //! ```text
 //! version u8 | flags u8 | task 20 bytes | cluster 16 bytes
 //! ```
-//! A handle is one byte string in a newtype named [`NAME`]. That name identifies a result that *is* an execution ([`detect_err`](super::detect_err)).
+//! A handle is one byte string in a newtype named [`NAME`]. That name identifies a result that *is*
+//! an execution ([`detect_err`](super::detect_err)).
 
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::id::{ClusterId, TaskId};

@@ -1,4 +1,5 @@
-//! Warns once if a lock, a cell or an atomic is sent to tasks. serde writes only its content, so each task changes a copy.
+//! Warns once if a lock, a cell or an atomic is sent to tasks. serde writes only its content, so
+//! each task changes a copy.
 
 use std::cell::Cell;
 use std::sync::Once;
@@ -21,7 +22,8 @@ const MUTABLE_TYPE_MODULES: [&str; 11] = [
     "spin::",
 ];
 
-/// Pointer types that serde serialises transparently, so that the serializer never sees the pointee's type name alone.
+/// Pointer types that serde serialises transparently, so that the serializer never sees the
+/// pointee's type name alone.
 const POINTERS: [&str; 7] = [
     "&mut ",
     "&",
@@ -53,12 +55,14 @@ pub(crate) fn while_sending<R>(write: impl FnOnce() -> R) -> R {
     write()
 }
 
-/// Checks the type of a value that is being written. This runs for every field, so a known type costs only one comparison.
+/// Checks the type of a value that is being written. This runs for every field, so a known type
+/// costs only one comparison.
 #[inline]
 pub(super) fn check_type(type_name: &'static str) {
     // Skip the primitive types, whose names are short as they have no module path.
     if type_name.len() > "usize".len() {
-        // The length is included, because a name may share its address with a longer one that begins with it.
+        // The length is included, because a name may share its address with a longer one that
+        // begins with it.
         let mark = type_name.as_ptr().addr() ^ type_name.len() << 48;
         let slot = &CHECKED_TYPES[mark.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55];
         if slot.load(Ordering::Relaxed) != mark && warn_if_mutable(type_name) {

@@ -1,5 +1,6 @@
-//! The codecs of releases up to 0.1.1, whose cached results and detached jobs are still read: bincode, and CBOR for the values
-//! that bincode cannot hold. The few types of Python's extension use bincode still.
+//! The codecs of releases up to 0.1.1, whose cached results and detached jobs are still read:
+//! bincode, and CBOR for the values that bincode cannot hold. The few types of Python's extension
+//! use bincode still.
 
 pub(crate) mod shape;
 
@@ -57,7 +58,8 @@ pub(super) fn decode_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Dec
     described::decode_bincode(bytes).map_err(|cause| DecodeError::new(type_name::<T>(), &cause))
 }
 
-/// Whether decoding and encoding the value gives the same bytes, in any order. A `HashMap` has another order each time that it is read.
+/// Whether decoding and encoding the value gives the same bytes, in any order. A `HashMap` has
+/// another order each time that it is read.
 pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
     let Ok(value) = decode::<T>(codec, bytes) else { return false };
     let mut again = Vec::new();
@@ -76,7 +78,8 @@ fn byte_histogram(bytes: &[u8]) -> [usize; 256] {
     counts
 }
 
-// Both libraries display their errors in `Debug` format, so these functions extract the plain message.
+// Both libraries display their errors in `Debug` format, so these functions extract the plain
+// message.
 
 #[cold]
 fn bincode_encode_error(

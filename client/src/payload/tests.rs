@@ -1,4 +1,5 @@
-//! Tests that values stored by releases up to 0.1.1 are still read, and are rejected if their type has changed.
+//! Tests that values stored by releases up to 0.1.1 are still read, and are rejected if their type
+//! has changed.
 
 use std::collections::HashMap;
 

@@ -61,12 +61,14 @@ pub(crate) fn arguments_text(texts: &mut [String], names: &[&str]) -> String {
 }
 
 thread_local! {
-    /// `Some` while an executor decodes an argument only to format it. Holds the text of the array in that argument, if any.
+    /// `Some` while an executor decodes an argument only to format it. Holds the text of the array
+    /// in that argument, if any.
     static ARRAY_TEXT: RefCell<Option<String>> = const { RefCell::new(None) };
     static IS_FORMATTING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether an array is decoded only to be formatted, and so must not be fetched. Its shape then becomes the argument's text.
+/// Whether an array is decoded only to be formatted, and so must not be fetched. Its shape then
+/// becomes the argument's text.
 pub(crate) fn is_decoded_for_display(element: &str, shape: &[u64]) -> bool {
     ARRAY_TEXT.with_borrow_mut(|array| {
         for text in array.iter_mut() {
@@ -76,7 +78,8 @@ pub(crate) fn is_decoded_for_display(element: &str, shape: &[u64]) -> bool {
     })
 }
 
-/// The text of an array, if it is serialised only to be formatted. Its handle would mean nothing to the reader.
+/// The text of an array, if it is serialised only to be formatted. Its handle would mean nothing to
+/// the reader.
 pub(crate) fn array_display_text(element: &str, shape: &[u64]) -> Option<String> {
     IS_FORMATTING.get().then(|| array_text(element, shape))
 }
@@ -103,7 +106,8 @@ fn inner_text(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> String {
 
 fn format_truncated(text: fmt::Arguments<'_>) -> String {
     let mut short = Truncated { text: String::new(), is_full: false };
-    // The flag must not outlast a panic of the user's `Serialize`: later arrays would be encoded as text.
+    // The flag must not outlast a panic of the user's `Serialize`: later arrays would be encoded as
+    // text.
     IS_FORMATTING.set(true);
     // The only error is that the text is full. The formatter may go on writing after it.
     let written = catch_unwind(AssertUnwindSafe(|| _ = short.write_fmt(text)));
@@ -132,7 +136,8 @@ impl Write for Truncated {
     }
 }
 
-/// Formats arguments in parentheses. `stand_ins` has a bit for each argument that is a placeholder for a blob or for executions.
+/// Formats arguments in parentheses. `stand_ins` has a bit for each argument that is a placeholder
+/// for a blob or for executions.
 pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
     let text = |(place, string): (usize, &&[u8])| match StandIn::from_bytes(string) {
         Some(StandIn::Blob(reference)) if stand_ins & 1 << place != 0 => {

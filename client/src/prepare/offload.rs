@@ -1,4 +1,5 @@
-//! Offloads large arguments (above `max_nbytes`) from the segment into the chunk store, and leaves a stand-in of 41 bytes.
+//! Offloads large arguments (above `max_nbytes`) from the segment into the chunk store, and leaves
+//! a stand-in of 41 bytes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -36,7 +36,8 @@ enum Output {
 }
 
 impl ProgressDisplay {
-    /// Uses the user's `function` if there is one, or else `verbose`. Returns `None` if nothing is to be shown.
+    /// Uses the user's `function` if there is one, or else `verbose`. Returns `None` if nothing is
+    /// to be shown.
     pub(crate) fn new(
         function: Option<&Callback>,
         verbose: u32,

@@ -1,4 +1,5 @@
-//! The canonical form of a [`Shared`] for a cache key. It uses the blob's id, and does not read the blob.
+//! The canonical form of a [`Shared`] for a cache key. It uses the blob's id, and does not read the
+//! blob.
 
 use allhands_common::blob::BlobRef;
 use bytemuck::Pod;
@@ -8,8 +9,9 @@ use serde::{Serialize, Serializer};
 use super::Shared;
 use crate::payload::canonical::array::{Array, BlobIdBytes, NumberType};
 
-/// Writes the canonical form. A whole one-dimensional blob of numbers equals a `Vec` of them. Any other array is
-/// written as its blob, offset and shape. A file in place is hashed once to get its blob id.
+/// Writes the canonical form. A whole one-dimensional blob of numbers equals a `Vec` of them. Any
+/// other array is written as its blob, offset and shape. A file in place is hashed once to get its
+/// blob id.
 pub(super) fn write<T: Pod, S: Serializer>(
     shared: &Shared<[T]>,
     serializer: S,

@@ -1,4 +1,5 @@
-//! NumPy's `.npy` files (feature `npy`): row-major or column-major, with any number type and byte order.
+//! NumPy's `.npy` files (feature `npy`): row-major or column-major, with any number type and byte
+//! order.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Cursor, Read, Write as _};

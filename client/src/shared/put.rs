@@ -96,7 +96,8 @@ impl<T: Pod> Element for T {}
 /// ```
 ///
 /// # Errors
-/// There is no room for the array, or the cluster is unavailable. This also fails on a thread that [cannot be attributed to a task](crate::Context::enter).
+/// There is no room for the array, or the cluster is unavailable. This also fails on a thread that
+/// [cannot be attributed to a task](crate::Context::enter).
 // The comment in the signature is a hint: the compiler quotes that line if a user passes a struct.
 pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<Shared<[T]>> {
     match Destination::current()? {

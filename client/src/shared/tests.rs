@@ -1,4 +1,5 @@
-//! Tests of handles on files in place: slices, shapes, errors, serialisation, and finding the file again.
+//! Tests of handles on files in place: slices, shapes, errors, serialisation, and finding the file
+//! again.
 
 #[cfg(feature = "embedded")]
 mod between_machines;
@@ -17,7 +18,8 @@ fn file_of<T: Pod>(elements: &[T]) -> tempfile::NamedTempFile {
     file
 }
 
-/// Equal arrays share a name in the whole process, so a test that checks what a handle resolves to needs a `count` of its own.
+/// Equal arrays share a name in the whole process, so a test that checks what a handle resolves to
+/// needs a `count` of its own.
 fn numbers(count: u64) -> (tempfile::NamedTempFile, Shared<[u64]>) {
     let file = file_of(&(0..count).collect::<Vec<u64>>());
     let shared = Shared::open(file.path()).unwrap();
@@ -156,7 +158,8 @@ fn array_handles_can_be_created_and_dropped_concurrently() {
         for _ in 0..4 {
             scope.spawn(|| {
                 for _ in 0..2_000 {
-                    // Each map of the same content is dropped while another thread searches the maps.
+                    // Each map of the same content is dropped while another thread searches the
+                    // maps.
                     let other = Shared::<[u64]>::open(_file.path()).unwrap();
                     let found: Shared<[u64]> = decode(Codec::Bincode, &bytes).unwrap();
                     assert_eq!((found[0], other[9]), (8, 9));

@@ -61,7 +61,8 @@ impl<T: Pod> ArrayWriter<T> {
     /// Starts a one-dimensional array.
     ///
     /// # Errors
-    /// The cluster is unavailable, or the system refuses a pipe or a thread. This also fails on a thread that [cannot be attributed to a task](crate::Context::enter).
+    /// The cluster is unavailable, or the system refuses a pipe or a thread. This also fails on a
+    /// thread that [cannot be attributed to a task](crate::Context::enter).
     pub fn new() -> Result<Self> {
         Self::of_rows(&[])
     }

@@ -1,4 +1,5 @@
-//! Tests of shared arrays on the embedded cluster. The tasks run in executor processes, and map this process's arrays.
+//! Tests of shared arrays on the embedded cluster. The tasks run in executor processes, and map
+//! this process's arrays.
 
 use std::sync::Arc;
 
@@ -150,7 +151,8 @@ fn file_truncated_while_a_task_reads_it_is_detected() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
     let shared = Shared::<[u8]>::open(file.path()).unwrap();
     let path = file.path().to_str().unwrap().to_owned();
-    // The kernel ends whoever reads what is not there any more. That is not the task's fault, nor is it tried again.
+    // The kernel ends whoever reads what is not there any more. That is not the task's fault, nor
+    // is it tried again.
     let cut = |all: Shared<[u8]>, path: String| {
         std::fs::File::options().write(true).open(path).unwrap().set_len(4096).unwrap();
         all.iter().map(|byte| u64::from(*byte)).sum::<u64>()

@@ -393,7 +393,8 @@ async fn stays(n: u64) -> Result<u64, Failure> {
     Ok(sum + *kept + more)
 }
 
-/// What it spawns on its own thread awaits, too, and so does what runs in a runtime of a task that is none.
+/// What it spawns on its own thread awaits, too, and so does what runs in a runtime of a task that
+/// is none.
 #[allhands::task]
 async fn spawns(n: u64) -> Result<u64, Failure> {
     let kept = Rc::new(add::submit(n, 1)?);

@@ -1,4 +1,5 @@
-//! A named run across builds of its program. A copy of this executable with a byte appended is another build.
+//! A named run across builds of its program. A copy of this executable with a byte appended is
+//! another build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -28,7 +29,8 @@ fn program() {
 fn start(counts: &Path, build: u8, calls: u64, env: &[(&str, &str)]) -> (u64, String) {
     let executable = counts.with_extension(build.to_string());
     if !executable.exists() {
-        // Written by another process: a child of this one could inherit the open file, and then it cannot be executed.
+        // Written by another process: a child of this one could inherit the open file, and then it
+        // cannot be executed.
         let script = format!("cp \"$0\" \"$1\" && printf {build} >> \"$1\"");
         let mut copy = Command::new("sh");
         copy.args(["-c", &script]).arg(std::env::current_exe().unwrap()).arg(&executable);

@@ -194,7 +194,8 @@ fn task_handle_for_a_cache_hit_behaves_like_any_other() {
     let cluster = place.cluster();
     cluster.submit(square::delayed(3, &place.counts)).unwrap().result().unwrap();
     let nine = || cluster.submit(square::delayed(3, &place.counts)).unwrap();
-    // The cache's thread writes its results after a short delay. Until then, the cluster serves them.
+    // The cache's thread writes its results after a short delay. Until then, the cluster serves
+    // them.
     let named = nine();
     let other = nine();
     let ten = cluster.submit(allhands::call(plus_one, (&named,))).unwrap();
@@ -290,7 +291,8 @@ fn identical_cached_calls_time_out_together_except_those_with_a_longer_timeout()
     };
     let cause = |one: &Result<String, TaskError>| one.as_ref().unwrap_err().cause().cloned();
     let expected = Some(Cause::TimedOut { limit_ms: 1000 });
-    // On a busy machine the time of a task may be over before it counts itself: then once more, here and below.
+    // On a busy machine the time of a task may be over before it counts itself: then once more,
+    // here and below.
     while place.counted() == 0 {
         let ended = Parallel::new().on(&cluster).run_collect((0..20).map(|_| call(1))).unwrap();
         assert!(ended.iter().all(|one| cause(one) == expected), "{ended:?}");

@@ -1,4 +1,5 @@
-//! The interface in bytes, without the typed layer. The same code calls functions from a program and from a task.
+//! The interface in bytes, without the typed layer. The same code calls functions from a program
+//! and from a task.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! How an embedded cluster ends: with `main`, with its disk, or with the process; and what it leaves
-//! behind. Each test runs itself again, in a process with an environment of its own.
+//! How an embedded cluster ends: with `main`, with its disk, or with the process; and what it
+//! leaves behind. Each test runs itself again, in a process with an environment of its own.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -18,7 +18,8 @@ fn square(n: u64) -> u64 {
     n * n
 }
 
-/// Runs the test of this name in a process of its own, which puts its files into `directory`; what it said beside its results.
+/// Runs the test of this name in a process of its own, which puts its files into `directory`; what
+/// it said beside its results.
 pub(crate) fn again(test: &str, role: &str, directory: &Path) -> String {
     // A limit on the size of files is as good as a full disk. (Units are 512 bytes or 1 KiB.)
     let script = match role {

@@ -1,4 +1,5 @@
-//! Tests of equal calls that are merged, and of groups of calls, on an embedded cluster. Tasks count their runs in files, because each may run in another process.
+//! Tests of equal calls that are merged, and of groups of calls, on an embedded cluster. Tasks
+//! count their runs in files, because each may run in another process.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Tests of what new users try first: deep recursion, logging, abandoned requests, and trees of calls that may fail.
+//! Tests of what new users try first: deep recursion, logging, abandoned requests, and trees of
+//! calls that may fail.
 
 use std::io;
 use std::path::PathBuf;

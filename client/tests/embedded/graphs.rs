@@ -1,5 +1,6 @@
-//! Random graphs of executions against a serial evaluation of the same graph: values, handles, returned
-//! executions, children that are waited for or awaited, failures, retries and cancels, in any combination.
+//! Random graphs of executions against a serial evaluation of the same graph: values, handles,
+//! returned executions, children that are waited for or awaited, failures, retries and cancels, in
+//! any combination.
 
 use std::io::Write;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Tasks that wait for each other through statics: lazy values that call allhands, locks, and barriers of threaded calls.
+//! Tasks that wait for each other through statics: lazy values that call allhands, locks, and
+//! barriers of threaded calls.
 
 use std::sync::{Arc, Barrier, LazyLock, Mutex, OnceLock};
 use std::time::Duration;

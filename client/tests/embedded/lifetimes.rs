@@ -1,4 +1,5 @@
-//! Tests that arrays which pass between a task and its children live exactly as long as they are needed. The embedded cluster's store removes unreferenced arrays at once.
+//! Tests that arrays which pass between a task and its children live exactly as long as they are
+//! needed. The embedded cluster's store removes unreferenced arrays at once.
 
 use std::path::{Path, PathBuf};
 
@@ -30,7 +31,8 @@ fn two_slots() -> Cluster {
     Cluster::embedded().slots(2).start().unwrap()
 }
 
-/// Has a call run in another process than its caller, where nothing is mapped: two processors make another kind.
+/// Has a call run in another process than its caller, where nothing is mapped: two processors make
+/// another kind.
 fn elsewhere<T>(call: Delayed<T>) -> Delayed<T> {
     call.resources(Resources::cpus(2))
 }

@@ -1,4 +1,5 @@
-//! Tests that the messages of running tasks reach the calling program, with real executor processes.
+//! Tests that the messages of running tasks reach the calling program, with real executor
+//! processes.
 
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};

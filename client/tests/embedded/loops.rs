@@ -1,4 +1,5 @@
-//! Tests of `map` and similar methods: borrowed items, contexts, and code written for the first release.
+//! Tests of `map` and similar methods: borrowed items, contexts, and code written for the first
+//! release.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

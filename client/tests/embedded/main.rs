@@ -1,5 +1,5 @@
-//! Programs on an embedded cluster: real executor processes of this test binary. One binary for all, because each takes
-//! seconds to link.
+//! Programs on an embedded cluster: real executor processes of this test binary. One binary for
+//! all, because each takes seconds to link.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

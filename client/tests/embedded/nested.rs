@@ -1,4 +1,5 @@
-//! Tests of `Parallel` inside tasks, on an embedded cluster of one slot, which a waiting task must release.
+//! Tests of `Parallel` inside tasks, on an embedded cluster of one slot, which a waiting task must
+//! release.
 
 use std::io::Write as _;
 use std::path::Path;

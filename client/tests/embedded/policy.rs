@@ -1,5 +1,5 @@
-//! When, how often and how long calls run, on an embedded cluster: real executor processes of this test binary. What
-//! tasks have done is counted in files, because each may run in another process.
+//! When, how often and how long calls run, on an embedded cluster: real executor processes of this
+//! test binary. What tasks have done is counted in files, because each may run in another process.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,5 @@
-//! A cached result is not used if its type has changed, or if the call is given something else beside its arguments.
+//! A cached result is not used if its type has changed, or if the call is given something else
+//! beside its arguments.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::tally::{counted, file, tally};
 
-/// Stands for a type in two builds: it has the field `high` only once the file `build` exists. The date hides that from its shape.
+/// Stands for a type in two builds: it has the field `high` only once the file `build` exists. The
+/// date hides that from its shape.
 #[derive(Debug, Deserialize)]
 struct Weather {
     day: NaiveDate,

@@ -1,4 +1,5 @@
-//! Tests what a task inherits from its program: variables, directory, and options under `n_jobs(1)`. Also tests the report of a panic that aborts.
+//! Tests what a task inherits from its program: variables, directory, and options under
+//! `n_jobs(1)`. Also tests the report of a panic that aborts.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

@@ -1,4 +1,5 @@
-//! Tests what an embedded cluster writes and keeps. The measurements cover a whole process, so each test runs in its own.
+//! Tests what an embedded cluster writes and keeps. The measurements cover a whole process, so each
+//! test runs in its own.
 
 use std::sync::Arc;
 

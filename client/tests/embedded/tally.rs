@@ -3,7 +3,8 @@
 use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
-/// Counts in `file`: how often that was done, this time included. No two who count at once get the same number.
+/// Counts in `file`: how often that was done, this time included. No two who count at once get the
+/// same number.
 pub(crate) fn tally(file: &Path) -> u64 {
     let mut opened = std::fs::OpenOptions::new().create(true).append(true).open(file).unwrap();
     opened.write_all(b".").unwrap();

@@ -85,7 +85,8 @@ fn task_returns_the_array_that_its_thread_has_stored() {
     assert_eq!(on(1).map([7], store).unwrap()[0][0], 7);
 }
 
-/// Runs beside another task. Returns the error of a thread without its context, and the result of one with it.
+/// Runs beside another task. Returns the error of a thread without its context, and the result of
+/// one with it.
 fn beside_another(n: u64) -> Result<(String, u64), Failure> {
     static BOTH: Barrier = Barrier::new(2);
     let context = allhands::context();

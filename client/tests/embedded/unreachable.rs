@@ -26,8 +26,8 @@ fn identity(authority: &Authority, role: Role, directory: &Path) {
     files.save().unwrap();
 }
 
-/// The address of a coordinator with the identity in `directory`, which takes and refuses links for as long as
-/// the test runs.
+/// The address of a coordinator with the identity in `directory`, which takes and refuses links for
+/// as long as the test runs.
 #[expect(clippy::unwrap_used, reason = "a helper of tests")]
 fn coordinator(directory: &Path) -> SocketAddr {
     let identity = Identity::load(directory).unwrap();

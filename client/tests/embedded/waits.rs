@@ -1,4 +1,5 @@
-//! Tests of tasks that wait with a timeout, wait for the first of several calls, or only poll. There is one slot, which other tasks use meanwhile.
+//! Tests of tasks that wait with a timeout, wait for the first of several calls, or only poll.
+//! There is one slot, which other tasks use meanwhile.
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +31,8 @@ fn lines(n: u64) -> Vec<String> {
     (0..n * 100).map(|line| format!("line {line}")).collect()
 }
 
-/// Takes results one by one: in the order of the calls, against it, and of some that it has a handle on.
+/// Takes results one by one: in the order of the calls, against it, and of some that it has a
+/// handle on.
 #[allhands::task]
 fn takes_one_by_one(calls: u64) -> Result<(), Failure> {
     let call = || (0..calls).map(|n| add::submit(n, 1)).collect::<Result<Vec<_>, _>>();
@@ -231,7 +233,8 @@ fn task_that_polls_an_unfinished_task_lets_it_run_on_the_only_core() {
     assert_eq!(one_slot().submit(turns::delayed(4)).unwrap().ok().unwrap(), 16);
 }
 
-/// Does not wait, and hears all the same of what it has called; and what of it goes on when it ends.
+/// Does not wait, and hears all the same of what it has called; and what of it goes on when it
+/// ends.
 #[allhands::task]
 #[expect(clippy::disallowed_methods, reason = "it is to have its slot meanwhile")]
 fn hears(heard: &Path, left: &Path) -> Result<u64, Failure> {
@@ -263,7 +266,8 @@ fn task_learns_that_its_children_finished_without_blocking_on_them() {
     cluster.cancel("enough");
 }
 
-/// Waits for more than it names at once: for all, for each as it ends, and for whoever is the first.
+/// Waits for more than it names at once: for all, for each as it ends, and for whoever is the
+/// first.
 #[allhands::task]
 fn for_many(calls: u64) -> Result<u64, Failure> {
     let all = || (0..calls).map(|n| add::submit(n, 1)).collect::<Result<Vec<_>, _>>();

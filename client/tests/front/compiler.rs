@@ -1,8 +1,9 @@
-//! What the compiler says to a user who got something wrong, word for word, and that its advice works.
+//! What the compiler says to a user who got something wrong, word for word, and that its advice
+//! works.
 //!
-//! Each `pass_*.rs` is built and run. Each `fail_*.rs` fails with what stands in the `.stderr` beside it: messages, the
-//! lines that they point at, notes. After a change on purpose: `OVERWRITE=1 cargo test --workspace --test front -- --ignored`,
-//! and read the difference.
+//! Each `pass_*.rs` is built and run. Each `fail_*.rs` fails with what stands in the `.stderr`
+//! beside it: messages, the lines that they point at, notes. After a change on purpose:
+//! `OVERWRITE=1 cargo test --workspace --test front -- --ignored`, and read the difference.
 //!
 //! The programs are built with the libraries that cargo has built for this test.
 
@@ -14,7 +15,8 @@ use std::{env, fs};
 use serde_json::Value;
 
 /// The build of the library `name` that this test was linked with. The target directory may hold
-/// other builds, so this follows the fingerprints that cargo has recorded for the test's dependencies.
+/// other builds, so this follows the fingerprints that cargo has recorded for the test's
+/// dependencies.
 fn library(name: &str) -> PathBuf {
     let hash_of = |path: &Path| path.to_str().unwrap().rsplit_once('-').unwrap().1.to_owned();
     let test = env::current_exe().unwrap();

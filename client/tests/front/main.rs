@@ -1,4 +1,5 @@
-//! Tests every form of `delayed`, `call` and `#[task]` in one process. Each call is encoded, resolved by name, run and decoded, as a client and its executor would do.
+//! Tests every form of `delayed`, `call` and `#[task]` in one process. Each call is encoded,
+//! resolved by name, run and decoded, as a client and its executor would do.
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 mod compiler;

@@ -1,4 +1,5 @@
-//! Tests that nothing starts without `init()`. No test of this binary is an `#[allhands::test]`, because that would initialise the whole process.
+//! Tests that nothing starts without `init()`. No test of this binary is an `#[allhands::test]`,
+//! because that would initialise the whole process.
 
 use allhands::EmbeddedBuilder;
 use allhands::prelude::*;

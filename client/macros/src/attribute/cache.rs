@@ -83,8 +83,8 @@ impl Cache {
         Err(syn::Error::new(self.span, message))
     }
 
-    /// The expression for the `TaskCaching`. `ignored` has a bit for each parameter that is left out of the key.
-    /// `depends_on` is an `Option<Digest>`.
+    /// The expression for the `TaskCaching`. `ignored` has a bit for each parameter that is left
+    /// out of the key. `depends_on` is an `Option<Digest>`.
     pub(crate) fn constant(&self, private: &Tokens, ignored: u8, depends_on: &Tokens) -> Tokens {
         let version = match self.version {
             Some(number) => {

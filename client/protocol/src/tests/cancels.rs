@@ -1,4 +1,5 @@
-//! Cancellations of groups and of calls made by tasks are resent to a leader that takes over soon afterwards.
+//! Cancellations of groups and of calls made by tasks are resent to a leader that takes over soon
+//! afterwards.
 
 use alloc::borrow::ToOwned as _;
 use alloc::vec;

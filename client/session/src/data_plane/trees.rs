@@ -1,7 +1,8 @@
 //! Gives workers the program's [trees](allhands_store::tree).
 //!
-//! A tree is scanned and packed only as far as workers ask for it. The exception is a detached job, whose program will be gone
-//! by then: unless all workers see the program's own files, it hands the whole tree to the cluster.
+//! A tree is scanned and packed only as far as workers ask for it. The exception is a detached job,
+//! whose program will be gone by then: unless all workers see the program's own files, it hands the
+//! whole tree to the cluster.
 
 mod progress;
 mod sources;
@@ -28,7 +29,8 @@ use sources::Source;
 pub(crate) use sources::named_files;
 pub use sources::{digest_files, environment, files, resolved};
 
-/// The maximum number of trees whose blobs a session keeps. An older tree is packed again if a worker asks for it.
+/// The maximum number of trees whose blobs a session keeps. An older tree is packed again if a
+/// worker asks for it.
 const TREES_MAX: usize = 8;
 
 /// The maximum number of threads that pack one tree. Together they saturate 10 Gbit/s.
@@ -60,7 +62,8 @@ struct State {
     failure: Option<String>,
     threads: usize,
     progress: Progress,
-    /// The channel for probe responses. Each says whether one worker sees the files, and how many workers were probed.
+    /// The channel for probe responses. Each says whether one worker sees the files, and how many
+    /// workers were probed.
     probe: Option<Sender<(bool, u32)>>,
 }
 
@@ -142,7 +145,8 @@ impl DataPlane {
         })
     }
 
-    /// Adds the program's shared libraries to the trees of a batch. For a detached job, it also persists the trees on workers, and records the listing of each tree.
+    /// Adds the program's shared libraries to the trees of a batch. For a detached job, it also
+    /// persists the trees on workers, and records the listing of each tree.
     ///
     /// # Errors
     /// A file cannot be read, or there is no room for the blobs.

@@ -1,4 +1,5 @@
-//! Outcomes that wait for large results: their order, the ends of batches, and the limits on fetches.
+//! Outcomes that wait for large results: their order, the ends of batches, and the limits on
+//! fetches.
 
 use allhands_common::failure::Cause;
 use allhands_common::segment::SegmentBuilder;

@@ -1,4 +1,5 @@
-//! Hands the arrays and large arguments of a detached job over to workers. This process holds each blob until workers keep it.
+//! Hands the arrays and large arguments of a detached job over to workers. This process holds each
+//! blob until workers keep it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +45,8 @@ pub enum PlacementError {
 }
 
 impl Persistence {
-    /// The blobs that failed to reach workers. With `only_permanent`, only those for which waiting cannot help.
+    /// The blobs that failed to reach workers. With `only_permanent`, only those for which waiting
+    /// cannot help.
     fn stuck(&self, only_permanent: bool) -> Vec<(BlobId, Placement)> {
         let is_stuck = |placement: &Placement| match placement {
             Placement::Refused(_) | Placement::TooMany => true,
@@ -69,7 +71,8 @@ impl Persistence {
 }
 
 impl Session {
-    /// In a detached job, asks workers to keep a call's arrays (`named`) and large arguments (`large`). `held` keeps the large arguments alive until then.
+    /// In a detached job, asks workers to keep a call's arrays (`named`) and large arguments
+    /// (`large`). `held` keeps the large arguments alive until then.
     ///
     /// # Errors
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
@@ -106,7 +109,8 @@ impl Session {
         Ok(())
     }
 
-    /// The event that persists all blobs again when the job of named runs is replaced, so that the new job can outlive this process too.
+    /// The event that persists all blobs again when the job of named runs is replaced, so that the
+    /// new job can outlive this process too.
     pub(crate) fn persist_again(&self) -> Option<Event> {
         let table = self.detached.table();
         let blobs: Vec<_> =

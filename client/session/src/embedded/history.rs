@@ -1,6 +1,9 @@
-//! The history of a program without a cluster: one file in the user's cache directory, and a socket for requests while it runs.
+//! The history of a program without a cluster: one file in the user's cache directory, and a socket
+//! for requests while it runs.
 //!
-//! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked while the program runs. Its name contains the job number that users see; inside this process the job is always job 0. A separate thread writes the file, so tasks never wait for it.
+//! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked
+//! while the program runs. Its name contains the job number that users see; inside this process the
+//! job is always job 0. A separate thread writes the file, so tasks never wait for it.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -32,7 +35,8 @@ const DETAILS_BYTES_MAX: usize = 4 << 20;
 /// Records that may wait for the disk. Further ones are dropped.
 const QUEUED_MAX: usize = 256;
 
-/// The minimum interval between two interim summaries. The interval grows with the program's age, to limit their number.
+/// The minimum interval between two interim summaries. The interval grows with the program's age,
+/// to limit their number.
 const INTERIM_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// How long an ending program waits for the disk.

@@ -1,7 +1,8 @@
-//! The batches of `Parallel`s, and how they are submitted again when the session's lease has expired.
+//! The batches of `Parallel`s, and how they are submitted again when the session's lease has
+//! expired.
 //!
-//! A part of a run is one batch. After an expiry it is several: one for each range of unfinished tasks, and one for the tasks
-//! to come. Its caller sees no difference.
+//! A part of a run is one batch. After an expiry it is several: one for each range of unfinished
+//! tasks, and one for the tasks to come. Its caller sees no difference.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +41,8 @@ pub(super) struct PartBatch {
     has_dependencies: bool,
 }
 
-/// The batches that have replaced each part's original batch, keyed by the address of the part's outbox. An unsealed batch comes last.
+/// The batches that have replaced each part's original batch, keyed by the address of the part's
+/// outbox. An unsealed batch comes last.
 pub(super) type Replacements = BTreeMap<usize, Vec<BatchId>>;
 
 /// Argument segments, each with its number of tasks.
@@ -80,7 +82,8 @@ impl PartBatch {
         Self { next: None, unfinished: RangeSet::of(TaskRange::new(0, 1)), ..self }
     }
 
-    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as consuming.
+    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as
+    /// consuming.
     pub(super) fn deliver(&mut self, range: TaskRange, outcomes: Outcomes) -> Option<u32> {
         let range = TaskRange::new(self.first + range.start, self.first + range.end);
         self.unfinished.remove(range);
@@ -113,7 +116,8 @@ impl PartBatch {
         (cut.iter().map(|(tasks, _)| tasks).sum::<u32>() == tasks.len()).then_some(cut)
     }
 
-    /// The batches that replace this one, with their arguments. `None` if it cannot be submitted again.
+    /// The batches that replace this one, with their arguments. `None` if it cannot be submitted
+    /// again.
     fn resubmissions(&self, now: Instant) -> Option<Vec<(Self, Segments)>> {
         let planned = Resubmission::plan(
             &self.spec.policy,
@@ -204,7 +208,8 @@ impl Shell {
         true
     }
 
-    /// Submits the unfinished calls of all `Parallel`s to the new session, or ends them if that is not allowed.
+    /// Submits the unfinished calls of all `Parallel`s to the new session, or ends them if that is
+    /// not allowed.
     pub(super) fn resubmit(&mut self) {
         let mut parts: BTreeMap<usize, Vec<PartBatch>> = BTreeMap::new();
         for batch in self.batches.keys().copied().collect::<Vec<_>>() {
@@ -218,7 +223,8 @@ impl Shell {
             }
         }
         self.replacements.clear();
-        // A detached job keeps running after the expiry but accepts no more calls, so nothing is resubmitted to it.
+        // A detached job keeps running after the expiry but accepts no more calls, so nothing is
+        // resubmitted to it.
         let is_allowed = matches!(self.session.job_kind(), JobKind::Ordinary | JobKind::NamedRuns);
         let mut tasks = 0;
         for (address, mut calls) in parts {

@@ -63,7 +63,8 @@ impl Shell {
         self.session.listeners.print(Piece { stream, is_error: is_stderr, is_last, bytes }, done);
     }
 
-    /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the bytes.
+    /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the
+    /// bytes.
     pub(super) fn dial(&self, node: Holder, link: LinkRequest) {
         match self.data.data_plane().map(|data_plane| data_plane.holdings()) {
             Some(Err(error)) => {

@@ -1,6 +1,9 @@
 //! Reruns a task from its lineage when its output was lost with the worker that kept it.
 //!
-//! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It must produce the same bytes, because others may have read the first ones. The exception is an undelivered large result of a `Parallel`: it has had no reader, so any new outcome replaces the old one.
+//! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It
+//! must produce the same bytes, because others may have read the first ones. The exception is an
+//! undelivered large result of a `Parallel`: it has had no reader, so any new outcome replaces the
+//! old one.
 //!
 //! ```text
 //! a caller reads it ──────────► recompute ─── batch of one task ──► leader
@@ -111,8 +114,8 @@ impl Shell {
         let (made, by) = produced_blobs(&outcome);
         let result = large_result_of(&outcome, 0);
         if made.contains(&blob) {
-            // All outputs of the first run were lost together. They must be kept before the batch ends, which would release
-            // them.
+            // All outputs of the first run were lost together. They must be kept before the batch
+            // ends, which would release them.
             self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
             let is_fetched = waiting.iter().any(Requester::is_outcomes) && self.is_awaited(&blob);
             for requester in waiting {
@@ -166,7 +169,8 @@ impl Shell {
         }
     }
 
-    /// Replaces a task's outcome by that of its rerun. This is for a lost large result that had no reader.
+    /// Replaces a task's outcome by that of its rerun. This is for a lost large result that had no
+    /// reader.
     fn replace_outcome(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
         let replaced = self
             .pin_arrays(batch, TaskRange::new(0, 1), outcome)
@@ -180,7 +184,8 @@ impl Shell {
         }
     }
 
-    /// Releases the rerun's batch once its result is fetched or no longer wanted. Returns whether `blob` came from a rerun.
+    /// Releases the rerun's batch once its result is fetched or no longer wanted. Returns whether
+    /// `blob` came from a rerun.
     pub(super) fn release_rerun(&mut self, blob: &BlobId) -> bool {
         let batch = self.unfetched_reruns.remove(blob);
         self.events.extend(batch.map(|batch| Event::Consumed { batch, segments: 1 }));

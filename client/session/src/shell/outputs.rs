@@ -1,4 +1,5 @@
-//! Prepares batches for other machines, and routes outcomes with output files through the [thread](crate::outputs) that writes them.
+//! Prepares batches for other machines, and routes outcomes with output files through the
+//! [thread](crate::outputs) that writes them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ impl OutputWriter {
         }
     }
 
-    /// Whether a list of lookups with this value of [`LOOKUPS_FIELD`] has arrived before. It must not be checked again: a file that its task did not find may have arrived as an output since.
+    /// Whether a list of lookups with this value of [`LOOKUPS_FIELD`] has arrived before. It must
+    /// not be checked again: a file that its task did not find may have arrived as an output since.
     fn is_repeated(&mut self, list: &str) -> bool {
         let mut numbers = list.split(' ').flat_map(str::parse::<u64>);
         let Some((executor, number)) = numbers.next().zip(numbers.next()) else { return false };
@@ -111,7 +113,8 @@ impl Shell {
         }
     }
 
-    /// Handles notes from tasks. Notes about a task's environment become warnings, and do not reach callbacks.
+    /// Handles notes from tasks. Notes about a task's environment become warnings, and do not reach
+    /// callbacks.
     pub(super) fn on_notes(&mut self, mut notes: Vec<Note>) {
         notes.retain(|note| {
             let TaskMessage::Line(line) = &note.said else { return true };
@@ -155,7 +158,8 @@ impl Shell {
     /// Takes arrivals back from the thread.
     pub(super) fn take_written(&mut self, written: Vec<Arrival>) {
         if self.output_writer.has_outputs && !written.is_empty() {
-            // A call that is made after these files have arrived may replace them, so it needs a newer batch.
+            // A call that is made after these files have arrived may replace them, so it needs a
+            // newer batch.
             self.session.seal_submits();
         }
         for arrival in written {

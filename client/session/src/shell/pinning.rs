@@ -1,4 +1,5 @@
-//! Pins the arrays that outcomes refer to. This must happen before the outcomes are acknowledged, because workers release the arrays when the batch ends.
+//! Pins the arrays that outcomes refer to. This must happen before the outcomes are acknowledged,
+//! because workers release the arrays when the batch ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::outputs::Arrival;
 use crate::remote::{Producer, RemoteArray};
 
 impl Shell {
-    /// Pins the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot be pinned gets an error as its outcome.
+    /// Pins the arrays that the outcomes of `range` refer to, and returns them with the segment. A
+    /// task whose array cannot be pinned gets an error as its outcome.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -36,13 +38,15 @@ impl Shell {
         let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
         for row in rows {
             let names = segment.names(row).map(ResultRefs::read);
-            // If the list of arrays is unreadable, the task's result fails later, when its handles are decoded.
+            // If the list of arrays is unreadable, the task's result fails later, when its handles
+            // are decoded.
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
             let producer = Producer { worker: names.worker, batch, task: task.index };
             // The large result of an execution passes between tasks like an array.
             let is_kept = || self.data.data_plane().is_some() && self.session.is_kept_batch(batch);
-            // A result that contains arrays must be fetched: a task that gets only the result's blob could not find them.
+            // A result that contains arrays must be fetched: a task that gets only the result's
+            // blob could not find them.
             let is_left = || self.leaves_large_results(batch) && names.contents.is_empty();
             let large = large_result_of(&segment, row).filter(|_| is_kept() || is_left());
             let made_any = large.is_some() || names.contents.iter().any(|(_, made)| *made);
@@ -56,7 +60,8 @@ impl Shell {
                     Err(why) => _ = lost.insert(row, why),
                 }
             }
-            // If the limit of handles is reached, the worker still keeps the result as long as the execution exists.
+            // If the limit of handles is reached, the worker still keeps the result as long as the
+            // execution exists.
             let large = large.map(|large| large.content());
             let kept = large
                 .map(|large| self.pin_array(large, true, producer, lineage.as_ref(), &mut pins));
@@ -98,7 +103,8 @@ impl Shell {
         lineage: Option<&Arc<Lineage>>,
         pins: &mut Vec<KeepRequest>,
     ) -> Result<Option<Arc<Mapping>>, String> {
-        // This process may already hold the array: it passed it to the task, or got it from another task.
+        // This process may already hold the array: it passed it to the task, or got it from another
+        // task.
         let held = mapping::find_for_cluster(self.data.cluster(), content);
         let Content::Blob { id, bytes } = content else { return Ok(held) };
         if held.is_some() {
@@ -130,7 +136,8 @@ impl Shell {
         )))))
     }
 
-    /// Whether the caller of `batch` leaves its large results on workers, and handles them as arrays.
+    /// Whether the caller of `batch` leaves its large results on workers, and handles them as
+    /// arrays.
     pub(super) fn leaves_large_results(&self, batch: BatchId) -> bool {
         let opened = self.batches.get(&batch);
         matches!(opened, Some(ActiveBatch::Call(call)) if call.outbox.inbox.leaves_large_on_workers())

@@ -12,7 +12,8 @@ use allhands_protocol::Peer;
 
 use super::Shell;
 
-/// The minimum interval between two checks of the plans. Plans are only displayed, and must not slow down short calls.
+/// The minimum interval between two checks of the plans. Plans are only displayed, and must not
+/// slow down short calls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
@@ -42,7 +43,8 @@ impl Shell {
         }
     }
 
-    /// Sends the plan if the leader lacks it. This runs after each step, so heartbeats pick up changes that did not wake the loop.
+    /// Sends the plan if the leader lacks it. This runs after each step, so heartbeats pick up
+    /// changes that did not wake the loop.
     pub(super) fn report_plan(&mut self) {
         self.reporting.is_check_pending = false;
         let Some(leader) = self.leader_with_history() else { return };

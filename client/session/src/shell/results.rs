@@ -44,7 +44,8 @@ impl Shell {
             Err(error) => return self.fail_unreadable(batch, &error.to_string()),
         };
         self.session.has_task_ended.store(true, Ordering::Relaxed);
-        // Pin the arrays before any acknowledgement, because unpinned arrays are released with the batch.
+        // Pin the arrays before any acknowledgement, because unpinned arrays are released with the
+        // batch.
         let (segment, arrays) = match self.pin_arrays(batch, range, segment) {
             Ok(kept) => kept,
             Err(error) => return self.fail_unreadable(batch, &error.to_string()),

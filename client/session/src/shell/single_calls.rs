@@ -1,5 +1,6 @@
-//! A `Parallel` of one task joins an open batch, as a submitted call does. Its caller sees no difference: its inbox gets one
-//! outcome and its end. Cancelling the call cancels its task in the batch.
+//! A `Parallel` of one task joins an open batch, as a submitted call does. Its caller sees no
+//! difference: its inbox gets one outcome and its end. Cancelling the call cancels its task in the
+//! batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ pub(super) struct SingleCalls {
     pub(super) delivered: u32,
 }
 
-/// The specification of the shared batch that this call can join, or `None` if it needs its own. Concurrency, range size and
-/// failure limit mean nothing for one task, so they are normalized.
+/// The specification of the shared batch that this call can join, or `None` if it needs its own.
+/// Concurrency, range size and failure limit mean nothing for one task, so they are normalized.
 pub(super) fn shared_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<BatchSpec> {
     let (spec, context) = taken.open.as_ref()?;
     let lone = |cut: &CallSegment| cut.tasks == 1 && cut.dependencies.is_empty();

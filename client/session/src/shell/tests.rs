@@ -35,7 +35,8 @@ fn down(peer: usize, retry_can_help: bool) -> LinkEvent {
     LinkEvent::Down { peer: Peer(peer), why }
 }
 
-/// Sends link events to a session while a thread waits for at most `timeout`. Returns the result of that wait.
+/// Sends link events to a session while a thread waits for at most `timeout`. Returns the result of
+/// that wait.
 fn waited(timeout: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
     let (beginning, sender) = beginning(2);
     let session = Arc::new(Session::default());
@@ -118,7 +119,8 @@ fn idle_client_uses_little_cpu() {
     assert!(used < Duration::from_millis(100), "{used:?} of a core in 300 ms");
 }
 
-/// An iterator of a `Parallel` may submit a call and pass on its execution between two polls of the loop.
+/// An iterator of a `Parallel` may submit a call and pass on its execution between two polls of the
+/// loop.
 #[test]
 fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let session = Arc::new(Session::default());

@@ -1,4 +1,5 @@
-//! Uploads the program's executable to coordinators that request it. Its chunks are read and compressed outside the loop.
+//! Uploads the program's executable to coordinators that request it. Its chunks are read and
+//! compressed outside the loop.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +30,8 @@ impl Upload {
         Arc::new(Self { executable, sent_bytes: 0.into(), has_saved_copy: false.into() })
     }
 
-    /// Sends a piece from a blocking thread. The coordinator requests only a few at a time, which limits the threads.
+    /// Sends a piece from a blocking thread. The coordinator requests only a few at a time, which
+    /// limits the threads.
     pub(super) fn send(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
         let upload = Arc::clone(self);
         spawn_blocking(move || upload.send_blocking(piece, &out));

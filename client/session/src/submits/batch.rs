@@ -24,10 +24,12 @@ use bytes::Bytes;
 
 use super::unobserved::{UnobservedFailures, root_cause};
 
-/// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another would leave hundreds of large results in the cluster.
+/// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits
+/// for one call after another would leave hundreds of large results in the cluster.
 const RESULT_BYTES_MAX: u64 = 4 << 20;
 
-/// The largest outcome that is copied out of its segment. A larger one shares the segment, and keeps it alive.
+/// The largest outcome that is copied out of its segment. A larger one shares the segment, and
+/// keeps it alive.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// A kept batch. It exists while it is open, unfinished, or referred to by an execution.
@@ -72,11 +74,13 @@ pub(super) struct KeptBatch {
 #[derive(Debug)]
 struct UncommittedCall {
     bytes: usize,
-    /// The call's dependencies, kept alive until the commit. After that the replicated state keeps them.
+    /// The call's dependencies, kept alive until the commit. After that the replicated state keeps
+    /// them.
     dependencies: Vec<Arc<Promise>>,
 }
 
-/// Calls that were just committed, and so free their share of the submit window. Drop this while no lock is held: it may hold the last reference to a promise.
+/// Calls that were just committed, and so free their share of the submit window. Drop this while no
+/// lock is held: it may hold the last reference to a promise.
 #[derive(Debug, Default)]
 pub(super) struct CommittedCalls {
     pub(super) calls: usize,
@@ -167,7 +171,8 @@ impl KeptBatch {
         }
     }
 
-    /// Whether the batch's results have reached [`RESULT_BYTES_MAX`], so that no more calls may join it.
+    /// Whether the batch's results have reached [`RESULT_BYTES_MAX`], so that no more calls may
+    /// join it.
     pub(super) const fn has_large_results(&self) -> bool {
         self.result_bytes >= RESULT_BYTES_MAX
     }
@@ -200,7 +205,8 @@ impl KeptBatch {
         }
     }
 
-    /// Counts a promise as dropped. Returns the event that frees the task's large value, if that was its last promise.
+    /// Counts a promise as dropped. Returns the event that frees the task's large value, if that
+    /// was its last promise.
     pub(super) fn remove_promise(&mut self, task: TaskId) -> Option<Event> {
         self.live_promises -= 1;
         let alive = self.live_promises_by_task.get_mut(task.index as usize)?;
@@ -348,7 +354,8 @@ impl KeptBatch {
     }
 }
 
-/// Returns how many bytes the task of `row` has left on workers, and which of the `arrays` its value needs. If it held all of them, a small result would keep its neighbours' large ones alive.
+/// Returns how many bytes the task of `row` has left on workers, and which of the `arrays` its
+/// value needs. If it held all of them, a small result would keep its neighbours' large ones alive.
 fn left_on_workers(
     segment: &Segment,
     row: u32,
@@ -370,7 +377,8 @@ fn left_on_workers(
     }
 }
 
-/// Copies `string` out of `segment`. A string above [`COPIED_BYTES_MAX`] shares the segment's buffer instead.
+/// Copies `string` out of `segment`. A string above [`COPIED_BYTES_MAX`] shares the segment's
+/// buffer instead.
 pub(crate) fn copy_or_share(segment: &Segment, string: &[u8]) -> Bytes {
     match string.len() <= COPIED_BYTES_MAX {
         true => Bytes::copy_from_slice(string),

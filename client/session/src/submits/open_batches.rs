@@ -1,7 +1,9 @@
-//! The open batches, which single calls join, so that each call costs as much as a task and not as a batch. This is the one
-//! place that opens, fills and seals them, for `submit` and for a `Parallel` of one task.
+//! The open batches, which single calls join, so that each call costs as much as a task and not as
+//! a batch. This is the one place that opens, fills and seals them, for `submit` and for a
+//! `Parallel` of one task.
 //!
-//! Calls with the same [`BatchingKey`] join one batch, until it is idle or full. No task is sent before its dependencies.
+//! Calls with the same [`BatchingKey`] join one batch, until it is idle or full. No task is sent
+//! before its dependencies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,20 +24,24 @@ use crate::append::append;
 /// The maximum number of open batches. There is one for each key in current use.
 pub(super) const OPEN_MAX: usize = 16;
 
-/// A batch that no call joins is sealed after this time. Pauses between calls in a loop are shorter, and a batch should not
-/// appear to run for ever.
+/// A batch that no call joins is sealed after this time. Pauses between calls in a loop are
+/// shorter, and a batch should not appear to run for ever.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On a link with high latency, the loop collects calls for a round trip divided by this number before it sends more. Otherwise each call of a slow loop, as in Python, would be its own log entry.
+/// On a link with high latency, the loop collects calls for a round trip divided by this number
+/// before it sends more. Otherwise each call of a slow loop, as in Python, would be its own log
+/// entry.
 const PAUSES_IN_ROUND_TRIP: u32 = 8;
 
 /// A shorter pause is skipped, because timers are not that precise.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
-/// The maximum number of appends to one batch. Each leaves a record in the replicated state until its tasks have ended.
+/// The maximum number of appends to one batch. Each leaves a record in the replicated state until
+/// its tasks have ended.
 const APPENDS_MAX: u32 = 512;
 
-/// The maximum number of tasks in one batch. The cluster keeps all outcomes of a kept batch while any one execution is held.
+/// The maximum number of tasks in one batch. The cluster keeps all outcomes of a kept batch while
+/// any one execution is held.
 const TASKS_MAX: u32 = 1 << 13;
 
 /// A batch that calls may join.
@@ -43,7 +49,8 @@ const TASKS_MAX: u32 = 1 << 13;
 pub(super) struct OpenBatch {
     id: BatchId,
     key: Box<dyn BatchingKey>,
-    /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are delivered.
+    /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are
+    /// delivered.
     is_kept: bool,
     writer: Writer,
     appends: u32,
@@ -63,8 +70,8 @@ impl OpenBatch {
 }
 
 impl Table {
-    /// Adds `call` to an open batch, and returns its task. `spec` is called if a batch must be opened. Returns `None` before
-    /// the session has begun.
+    /// Adds `call` to an open batch, and returns its task. `spec` is called if a batch must be
+    /// opened. Returns `None` before the session has begun.
     pub(super) fn add_call(
         &mut self,
         call: &mut Submission<'_>,
@@ -163,7 +170,8 @@ impl Table {
 }
 
 impl Session {
-    /// Adds a call whose batch is not kept, on the loop's thread. Its events come with the next `take_submits`.
+    /// Adds a call whose batch is not kept, on the loop's thread. Its events come with the next
+    /// `take_submits`.
     pub(crate) fn add_unkept_call(
         &self,
         mut call: Submission<'_>,

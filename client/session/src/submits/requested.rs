@@ -1,4 +1,6 @@
-//! Outcomes that must be requested: those of tasks that others submitted, and of forwarded tasks. Also large results, which are fetched when their value is needed. Each is requested once, however many promises wait for it.
+//! Outcomes that must be requested: those of tasks that others submitted, and of forwarded tasks.
+//! Also large results, which are fetched when their value is needed. Each is requested once,
+//! however many promises wait for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -1,7 +1,8 @@
 //! When a program fetches the [resident values](allhands_common::resident) of its executions.
 //!
-//! A value is fetched as soon as its task has ended, unless the execution was passed to another call. Then it is fetched only if
-//! it is read, so the stages of a pipeline do not travel to the program.
+//! A value is fetched as soon as its task has ended, unless the execution was passed to another
+//! call. Then it is fetched only if it is read, so the stages of a pipeline do not travel to the
+//! program.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, Weak};
@@ -38,7 +39,8 @@ impl UnfetchedValues {
 }
 
 impl Table {
-    /// Registers `promise` as waiting for a fetch, if `settled` refers to a resident value. Call this before settling the promise.
+    /// Registers `promise` as waiting for a fetch, if `settled` refers to a resident value. Call
+    /// this before settling the promise.
     pub(super) fn expect_value(
         &mut self,
         promise: &Arc<Promise>,
@@ -58,7 +60,8 @@ impl Table {
         }
     }
 
-    /// Stops fetching a value that nobody reads, after an execution of `task` was passed on or dropped.
+    /// Stops fetching a value that nobody reads, after an execution of `task` was passed on or
+    /// dropped.
     pub(super) fn cancel_prefetch(&mut self, task: TaskId) {
         let Some(missing) = self.unfetched.0.get_mut(&task) else { return };
         missing.promises.retain(|promise| promise.strong_count() > 0);
@@ -97,7 +100,8 @@ impl Session {
         self.submits.calls_ended.notify_all();
     }
 
-    /// Fetches the values of all executions that are still held, so that they can be read after the session's end.
+    /// Fetches the values of all executions that are still held, so that they can be read after the
+    /// session's end.
     pub(crate) fn fetch_unread(&self) {
         let all: Vec<_> = self.submits.table().unfetched.0.values().map(|it| it.value).collect();
         for value in &all {

@@ -1,4 +1,5 @@
-//! Tests each conversion directly: the stand-in that it writes, and the argument that its entry builds from outcomes.
+//! Tests each conversion directly: the stand-in that it writes, and the argument that its entry
+//! builds from outcomes.
 
 use allhands_common::execution::{Awaited, StandIn};
 use allhands_common::id::{BatchId, TaskId};

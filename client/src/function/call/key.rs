@@ -1,4 +1,6 @@
-//! Computes the cache key of a call, by encoding its arguments again in canonical form. Two more things may be mixed in: the call's other inputs, such as files, and the full encoding of any argument whose canonical form loses information.
+//! Computes the cache key of a call, by encoding its arguments again in canonical form. Two more
+//! things may be mixed in: the call's other inputs, such as files, and the full encoding of any
+//! argument whose canonical form loses information.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +18,8 @@ use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is
 /// The variable that passes an [`InputsDigest`] to tasks, whose own calls inherit it.
 const INPUTS_VARIABLE: &str = "ALLHANDS_GIVEN";
 
-/// A digest of a call's inputs other than its arguments: variables, named files, outputs and an initializer.
+/// A digest of a call's inputs other than its arguments: variables, named files, outputs and an
+/// initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct InputsDigest(blake3::Hash);
 
@@ -49,14 +52,16 @@ impl InputsDigest {
         for text in env.iter().flat_map(|(name, value)| [name, value]) {
             add(text.as_bytes());
         }
-        // The outputs are part of the key, because a result that was cached without its output files is of no use.
+        // The outputs are part of the key, because a result that was cached without its output
+        // files is of no use.
         for path in &resolved(outputs)? {
             add(path.as_os_str().as_encoded_bytes());
         }
         Ok(Some(Self(hasher.finalize())))
     }
 
-    /// Whether a task of this program can make a cached call. Only the program itself has a `Memory`.
+    /// Whether a task of this program can make a cached call. Only the program itself has a
+    /// `Memory`.
     pub(crate) fn is_needed_by_tasks() -> bool {
         TASKS.iter().any(|task| task.caching.is_some())
     }
@@ -76,7 +81,8 @@ fn extend_key(key: CacheKey, more: &[u8]) -> CacheKey {
     CacheKey(hasher.update(&key.0).update(more).finalize().into())
 }
 
-/// Extends `key` with the full encoding of each argument whose compact form loses information. `ignored` has a bit for each argument that is left out of the key.
+/// Extends `key` with the full encoding of each argument whose compact form loses information.
+/// `ignored` has a bit for each argument that is left out of the key.
 fn with_readable_forms(
     key: CacheKey,
     entry: &Entry,
@@ -97,8 +103,9 @@ fn with_readable_forms(
     })
 }
 
-/// Sets the cache key in `arguments`. `named` has a bit for each argument that refers to an execution. The value of
-/// such an argument is not known yet, so the call gets no key unless the cache ignores that argument.
+/// Sets the cache key in `arguments`. `named` has a bit for each argument that refers to an
+/// execution. The value of such an argument is not known yet, so the call gets no key unless the
+/// cache ignores that argument.
 pub(super) fn write(
     entry: &'static Entry,
     cached: &CacheSettings,
@@ -120,7 +127,8 @@ pub(super) fn write(
     arguments.set_key(key).map_err(|error| argument_error(entry, position, &error))
 }
 
-/// Computes the key of a call from its encoded arguments. They are decoded first, because the order of a map's entries must not count.
+/// Computes the key of a call from its encoded arguments. They are decoded first, because the order
+/// of a map's entries must not count.
 pub(super) fn from_encoded(
     entry: &'static Entry,
     cached: &CacheSettings,

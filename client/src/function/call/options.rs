@@ -229,7 +229,8 @@ pub(crate) const fn check_group(name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Rounds `time` up to whole milliseconds, at least one. Saturates at `u64::MAX`, which means "for ever".
+/// Rounds `time` up to whole milliseconds, at least one. Saturates at `u64::MAX`, which means "for
+/// ever".
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
 }

@@ -18,7 +18,8 @@ pub(crate) struct Patch {
     pub(crate) base: Option<Arc<ParallelOptions>>,
 }
 
-/// The options of a `Parallel` that submits its calls one by one. A `#[task]` and the call itself override them.
+/// The options of a `Parallel` that submits its calls one by one. A `#[task]` and the call itself
+/// override them.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ParallelOptions {
     pub(crate) call_options: CallOptions,
@@ -30,7 +31,8 @@ pub(crate) struct ParallelOptions {
 }
 
 impl ParallelOptions {
-    /// Submitted calls share batches that stay open. So the deadline applies to each task instead of the batch, and there is no fixed batch size.
+    /// Submitted calls share batches that stay open. So the deadline applies to each task instead
+    /// of the batch, and there is no fixed batch size.
     pub(crate) fn new(
         mut call_options: CallOptions,
         options: BatchOptions,

@@ -1,4 +1,5 @@
-//! Lets the caller reject cached results: [`Delayed::cache_validation`](crate::Delayed::cache_validation).
+//! Lets the caller reject cached results:
+//! [`Delayed::cache_validation`](crate::Delayed::cache_validation).
 
 use std::fmt;
 use std::slice;

@@ -1,4 +1,5 @@
-//! Records of this library's own functions: one unwraps the result of a recurrent task, one returns a cached result.
+//! Records of this library's own functions: one unwraps the result of a recurrent task, one returns
+//! a cached result.
 
 use std::any::{TypeId, type_name};
 use std::marker::PhantomData;
@@ -10,7 +11,8 @@ use super::{CallFn, CallStatus, Entry, MAGIC, NotATask, ResultType};
 use crate::function::predicate::{self, Predicate, Recurs};
 
 impl Entry {
-    /// The record of a library function that `call` runs. `F` gives its display name, and `W` is its result type.
+    /// The record of a library function that `call` runs. `F` gives its display name, and `W` is
+    /// its result type.
     pub(crate) const fn builtin<F: 'static, W: Serialize + DeserializeOwned>(call: CallFn) -> Self {
         Self {
             magic: MAGIC,

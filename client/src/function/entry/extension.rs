@@ -1,4 +1,5 @@
-//! Functions of an interpreter's extension. They are identified by their index in a list, because the program and its executors may have different builds of the extension.
+//! Functions of an interpreter's extension. They are identified by their index in a list, because
+//! the program and its executors may have different builds of the extension.
 
 use std::any::TypeId;
 use std::sync::OnceLock;
@@ -28,8 +29,8 @@ pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
     list.get(usize::try_from(name.offset).ok()?).copied()
 }
 
-/// A copy of `entry` with the name and policy of `task`. The copy is leaked. It shows a call by its text argument,
-/// because only the interpreter can read the others.
+/// A copy of `entry` with the name and policy of `task`. The copy is leaked. It shows a call by its
+/// text argument, because only the interpreter can read the others.
 pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
     let task = Some(&*Box::leak(Box::new(task)));
     let text: TextFn = |codec, args, _| {
@@ -38,13 +39,15 @@ pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
     Box::leak(Box::new(Entry { task, text, ..*entry }))
 }
 
-/// A copy of `entry` whose calls have the name, policy and cache keys of those of `other`. The copy is leaked.
+/// A copy of `entry` whose calls have the name, policy and cache keys of those of `other`. The copy
+/// is leaked.
 pub(crate) fn stand_in(entry: &Entry, other: &Entry) -> &'static Entry {
     let Entry { task, text, type_name, .. } = *other;
     Box::leak(Box::new(Entry { task, text, type_name, ..*entry }))
 }
 
-/// A copy of `entry` that runs `call` on encoded strings. `K` tells it from other functions. The copy is leaked.
+/// A copy of `entry` that runs `call` on encoded strings. `K` tells it from other functions. The
+/// copy is leaked.
 pub(crate) fn untyped<K: 'static>(entry: &Entry, call: CallFn, text: TextFn) -> &'static Entry {
     let type_id = TypeId::of::<K>;
     let arity = ARITY_MAX as u8;

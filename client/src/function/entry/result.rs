@@ -37,7 +37,8 @@ impl ResultType {
         }
     }
 
-    /// Registers the type's echo (a round trip through decoding and encoding), for code that can only deserialise the type.
+    /// Registers the type's echo (a round trip through decoding and encoding), for code that can
+    /// only deserialise the type.
     pub(crate) fn register_echo(&self) {
         register_echo((self.id)(), self.echo);
     }
@@ -68,14 +69,16 @@ pub(crate) fn write<R: Serialize>(
 #[inline]
 fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), String> {
     let start = out.len();
-    // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
+    // Collect the executions and arrays that the result refers to: the executor reports them with
+    // the outcome.
     referenced::recording(0, || handles::recording(|| encode(codec, out))).map_err(|error| {
         out.truncate(start);
         error.to_string()
     })
 }
 
-/// Decodes and re-encodes a result that will later be checked for staleness. Otherwise a field with `skip_deserializing` would look like a change of the type.
+/// Decodes and re-encodes a result that will later be checked for staleness. Otherwise a field with
+/// `skip_deserializing` would look like a change of the type.
 #[cold]
 fn normalize_for_cache(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
     if state_of(entry).may_have_stale_results(entry)

@@ -24,7 +24,8 @@ pub(crate) struct CacheSettings {
     pub(crate) caching: Caching,
     /// A bit for each argument that is left out of the key.
     pub(crate) ignored: u8,
-    /// Whether a cached result must be checked against its type, because the type may change without changing the key.
+    /// Whether a cached result must be checked against its type, because the type may change
+    /// without changing the key.
     pub(crate) may_be_stale: bool,
     /// The function's hash, which is the first input of every key.
     function_hash: [u8; 32],
@@ -136,9 +137,11 @@ impl CacheSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum KeyCollision {
     None,
-    /// Another task has the same name, as local functions of different functions can. Their paths tell them apart.
+    /// Another task has the same name, as local functions of different functions can. Their paths
+    /// tell them apart.
     SameName,
-    /// Another task has the same path too, as functions in different blocks can. Only their offsets in this build tell them apart.
+    /// Another task has the same path too, as functions in different blocks can. Only their offsets
+    /// in this build tell them apart.
     SamePath,
 }
 

@@ -1,5 +1,6 @@
-//! This process's state for each function: its task, how it is cached, and where it was delayed. There is one record per
-//! entry. Records are never freed: functions are few and live as long as the program.
+//! This process's state for each function: its task, how it is cached, and where it was delayed.
+//! There is one record per entry. Records are never freed: functions are few and live as long as
+//! the program.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -58,7 +59,8 @@ impl FunctionState {
         *self.shape.get_or_init(entry.result.shape)
     }
 
-    /// Whether another build may have cached a result of another type under the same key. Only a task's keys outlast a build.
+    /// Whether another build may have cached a result of another type under the same key. Only a
+    /// task's keys outlast a build.
     pub(crate) fn may_have_stale_results(&self, entry: &Entry) -> bool {
         self.task.is_some() && self.codec == Codec::Described && !self.shape(entry).is_exact
     }
@@ -79,7 +81,8 @@ impl FunctionState {
 
 /// Describes a function for a batch's spec.
 pub(crate) fn function_spec(entry: &'static Entry, name: FunctionName, label: String) -> Function {
-    // Only bincode needs a shape to be read safely. No other program reads the results of a task's calls.
+    // Only bincode needs a shape to be read safely. No other program reads the results of a task's
+    // calls.
     let state = state_of(entry);
     let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
     let shape = if needs_shape { state.shape(entry).digest.to_u64() } else { 0 };
@@ -102,7 +105,8 @@ pub(crate) fn state_of(entry: &'static Entry) -> &'static FunctionState {
 
 #[cold]
 fn look_up(entry: &'static Entry) -> &'static FunctionState {
-    /// The states by entry address. One function may have an entry in several crates, and each gets its own state.
+    /// The states by entry address. One function may have an entry in several crates, and each gets
+    /// its own state.
     static STATES: RwLock<Option<HashMap<usize, &'static FunctionState>>> = RwLock::new(None);
     let address = (&raw const *entry).addr();
     let find =

@@ -21,7 +21,8 @@ use crate::payload::{Codec, Decode, Decoder};
 use crate::progress::ProgressDisplay;
 use crate::shared::{Shared, put};
 
-/// Inside a task, a result above this size is stored, because the arguments of a task's calls are limited in size.
+/// Inside a task, a result above this size is stored, because the arguments of a task's calls are
+/// limited in size.
 const IN_TASK_BYTES_MAX: usize = CALL_BYTES_MAX / FAN_IN / 2;
 
 /// Calls on a cluster, whose results are read as pieces.
@@ -72,7 +73,8 @@ impl LevelRun {
         }))
     }
 
-    /// Gives the next result to `decode`, unless it is large. After a failure, reading continues until the limit of failures is reached.
+    /// Gives the next result to `decode`, unless it is large. After a failure, reading continues
+    /// until the limit of failures is reached.
     fn read(
         &mut self,
         source: &mut dyn CallSource,
@@ -134,7 +136,8 @@ impl LevelRun {
         }
     }
 
-    /// Ends the run after a failure. With `keep_running`, the remaining calls are sent, and run without a reader.
+    /// Ends the run after a failure. With `keep_running`, the remaining calls are sent, and run
+    /// without a reader.
     pub(super) fn fail(&mut self, source: &mut dyn CallSource, keep_running: bool) {
         let Some(mut cluster) = self.cluster.take() else { return };
         let skip = &mut |_: &Run, _: &ArrivedSegment, _, _| Ok(());
@@ -176,7 +179,8 @@ fn stored_on_worker(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
     Some(Long { codec: Codec::from_byte(arrived.outcomes.codec())?.byte(), bytes })
 }
 
-/// Whether the result in `row` has handles on arrays. Such a result must be decoded, because a call keeps arrays alive only if it encodes their handles itself.
+/// Whether the result in `row` has handles on arrays. Such a result must be decoded, because a call
+/// keeps arrays alive only if it encodes their handles itself.
 fn has_arrays(arrived: &ArrivedSegment, row: u32) -> bool {
     let names = arrived.outcomes.names(row).map(ResultRefs::read);
     names.is_some_and(|names| !names.is_ok_and(|names| names.contents.is_empty()))

@@ -1,4 +1,6 @@
-//! Calls of a reduction that have `memo` or `defer`. The cluster merges equal calls only if they are submitted singly. So each is submitted alone, and replaced in the reduction by a call that forwards its result.
+//! Calls of a reduction that have `memo` or `defer`. The cluster merges equal calls only if they
+//! are submitted singly. So each is submitted alone, and replaced in the reduction by a call that
+//! forwards its result.
 
 use allhands_common::options::BatchOptions;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! A result between two levels of a reduction: its value or, if that is large, a handle on its bytes.
+//! A result between two levels of a reduction: its value or, if that is large, a handle on its
+//! bytes.
 
 use serde::{Deserialize, Serialize};
 

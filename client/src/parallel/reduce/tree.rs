@@ -18,10 +18,12 @@ use crate::function::entry::Entry;
 use crate::parallel::run::MapContext;
 use crate::parallel::{FailFast, OnError, Options, Parallel, run_error};
 
-/// The results that one task combines. Fewer would mean more tasks, more would make each task wait longer.
+/// The results that one task combines. Fewer would mean more tasks, more would make each task wait
+/// longer.
 pub(super) const FAN_IN: usize = 16;
 
-/// A round begins when the complete groups hold this many results. That amortises the round trip, and still bounds the handles in memory.
+/// A round begins when the complete groups hold this many results. That amortises the round trip,
+/// and still bounds the handles in memory.
 const ROUND_RESULTS: usize = 16 << 10;
 
 /// A round also begins when the complete groups hold this many bytes.
@@ -122,7 +124,8 @@ impl Tree {
         self.fold(calls, &join_call_builder(join), join)
     }
 
-    /// Runs `calls`. `lowest` combines their results, and the function `join` those of the higher levels.
+    /// Runs `calls`. `lowest` combines their results, and the function `join` those of the higher
+    /// levels.
     pub(super) fn fold<R: Arg, A: Arg>(
         mut self,
         calls: impl Iterator<Item = Delayed<R>>,
@@ -150,7 +153,8 @@ impl Tree {
         all().inspect_err(|_| run.fail(source, self.keep_running))
     }
 
-    /// Runs a round on `level`. Its results go to `levels[to]`, and further up if that makes a round due.
+    /// Runs a round on `level`. Its results go to `levels[to]`, and further up if that makes a
+    /// round due.
     fn combine_upwards<R: Arg, A: Arg>(
         &self,
         level: &mut Level<R>,
@@ -187,7 +191,8 @@ impl Tree {
         Ok(None)
     }
 
-    /// Combines the complete groups of `level`. Returns each result with the number of its group, and its weight.
+    /// Combines the complete groups of `level`. Returns each result with the number of its group,
+    /// and its weight.
     fn run_round<R, A: Arg>(
         &self,
         level: &mut Level<R>,

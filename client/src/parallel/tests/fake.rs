@@ -1,4 +1,5 @@
-//! A minimal fake cluster on the session's thread. It speaks the protocol, and runs every task immediately, in chunks.
+//! A minimal fake cluster on the session's thread. It speaks the protocol, and runs every task
+//! immediately, in chunks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -455,7 +456,8 @@ fn lead(outcomes: &Outcomes, task: TaskId) -> Option<&(u16, u8, Vec<u8>)> {
     }
 }
 
-/// The arguments of a task, with what stands in made of outcomes: all that it names has run before it.
+/// The arguments of a task, with what stands in made of outcomes: all that it names has run before
+/// it.
 fn filled(
     strings: &[&[u8]],
     stand_ins: u8,

@@ -203,7 +203,8 @@ fn large_arguments_of_separate_runs_are_never_batched_beyond_the_size_limit() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |bytes: Vec<u8>| bytes.len();
-    // Which calls share a segment depends on when the session polls the outbox. The last two would not fit into one.
+    // Which calls share a segment depends on when the session polls the outbox. The last two would
+    // not fit into one.
     let sizes = [1, 200 << 10, 3 << 20, 5, 250 << 10, CALL_BYTES_MAX - 64];
     let calls = sizes.map(|size| parallel.start([delayed(length)(vec![0; size])]).unwrap());
     for (call, size) in calls.into_iter().zip(sizes) {

@@ -1,5 +1,6 @@
-//! The canonical form of an array of numbers: the element type, and the id that its bytes would have as a blob. So a
-//! `Vec`, a slice and a [`Shared`](crate::Shared) with equal contents are equal, and a `Shared` need not be read.
+//! The canonical form of an array of numbers: the element type, and the id that its bytes would
+//! have as a blob. So a `Vec`, a slice and a [`Shared`](crate::Shared) with equal contents are
+//! equal, and a `Shared` need not be read.
 
 use std::num::NonZero;
 use std::sync::mpsc::{TrySendError, sync_channel};
@@ -93,7 +94,8 @@ pub(super) fn from_type_name(
     Ok(Array { from_type_name: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
-/// Hashes an array that is given as little-endian bytes, in place. A large one is hashed by several threads.
+/// Hashes an array that is given as little-endian bytes, in place. A large one is hashed by several
+/// threads.
 pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<Array, Refused> {
     let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK)];
     let threads = match chunks.len() {
@@ -118,7 +120,8 @@ pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<Array, Refu
     Ok(Array { from_type_name: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
-/// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only an iterator.
+/// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only
+/// an iterator.
 fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
     if expected <= SINGLE_THREAD_CHUNKS_MAX * CHUNK {
         let mut bytes = 0;
@@ -143,8 +146,8 @@ fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
     hash_in_parallel(fill)
 }
 
-/// This thread copies chunks and the others hash them. If they fall behind, this thread hashes too. Buffers are reused:
-/// allocating one takes longer than filling it.
+/// This thread copies chunks and the others hash them. If they fall behind, this thread hashes too.
+/// Buffers are reused: allocating one takes longer than filling it.
 fn hash_in_parallel(fill: Fill<'_>) -> Result<Manifest, Refused> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let others = cores.min(THREADS_MAX) - 1;

@@ -1,4 +1,5 @@
-//! The canonical form of maps and sets. The order of entries is part of the key, unless the type is known to be unordered.
+//! The canonical form of maps and sets. The order of entries is part of the key, unless the type is
+//! known to be unordered.
 
 use std::any::type_name;
 
@@ -6,15 +7,17 @@ use serde::ser::{Serialize, SerializeMap};
 
 use super::{Canonical, Kind, Refused, hash_full_page, write_nested};
 
-/// Collection types whose order is arbitrary, or determined by their contents. The names count only in `COLLECTION_CRATES`.
+/// Collection types whose order is arbitrary, or determined by their contents. The names count only
+/// in `COLLECTION_CRATES`.
 const UNORDERED_TYPES: [&str; 4] = ["HashMap", "HashSet", "BTreeMap", "BTreeSet"];
 const COLLECTION_CRATES: [&str; 6] = ["std", "alloc", "hashbrown", "im", "im_rc", "imbl"];
 
-/// The size of serde_json's `Value` while its objects are sorted. With the feature `preserve_order` it is larger.
+/// The size of serde_json's `Value` while its objects are sorted. With the feature `preserve_order`
+/// it is larger.
 const SORTED_JSON_BYTES: usize = 32;
 
-/// Whether the iteration order of this type carries no meaning. Unknown types count as ordered: at worst, a result is
-/// computed twice.
+/// Whether the iteration order of this type carries no meaning. Unknown types count as ordered: at
+/// worst, a result is computed twice.
 pub(super) fn has_no_order(type_name: &str) -> bool {
     let path = type_name.trim_start_matches('&').split('<').next().unwrap_or_default();
     let mut from_front = path.split("::");
@@ -56,7 +59,8 @@ impl<'a> Entries<'a> {
         });
     }
 
-    /// Finishes the collection. `arrange` may reorder the entries, or return another tag for the collection.
+    /// Finishes the collection. `arrange` may reorder the entries, or return another tag for the
+    /// collection.
     fn finish(self, arrange: impl FnOnce(&mut [&[u8]]) -> Option<Kind>) {
         let Self { out, start, ends } = self;
         let bytes = out.split_off(start);
@@ -80,7 +84,8 @@ impl<'a> Entries<'a> {
 
 /// A map that is written entry by entry, so that its type is not known.
 ///
-/// Releases up to 0.1.1 ignored the order of all such maps. Their cache keys remain valid where only one order is possible: for a single entry, and for the sorted objects of serde_json.
+/// Releases up to 0.1.1 ignored the order of all such maps. Their cache keys remain valid where
+/// only one order is possible: for a single entry, and for the sorted objects of serde_json.
 pub(super) struct UnknownMap<'a> {
     entries: Entries<'a>,
     is_json: bool,

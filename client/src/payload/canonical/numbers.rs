@@ -1,11 +1,12 @@
-//! Copies an array of numbers to bytes as fast as `memcpy`. serde passes numbers one by one, but the compiler optimises
-//! that away if the serializer only returns their bytes.
+//! Copies an array of numbers to bytes as fast as `memcpy`. serde passes numbers one by one, but
+//! the compiler optimises that away if the serializer only returns their bytes.
 
 use std::fmt::{self, Display};
 
 use serde::ser::{Impossible, Serialize, Serializer};
 
-/// Copies the next numbers of an array into a buffer, until either runs out. Returns the bytes written.
+/// Copies the next numbers of an array into a buffer, until either runs out. Returns the bytes
+/// written.
 pub(super) type Fill<'a> = &'a mut dyn FnMut(&mut [u8]) -> Result<usize, OtherNumber>;
 
 /// Returns a [`Fill`] that copies from `numbers`, each of which has `bytes` bytes.
@@ -28,7 +29,9 @@ pub(super) fn filler(
     }
 }
 
-/// Copies numbers of `BYTES` bytes each into `buffer`, until either runs out. Returns the bytes written and the iterator. The iterator is passed by value: behind a reference it could alias `buffer`, and would be reloaded for each number.
+/// Copies numbers of `BYTES` bytes each into `buffer`, until either runs out. Returns the bytes
+/// written and the iterator. The iterator is passed by value: behind a reference it could alias
+/// `buffer`, and would be reloaded for each number.
 ///
 /// # Errors
 /// An element is not a number of that size.

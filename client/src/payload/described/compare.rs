@@ -7,7 +7,8 @@ use super::depth;
 use super::error::Result;
 use super::parse::{Parser, Part};
 
-/// Whether the values are the same, but for the order of collections: a `HashSet` has a new one each time that it is read.
+/// Whether the values are the same, but for the order of collections: a `HashSet` has a new one
+/// each time that it is read.
 pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
     one == other
         || one.len() == other.len() && digest(one).is_some_and(|one| Some(one) == digest(other))

@@ -1,21 +1,25 @@
-//! Bounds the nesting of values. serde recurses, so a deep value is written or read again on a stack of its own.
+//! Bounds the nesting of values. serde recurses, so a deep value is written or read again on a
+//! stack of its own.
 
 use super::error::{Error, Result};
 
 /// The deepest value. Each struct, variant, collection, newtype and `Some` is a level.
 pub(super) const LEVELS_MAX: u32 = 32_768;
 
-/// The levels of nesting that run on the caller's own stack. This equals serde_json's recursion limit.
+/// The levels of nesting that run on the caller's own stack. This equals serde_json's recursion
+/// limit.
 const CALLER_STACK_LEVELS: u32 = 128;
 
-/// The stack size for each level: several times what a debug build needs for a tagged enum. Untouched stack pages take no memory.
+/// The stack size for each level: several times what a debug build needs for a tagged enum.
+/// Untouched stack pages take no memory.
 const STACK_BYTES_PER_LEVEL: usize = 32 << 10;
 
 /// How many more levels a value may have.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DepthBudget {
     left: u32,
-    /// Whether the limit was hit. This is recorded because a user's type may swallow the error, or replace it by its own.
+    /// Whether the limit was hit. This is recorded because a user's type may swallow the error, or
+    /// replace it by its own.
     is_exceeded: bool,
 }
 
@@ -70,7 +74,8 @@ pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<(
     }
 }
 
-/// Runs another serializer over a value. `attempt` gets the levels that its stack holds, and returns `false` if it needs more.
+/// Runs another serializer over a value. `attempt` gets the levels that its stack holds, and
+/// returns `false` if it needs more.
 ///
 /// # Errors
 /// The value is too deep.

@@ -1,6 +1,10 @@
 //! Decodes a value, and falls back to other read modes if the usual one does not work.
 //!
-//! The usual mode suits nearly all types. But a `Deserialize` need not mirror its `Serialize`: it may know a field by another name, accept only a map, or have a compact form that loses data. Such a type works with serde_json, or with bincode. So if the usual mode fails or is ambiguous, their behaviour is tried as well. The right mode is the one whose value, encoded again (its *echo*), gives the same bytes.
+//! The usual mode suits nearly all types. But a `Deserialize` need not mirror its `Serialize`: it
+//! may know a field by another name, accept only a map, or have a compact form that loses data.
+//! Such a type works with serde_json, or with bincode. So if the usual mode fails or is ambiguous,
+//! their behaviour is tried as well. The right mode is the one whose value, encoded again (its
+//! *echo*), gives the same bytes.
 
 use std::any::TypeId;
 use std::cell::Cell;
@@ -22,13 +26,15 @@ use super::write::encode;
 /// A way to read a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadMode {
-    /// Matches fields by name. Where a value has two forms, serde's internal buffers get the readable one, and other types the compact one.
+    /// Matches fields by name. Where a value has two forms, serde's internal buffers get the
+    /// readable one, and other types the compact one.
     Usual,
     /// Like `Usual`, but every type gets the compact form.
     Compact,
     /// Like `Usual`, but every type gets the readable form.
     Readable,
-    /// Reads as serde_json would: structs are maps, the form is the readable one, and `None` and `()` are the same.
+    /// Reads as serde_json would: structs are maps, the form is the readable one, and `None` and
+    /// `()` are the same.
     Json,
     /// Reads as bincode would, matching fields by position.
     Bincode,
@@ -53,7 +59,8 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     encode(&value?, &mut again).ok().map(|()| again)
 }
 
-/// Whether the value's compact form loses data, as that of a `SocketAddrV6` loses its scope. `echo` belongs to the value's type.
+/// Whether the value's compact form loses data, as that of a `SocketAddrV6` loses its scope. `echo`
+/// belongs to the value's type.
 pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
     let mut has_two_forms = false;
     _ = depth::with_enough_stack(&mut |levels| {
@@ -65,7 +72,8 @@ pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
         && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same(bytes, &again))
 }
 
-/// The [`Echo`] of each result type of this process's functions. They are registered here, because code that reads a result has no `Serialize` bound.
+/// The [`Echo`] of each result type of this process's functions. They are registered here, because
+/// code that reads a result has no `Serialize` bound.
 static ECHOES: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
 
 /// Registers the echo of a type for [`decode`].
@@ -81,7 +89,8 @@ thread_local! {
     static SKIP_FALLBACKS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks the value that this thread is reading as failing for a cause outside its bytes, so that no other mode is tried.
+/// Marks the value that this thread is reading as failing for a cause outside its bytes, so that no
+/// other mode is tried.
 pub(crate) fn skip_fallbacks() {
     SKIP_FALLBACKS.set(true);
 }
@@ -111,7 +120,8 @@ impl Source<'_, '_> {
     }
 }
 
-/// Reads a value, and keeps it where its caller finds it. The code that takes this is compiled once, and not for each type.
+/// Reads a value, and keeps it where its caller finds it. The code that takes this is compiled
+/// once, and not for each type.
 type Read<'a> = &'a mut dyn FnMut(Source<'_, '_>) -> Result<()>;
 
 #[inline]
@@ -175,7 +185,8 @@ fn try_other_modes(
     let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
         (Some(ReadMode::Usual), _) => return Ok(()),
         (Some(other), _) => return read_as(bytes, other, read).map(drop),
-        // The type itself loses data, as with `skip_deserializing`. Matching by name is then the safe choice.
+        // The type itself loses data, as with `skip_deserializing`. Matching by name is then the
+        // safe choice.
         (None, Ok(ambiguity)) => ambiguity,
         (None, Err(error)) => read_as(bytes, ReadMode::Compact, read)
             .or_else(|_| read_as(bytes, ReadMode::Json, read))

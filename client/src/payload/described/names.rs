@@ -1,6 +1,8 @@
 //! Builds the table of layouts while a value is written.
 //!
-//! serde names a struct's fields only as it writes them. So the layouts form a trie with a node for each name. A thread reuses that trie for all values, and a struct that it has seen before costs one pointer comparison for each field.
+//! serde names a struct's fields only as it writes them. So the layouts form a trie with a node for
+//! each name. A thread reuses that trie for all values, and a struct that it has seen before costs
+//! one pointer comparison for each field.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -10,7 +12,8 @@ use rustc_hash::FxBuildHasher;
 use super::error::{Error, Result};
 use super::{NAME_BYTES_MAX, put_count};
 
-/// The most nodes of a trie that a thread keeps. Only a type that creates and leaks names at run time can reach this.
+/// The most nodes of a trie that a thread keeps. Only a type that creates and leaks names at run
+/// time can reach this.
 const NODES_MAX: usize = 1 << 16;
 
 /// The index of a node in the trie, which stands for the field names of a struct so far.
@@ -27,7 +30,8 @@ struct Node {
     parent: (Path, &'static str),
     /// The child that was visited last, with its name.
     last_child: Option<(&'static str, Path)>,
-    /// The layout that ended here last time: its kind, its count or index, and its place in [`Names::layouts`].
+    /// The layout that ended here last time: its kind, its count or index, and its place in
+    /// [`Names::layouts`].
     last_layout: Option<(u8, u32, u32)>,
 }
 
@@ -35,7 +39,8 @@ struct Node {
 struct Layout {
     /// The layout's encoded entry in a table.
     bytes: Vec<u8>,
-    /// The id of the last value that used this layout, and the layout's number in that value's table.
+    /// The id of the last value that used this layout, and the layout's number in that value's
+    /// table.
     last_use: (u64, u32),
 }
 
@@ -57,7 +62,8 @@ thread_local! {
 }
 
 impl Names {
-    /// Takes this thread's `Names`, with an empty table. If another value is written before they are put back, it gets a new instance.
+    /// Takes this thread's `Names`, with an empty table. If another value is written before they
+    /// are put back, it gets a new instance.
     #[inline]
     pub(super) fn take() -> Box<Self> {
         let mut names =
@@ -110,7 +116,8 @@ impl Names {
         next
     }
 
-    /// Returns the table position of the layout whose names are `path`. `number` is the count of fields, or the index of a variant.
+    /// Returns the table position of the layout whose names are `path`. `number` is the count of
+    /// fields, or the index of a variant.
     #[inline]
     pub(super) fn layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
         let place = match self.nodes[path.0 as usize].last_layout {

@@ -1,4 +1,5 @@
-//! Parses an encoded value without knowing its type. Counts that exceed the remaining bytes are rejected.
+//! Parses an encoded value without knowing its type. Counts that exceed the remaining bytes are
+//! rejected.
 
 use smallvec::SmallVec;
 
@@ -51,7 +52,8 @@ impl<'de> Cursor<'de> {
         Err(Error::damaged())
     }
 
-    /// Reads the count of the elements that follow. Each takes at least one byte, which bounds the count.
+    /// Reads the count of the elements that follow. Each takes at least one byte, which bounds the
+    /// count.
     #[inline]
     pub(super) fn count(&mut self) -> Result<usize> {
         let count = self.varint()?;
@@ -245,7 +247,8 @@ impl<'de> Parser<'de> {
         })
     }
 
-    /// Reads the value with this tag, and calls `visit` for each of its parts, except for the numbers in rows.
+    /// Reads the value with this tag, and calls `visit` for each of its parts, except for the
+    /// numbers in rows.
     pub(super) fn walk(&mut self, tag: Tag, visit: &mut dyn FnMut(&Part<'de>)) -> Result<()> {
         let part = self.part(tag)?;
         visit(&part);
@@ -281,7 +284,8 @@ impl<'de> Parser<'de> {
         self.walk(tag, &mut |_| ())
     }
 
-    /// Rewinds to the position `earlier`. That cursor may still include the table, so it is shortened to the current end.
+    /// Rewinds to the position `earlier`. That cursor may still include the table, so it is
+    /// shortened to the current end.
     pub(super) fn rewind(&mut self, earlier: Cursor<'de>) -> Result<()> {
         let length = self.rest.0.as_ptr_range().end.addr() - earlier.0.as_ptr().addr();
         self.rest = Cursor({ earlier }.take(length)?);
@@ -292,7 +296,8 @@ impl<'de> Parser<'de> {
     #[inline]
     pub(super) fn finish(&mut self) -> Result<()> {
         if !self.rest.0.is_empty() && self.table.is_empty() {
-            // The remaining bytes may be an unused table, if the writer has discarded the only part that had a layout.
+            // The remaining bytes may be an unused table, if the writer has discarded the only part
+            // that had a layout.
             self.layout(LAYOUT)?;
         }
         if self.rest.0.is_empty() { Ok(()) } else { Err(Error::damaged()) }

@@ -1,6 +1,7 @@
 //! Reads bincode's bytes, with integers of fixed size.
 //!
-//! The bytes may be of another type than the one that reads them. bincode's own decoder would then allocate any length that they claim, count to 2^64 for a `Vec<()>`, or overflow the stack.
+//! The bytes may be of another type than the one that reads them. bincode's own decoder would then
+//! allocate any length that they claim, count to 2^64 for a `Vec<()>`, or overflow the stack.
 
 use serde::de::value::U32Deserializer;
 use serde::de::{

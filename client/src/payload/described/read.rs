@@ -1,7 +1,7 @@
 //! The deserializer.
 //!
-//! Each program compiles it again for each of its types. So a method calls only the visitor's methods that suit what was asked
-//! for, and leaves the rest to code without type parameters.
+//! Each program compiles it again for each of its types. So a method calls only the visitor's
+//! methods that suit what was asked for, and leaves the rest to code without type parameters.
 
 mod access;
 mod any;
@@ -37,9 +37,11 @@ pub(super) struct Reader<'de> {
     as_json: bool,
     /// Whether every type gets the human-readable form of a value that has two forms.
     is_readable: bool,
-    /// Whether serde's internal buffers, which tagged enums and flattened structs use, get the compact form too.
+    /// Whether serde's internal buffers, which tagged enums and flattened structs use, get the
+    /// compact form too.
     is_compact: bool,
-    /// Whether the key of a map is being read. serde_json has only string keys, so strings and numbers convert into each other there.
+    /// Whether the key of a map is being read. serde_json has only string keys, so strings and
+    /// numbers convert into each other there.
     is_key: bool,
     ambiguity: Ambiguity,
 }
@@ -86,7 +88,8 @@ impl<'de> Reader<'de> {
         value
     }
 
-    /// Returns the position after the value with this tag, if it has two forms. Only one form is read, so the reader must jump there afterwards.
+    /// Returns the position after the value with this tag, if it has two forms. Only one form is
+    /// read, so the reader must jump there afterwards.
     #[inline]
     fn end_of_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
         if tag == TWO_FORMS { self.scan_past_forms().map(Some) } else { Ok(None) }
@@ -109,7 +112,8 @@ impl<'de> Reader<'de> {
         }
     }
 
-    /// Advances to the `readable` or the compact form of a value with two forms, and returns that form's tag.
+    /// Advances to the `readable` or the compact form of a value with two forms, and returns that
+    /// form's tag.
     #[cold]
     fn select_form(&mut self, mut tag: Tag, readable: bool) -> Result<Tag> {
         while tag == TWO_FORMS {
@@ -121,7 +125,8 @@ impl<'de> Reader<'de> {
         Ok(tag)
     }
 
-    /// Whether the struct with this tag has exactly these `fields`, in this order. A match is cached in the layout.
+    /// Whether the struct with this tag has exactly these `fields`, in this order. A match is
+    /// cached in the layout.
     #[inline]
     fn has_fields(&mut self, tag: Tag, fields: &'static [&'static str]) -> Result<bool> {
         if !(LAYOUT..NAME).contains(&tag) {
@@ -199,7 +204,8 @@ impl<'a, 'de> Value<'a, 'de> {
         Self { reader, tag, queried_readable: Cell::new(false) }
     }
 
-    /// Skips `Some` wrappers and selects one of two forms, for a type that does not expect an option. Returns the inner tag.
+    /// Skips `Some` wrappers and selects one of two forms, for a type that does not expect an
+    /// option. Returns the inner tag.
     #[inline]
     fn peel(&mut self) -> Result<Tag> {
         if matches!(self.tag, SOME | TWO_FORMS) {
@@ -239,7 +245,8 @@ impl<'a, 'de> Value<'a, 'de> {
     }
 }
 
-/// Skips `Some` wrappers and selects one of two forms. serde_json writes `Some(x)` as `x`, so a type may write one and read the other.
+/// Skips `Some` wrappers and selects one of two forms. serde_json writes `Some(x)` as `x`, so a
+/// type may write one and read the other.
 #[cold]
 fn skip_wrappers(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
     while matches!(tag, SOME | TWO_FORMS) {

@@ -1,7 +1,7 @@
 //! Moves vectors and slices of numbers ("rows") by one copy, wherever they are in a value.
 //!
-//! serde passes them number by number, and stable Rust cannot specialise. But a collection's type is known where it is written
-//! and read, so its `TypeId` tells the rows from the rest.
+//! serde passes them number by number, and stable Rust cannot specialise. But a collection's type
+//! is known where it is written and read, so its `TypeId` tells the rows from the rest.
 #![expect(unsafe_code, reason = "casts a generic type to the type that it was found to be")]
 
 use std::any::{Any, TypeId, type_name};
@@ -36,7 +36,8 @@ pub(crate) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// The numbers of `collection`, if it is a vector of them, or a reference to such a vector or slice.
+    /// The numbers of `collection`, if it is a vector of them, or a reference to such a vector or
+    /// slice.
     #[inline]
     pub(super) fn of<C>(collection: &'a C) -> Option<Self> {
         // SAFETY: the address and the id are those of the `C` that is borrowed for `'a`.
@@ -59,7 +60,8 @@ impl<'a> Row<'a> {
             };
             ($number:ident, $tag:ident: $($collection:ty),*) => {$(
                 if kind == TypeId::of::<$collection>() {
-                    // SAFETY: the `TypeId` shows that `value` has this type. Its only lifetime is that of a shared reference, which outlives `'a`.
+                    // SAFETY: the `TypeId` shows that `value` has this type. Its only lifetime is
+                    // that of a shared reference, which outlives `'a`.
                     let numbers: &'a $collection = unsafe { &*value.cast() };
                     let count = numbers.len();
                     let bytes = bytemuck::cast_slice(numbers);
@@ -104,7 +106,8 @@ pub(crate) fn take(value: &mut dyn Any) -> Option<Box<dyn Any + Send + Sync>> {
     None
 }
 
-/// Passes the encoding of `value` to `write` if it is a number, and returns whether it is. An optimised build decides that at compile time.
+/// Passes the encoding of `value` to `write` if it is a number, and returns whether it is. An
+/// optimised build decides that at compile time.
 #[inline(always)]
 pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
     macro_rules! find {
@@ -121,7 +124,8 @@ pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
     false
 }
 
-/// Whether `V` is serde's own visitor for a vector `T` of the numbers with this tag. Another visitor may do more than collect.
+/// Whether `V` is serde's own visitor for a vector `T` of the numbers with this tag. Another
+/// visitor may do more than collect.
 #[inline]
 pub(super) fn is_plain_vec_visitor<V, T>(tag: Tag) -> bool {
     is_vector(typeid::of::<T>(), tag) && is_serde_visitor(type_name::<V>())

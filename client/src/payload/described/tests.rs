@@ -1,4 +1,5 @@
-//! Tests the encoded bytes, their limits, and types whose `Serialize` and `Deserialize` are not symmetric. `tests/embedded/values.rs` has the usual types.
+//! Tests the encoded bytes, their limits, and types whose `Serialize` and `Deserialize` are not
+//! symmetric. `tests/embedded/values.rs` has the usual types.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::{self, Debug};

@@ -19,7 +19,8 @@ use super::{
 };
 use crate::payload::locks;
 
-/// The fewest elements that are packed into a row of untagged numbers. Most shorter tuples mix types anyway.
+/// The fewest elements that are packed into a row of untagged numbers. Most shorter tuples mix
+/// types anyway.
 const ROW_ELEMENTS_MIN: usize = 8;
 
 /// Appends `value` to `out`. After an error, `out` ends in garbage.
@@ -80,8 +81,9 @@ impl<'w> Writer<'w> {
         }
     }
 
-    /// Adds the readable form to the compact one, which was `written` from `start` on. Tagged enums and flattened structs read
-    /// their content from a buffer that claims to be readable, and a writer cannot see that it is inside of one.
+    /// Adds the readable form to the compact one, which was `written` from `start` on. Tagged enums
+    /// and flattened structs read their content from a buffer that claims to be readable, and a
+    /// writer cannot see that it is inside of one.
     #[cold]
     fn add_readable(
         &mut self,
@@ -168,7 +170,8 @@ impl<'w> Writer<'w> {
         Ok(())
     }
 
-    /// Begins a sequence, tuple or map. The `claimed_count` length is corrected at the end if it is wrong.
+    /// Begins a sequence, tuple or map. The `claimed_count` length is corrected at the end if it is
+    /// wrong.
     #[inline]
     fn begin_elements(&mut self, tag: Tag, claimed_count: usize) -> Result<Elements<'_, 'w>> {
         self.levels.enter()?;

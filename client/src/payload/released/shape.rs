@@ -1,6 +1,11 @@
-//! The *shape* of a type: the digest by which releases up to 0.1.1 told result types apart, in cache keys and in detached jobs.
+//! The *shape* of a type: the digest by which releases up to 0.1.1 told result types apart, in
+//! cache keys and in detached jobs.
 //!
-//! The digest is needed to find and check what those releases have stored, and must not change. It is computed by running the type's `Deserialize` on dummy values (zero, "", one element, each variant in turn), and recording what it requests. A type may reject those values, as a date does, which hides its remaining parts. So this also determines how far the digest can be trusted.
+//! The digest is needed to find and check what those releases have stored, and must not change. It
+//! is computed by running the type's `Deserialize` on dummy values (zero, "", one element, each
+//! variant in turn), and recording what it requests. A type may reject those values, as a date
+//! does, which hides its remaining parts. So this also determines how far the digest can be
+//! trusted.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -27,9 +32,11 @@ const WALKS_MAX: u32 = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub(crate) digest: Digest,
-    /// Whether a result that an old release has stored under this digest is either read correctly, or detected as incompatible.
+    /// Whether a result that an old release has stored under this digest is either read correctly,
+    /// or detected as incompatible.
     pub(crate) is_sound: bool,
-    /// Whether the digest changes with every change of the type, so that a result under it need not be checked.
+    /// Whether the digest changes with every change of the type, so that a result under it need not
+    /// be checked.
     pub(crate) is_exact: bool,
 }
 
@@ -76,7 +83,9 @@ struct PanicSilencer(bool);
 
 impl PanicSilencer {
     fn begin() -> Self {
-        // The hook is installed each time, since the program may have replaced it. That is not allowed while unwinding. With `panic = "abort"`, a panic ends the program, so its message must be shown.
+        // The hook is installed each time, since the program may have replaced it. That is not
+        // allowed while unwinding. With `panic = "abort"`, a panic ends the program, so its message
+        // must be shown.
         if cfg!(panic = "unwind") && !std::thread::panicking() {
             let before = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
@@ -95,7 +104,8 @@ impl Drop for PanicSilencer {
     }
 }
 
-/// Identifies a field, element or variant by the type name of its parent's visitor, and its index in the parent.
+/// Identifies a field, element or variant by the type name of its parent's visitor, and its index
+/// in the parent.
 type Part = (&'static str, usize);
 
 /// What all walks have seen.
@@ -155,7 +165,8 @@ struct Probe<'a, 'w> {
 }
 
 impl<'a, 'w> Probe<'a, 'w> {
-    /// Mixes a requested value into the digest: its kind, its name, and the names of its fields or variants.
+    /// Mixes a requested value into the digest: its kind, its name, and the names of its fields or
+    /// variants.
     fn saw(&mut self, kind: &str, name: &str, parts: &[&str]) {
         let seen = &mut *self.walk.seen;
         let own = Digest(seen.digest).bytes(kind.as_bytes()).bytes(name.as_bytes());
@@ -307,7 +318,8 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         let Self { walk, depth, part } = self;
         let elements = Probe { walk: &mut *walk, depth, part }.elements(of, len, len)?;
         let value = visitor.visit_seq(elements)?;
-        // serde lists aliases among a struct's fields. They are never visited, so count them as reached.
+        // serde lists aliases among a struct's fields. They are never visited, so count them as
+        // reached.
         walk.seen.reached.extend((0..len).map(|number| (of, number)));
         Ok(value)
     }

@@ -10,7 +10,8 @@ use crate::notice::notice;
 /// Transfers up to this size are too quick to be worth reporting.
 const SILENT_BYTES_MAX: u64 = 32 << 20;
 
-/// Tracks the first worker that lacks more than [`SILENT_BYTES_MAX`]. Workers share chunks with each other, so one stands for all.
+/// Tracks the first worker that lacks more than [`SILENT_BYTES_MAX`]. Workers share chunks with
+/// each other, so one stands for all.
 #[derive(Debug, Default)]
 pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
 

@@ -16,7 +16,8 @@ use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 /// The maximum number of registered trees. Each version of the listed files counts as one.
 const SOURCES_MAX: usize = 256;
 
-/// The maximum number of output subdirectories that are created for tasks in advance. Tasks must create any others.
+/// The maximum number of output subdirectories that are created for tasks in advance. Tasks must
+/// create any others.
 const OUTPUT_DIRECTORIES_MAX: usize = 1000;
 
 /// The most recently used is last.
@@ -52,7 +53,8 @@ impl Source {
     }
 }
 
-/// Registers an environment without scanning it. Returns its stamp, which reaches executors in an environment variable.
+/// Registers an environment without scanning it. Returns its stamp, which reaches executors in an
+/// environment variable.
 ///
 /// # Errors
 /// The system gives no random bytes.
@@ -63,7 +65,8 @@ pub fn environment(selection: Selection) -> io::Result<String> {
     Ok(stamp)
 }
 
-/// Registers the shared libraries of a Rust program, as they are at its first call. Returns their stamp, or `None` if there are none.
+/// Registers the shared libraries of a Rust program, as they are at its first call. Returns their
+/// stamp, or `None` if there are none.
 pub(super) fn libraries() -> Result<Option<String>, Error> {
     static STAMP: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
         let paths = crate::libraries::own();
@@ -76,7 +79,8 @@ pub(super) fn libraries() -> Result<Option<String>, Error> {
     STAMP.clone().map_err(Error::files)
 }
 
-/// Registers the current state of `paths`, with the working directory and the directories of the `outputs`. Returns their stamp, which changes when they do.
+/// Registers the current state of `paths`, with the working directory and the directories of the
+/// `outputs`. Returns their stamp, which changes when they do.
 ///
 /// # Errors
 /// One of them cannot be read.
@@ -84,7 +88,8 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
     let named = || {
         let mut selection = select(paths)?;
         let outputs = outputs.iter().map(path::absolute).collect::<io::Result<Vec<_>>>()?;
-        // A worker that sees these directories needs no copy. Any other worker gets the symbolic links in their paths.
+        // A worker that sees these directories needs no copy. Any other worker gets the symbolic
+        // links in their paths.
         let existing = outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
         selection.roots.extend(existing.map(|directory| (directory.into(), Kind::Empty)));
         let stamped = selection.clone();
@@ -108,7 +113,8 @@ fn subdirectories(outputs: &[PathBuf]) -> Vec<PathBuf> {
     let mut all = outputs.to_vec();
     let mut next = 0;
     while let Some(directory) = all.get(next).filter(|_| all.len() < OUTPUT_DIRECTORIES_MAX) {
-        // On most file systems, a directory without subdirectories has two links. Skip listing it, since it may have many files.
+        // On most file systems, a directory without subdirectories has two links. Skip listing it,
+        // since it may have many files.
         let listed =
             directory.metadata().is_ok_and(|it| it.nlink() != 2).then(|| fs::read_dir(directory));
         let entries = listed.into_iter().flatten().flatten().flatten();
@@ -169,7 +175,8 @@ fn add(source: Source) {
     let mut all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|other| other.id != source.id);
     if all.len() == SOURCES_MAX {
-        // Evict user files first: an environment is registered only once, and is needed until the program ends.
+        // Evict user files first: an environment is registered only once, and is needed until the
+        // program ends.
         let oldest = all.iter().position(|other| other.is_user_files());
         all.remove(oldest.unwrap_or(0));
     }

@@ -45,7 +45,8 @@ impl<'a, 'de> Elements<'a, 'de> {
 impl<'de> SeqAccess<'de> for &mut Elements<'_, 'de> {
     type Error = Error;
 
-    // serde's default method is not inlined, and would return each field through memory. Debug builds do not inline, to keep stack frames small.
+    // serde's default method is not inlined, and would return each field through memory. Debug
+    // builds do not inline, to keep stack frames small.
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn next_element<T: Deserialize<'de>>(&mut self) -> Result<Option<T>> {
         self.next_element_seed(PhantomData)
@@ -76,7 +77,8 @@ pub(super) struct Entries<'a, 'de> {
 }
 
 impl<'a, 'de> Entries<'a, 'de> {
-    /// The count and names of a struct's fields. A variant with content is a map of one entry, as in serde_json.
+    /// The count and names of a struct's fields. A variant with content is a map of one entry, as
+    /// in serde_json.
     pub(super) const fn keys_of(layout: Layout<'de>) -> Option<(usize, Cursor<'de>)> {
         match layout.kind {
             UNIT_VARIANT => None,
@@ -148,7 +150,8 @@ pub(super) struct Variant<'a, 'de> {
 }
 
 impl<'a, 'de> Variant<'a, 'de> {
-    /// The variant with this tag, if it is one. As in serde_json, a text or a map of one entry will do.
+    /// The variant with this tag, if it is one. As in serde_json, a text or a map of one entry will
+    /// do.
     pub(super) fn parse(
         reader: &'a mut Reader<'de>,
         tag: Tag,

@@ -1,6 +1,8 @@
-//! Reads a value for a type that calls `deserialize_any`, or that requests another type than was written.
+//! Reads a value for a type that calls `deserialize_any`, or that requests another type than was
+//! written.
 //!
-//! Such types are designed for serde_json, so they get what it would give them, except that `Some` and the exact bits of floats are preserved.
+//! Such types are designed for serde_json, so they get what it would give them, except that `Some`
+//! and the exact bits of floats are preserved.
 
 use serde::de::{Deserializer, Error as _, Expected, Unexpected, Visitor};
 
@@ -62,7 +64,8 @@ pub(super) fn decode_char(bytes: [u8; 4]) -> Result<char> {
     char::from_u32(u32::from_le_bytes(bytes)).ok_or_else(Error::damaged)
 }
 
-/// The string that serde_json writes for a value of another type: a `char`, a unit variant, or the key of a map.
+/// The string that serde_json writes for a value of another type: a `char`, a unit variant, or the
+/// key of a map.
 #[cold]
 pub(super) fn as_text(reader: &mut Reader<'_>, tag: Tag) -> Result<String> {
     let part = reader.parser.part(tag)?;
@@ -119,7 +122,8 @@ impl<'de> Value<'_, 'de> {
 
     pub(super) fn any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let as_json = self.reader.as_json;
-        // A caller that has not called `is_human_readable` is taken for serde's internal buffer, which always reports itself as human-readable.
+        // A caller that has not called `is_human_readable` is taken for serde's internal buffer,
+        // which always reports itself as human-readable.
         let is_compact = self.queried_readable.get() || self.reader.is_compact;
         if as_json {
             self.peel()?;

@@ -1,4 +1,5 @@
-//! A test cluster and its sessions in one process. Each coordinator has its own runtime, and each worker its own thread, so that they can be killed.
+//! A test cluster and its sessions in one process. Each coordinator has its own runtime, and each
+//! worker its own thread, so that they can be killed.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
@@ -41,7 +42,8 @@ const CLUSTER: ClusterId = ClusterId([3; 16]);
 /// Nothing here should take a tenth of that; nothing may hang.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A connection on which nothing was heard for so long has ended, and what was on its way travels again.
+/// A connection on which nothing was heard for so long has ended, and what was on its way travels
+/// again.
 pub(super) const SILENCE: Duration = Duration::from_millis(1500);
 
 const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -125,7 +127,8 @@ impl TestCluster {
             }
         });
         let coordinators = running.collect::<Option<Vec<_>>>()?;
-        // A late founder copies the log before it votes. Until then the cluster cannot lose its leader.
+        // A late founder copies the log before it votes. Until then the cluster cannot lose its
+        // leader.
         for (coordinator, _) in &coordinators {
             poll_until("a coordinator is admitted", async || Some(coordinator.admitted().await))
                 .unwrap();

@@ -1,4 +1,5 @@
-//! Tests of handles on arrays that workers store: which bytes are transferred, how long they are kept, and what happens when their holder ends.
+//! Tests of handles on arrays that workers store: which bytes are transferred, how long they are
+//! kept, and what happens when their holder ends.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
