@@ -1,4 +1,5 @@
-//! The command line. Parsing reads no file and resolves no name, except for `--config` (see `config_file`).
+//! The command line. Parsing reads no file and resolves no name, except for `--config` (see
+//! `config_file`).
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -63,11 +64,13 @@ pub(crate) enum Command {
     Worker(Worker),
     /// Run a whole cluster on this machine, as separate processes, until SIGTERM or Ctrl-C
     Dev(Dev),
-    /// Start a cluster on machines that `ssh` reaches, or in a Slurm allocation; run it again to add hosts or restart failed ones
+    /// Start a cluster on machines that `ssh` reaches, or in a Slurm allocation; run it again to
+    /// add hosts or restart failed ones
     Up(Up),
     /// Stop the cluster that `allhands up` started, and remove its files from all machines
     Down(UpDir),
-    /// Autoscale: start workers with a command such as `sbatch` while tasks are queued; idle workers exit
+    /// Autoscale: start workers with a command such as `sbatch` while tasks are queued; idle
+    /// workers exit
     Scale(Scale),
     /// Create and renew the identities of a cluster that the Helm chart runs
     #[command(subcommand)]
@@ -138,8 +141,8 @@ pub(crate) enum Cache {
     Stat(QueryCache),
     /// Remove all cached results, or only the least recently used ones until a limit is met
     ///
-    /// The cache's database file does not shrink; its space is reused. To free the space, delete the cache directory while no
-    /// program or coordinator uses it.
+    /// The cache's database file does not shrink; its space is reused. To free the space, delete
+    /// the cache directory while no program or coordinator uses it.
     Clear(Clear),
 }
 
@@ -147,8 +150,8 @@ pub(crate) enum Cache {
 #[derive(Debug, Args)]
 #[command(mut_arg("cluster", optional))]
 pub(crate) struct QueryCache {
-    /// The directory in which programs cache results when they run without a cluster [default, if no cluster is named:
-    /// ALLHANDS_CACHE, else `allhands` in the user's cache directory]
+    /// The directory in which programs cache results when they run without a cluster [default, if
+    /// no cluster is named: ALLHANDS_CACHE, else `allhands` in the user's cache directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
@@ -160,7 +163,8 @@ pub(crate) struct Clear {
     /// Only results of this function, in all versions, as `allhands cache ls` names it
     #[arg(long, value_name = "NAME")]
     pub(crate) function: Option<String>,
-    /// Remove only results in this cache namespace. Required if --function names a function that is cached in a namespace
+    /// Remove only results in this cache namespace. Required if --function names a function that is
+    /// cached in a namespace
     #[arg(long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
     /// Keep this many results
@@ -202,8 +206,8 @@ pub(crate) struct Init {
     /// How many worker identities to create: worker-1, worker-2, …
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) workers: u32,
-    /// Add an identity to the existing cluster in DIR, as in `worker:rack-7`; repeatable. `issuer` adds the signing key that
-    /// coordinators need to accept join tokens
+    /// Add an identity to the existing cluster in DIR, as in `worker:rack-7`; repeatable. `issuer`
+    /// adds the signing key that coordinators need to accept join tokens
     #[arg(long, value_name = "ROLE:NAME|issuer", conflicts_with_all = ["coordinators", "at", "workers"])]
     pub(crate) add: Vec<String>,
     /// How many days the identities are valid
@@ -228,19 +232,19 @@ pub(crate) struct Coordinator {
     /// The data directory, for the Raft log, task data and programs
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// All coordinators, including this one. If none has run before, they form a new cluster. To add this coordinator to an
-    /// existing cluster, also run `allhands member add`
+    /// All coordinators, including this one. If none has run before, they form a new cluster. To
+    /// add this coordinator to an existing cluster, also run `allhands member add`
     #[arg(
         long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true,
         value_parser = member
     )]
     pub(crate) members: Vec<(CoordinatorId, String)>,
-    /// The UDP address at which this coordinator relays data between programs and workers that cannot reach each other
-    /// [default: the next port after --listen]
+    /// The UDP address at which this coordinator relays data between programs and workers that
+    /// cannot reach each other [default: the next port after --listen]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) data_listen: Option<SocketAddr>,
-    /// Confirm that this coordinator's data is lost for good, so that it starts with an empty --dir and copies the other
-    /// coordinators' data
+    /// Confirm that this coordinator's data is lost for good, so that it starts with an empty --dir
+    /// and copies the other coordinators' data
     #[arg(long)]
     pub(crate) data_lost: bool,
     /// Disk space for cached results, as in `40GiB`; the least recently used are evicted
@@ -249,8 +253,8 @@ pub(crate) struct Coordinator {
     /// The maximum cache space for one namespace [default: all of it]
     #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
-    /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process` leaves it in the page cache, which
-    /// survives a process crash but not a power cut
+    /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process`
+    /// leaves it in the page cache, which survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
     /// How long finished jobs are kept; `0` keeps none
@@ -262,14 +266,16 @@ pub(crate) struct Coordinator {
     /// The maximum number of connected programs; further ones are refused, and retry
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) programs_max: u32,
-    /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone means loopback. On any other address the
-    /// dashboard needs TLS and a login
+    /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone means loopback.
+    /// On any other address the dashboard needs TLS and a login
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http_address)]
     pub(crate) http: Option<SocketAddr>,
-    /// Require a dashboard login even on a loopback address, so that tasks on this machine cannot read the dashboard
+    /// Require a dashboard login even on a loopback address, so that tasks on this machine cannot
+    /// read the dashboard
     #[arg(long)]
     pub(crate) http_login: bool,
-    /// The TLS certificate for browsers, as PEM [default: the coordinator's own, which browsers warn about]
+    /// The TLS certificate for browsers, as PEM [default: the coordinator's own, which browsers
+    /// warn about]
     #[arg(long, value_name = "FILE", requires_all = ["http", "http_key"])]
     pub(crate) http_cert: Option<PathBuf>,
     /// The private key for --http-cert
@@ -298,21 +304,24 @@ pub(crate) struct Worker {
     /// The data directory, for programs and stored data (shared arrays and large values)
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// The UDP address on which this worker exchanges arrays and large values with other workers and programs [default: the
-    /// address from which it reaches the coordinators, any port]
+    /// The UDP address on which this worker exchanges arrays and large values with other workers
+    /// and programs [default: the address from which it reaches the coordinators, any port]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) data_listen: Option<SocketAddr>,
-    /// The address at which others reach --data-listen, if it differs, for example behind NAT; repeatable
+    /// The address at which others reach --data-listen, if it differs, for example behind NAT;
+    /// repeatable
     #[arg(long = "data-address", value_name = "HOST:PORT", value_parser = address)]
     pub(crate) data_addresses: Vec<String>,
-    /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half of the disk space available
-    /// to it]
+    /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half
+    /// of the disk space available to it]
     #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
     pub(crate) store_bytes: Option<u64>,
-    /// Exchange data only over the network, even with programs and workers on this machine, instead of sharing files
+    /// Exchange data only over the network, even with programs and workers on this machine, instead
+    /// of sharing files
     #[arg(long)]
     pub(crate) apart: bool,
-    /// Use no mount namespace, although the kernel allows one. A program's files then have other paths in its tasks
+    /// Use no mount namespace, although the kernel allows one. A program's files then have other
+    /// paths in its tasks
     #[arg(long)]
     pub(crate) relocate: bool,
     /// How many tasks run at once [default: the cores that the worker may use]
@@ -321,27 +330,32 @@ pub(crate) struct Worker {
     /// The worker's name [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// A resource that this worker offers to tasks besides cores, as in `gpu=1` or `memory=8GiB`; repeatable
+    /// A resource that this worker offers to tasks besides cores, as in `gpu=1` or `memory=8GiB`;
+    /// repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT")]
     pub(crate) resources: Vec<Resource>,
-    /// The user that tasks run as, if the worker runs as root; that user must be able to reach --dir
+    /// The user that tasks run as, if the worker runs as root; that user must be able to reach
+    /// --dir
     #[arg(long, value_name = "NAME|UID:GID")]
     pub(crate) user: Option<User>,
-    /// Instead of --user: isolate clients by running each client's tasks as a different Unix user and group, whose id comes from
-    /// this range of unused ids
+    /// Instead of --user: isolate clients by running each client's tasks as a different Unix user
+    /// and group, whose id comes from this range of unused ids
     #[arg(long, value_name = "FIRST-LAST", value_parser = user_ids, conflicts_with = "user")]
     pub(crate) user_ids: Option<RangeInclusive<u32>>,
-    /// How long a stopping worker keeps trying to deliver its results while no coordinator is reachable
+    /// How long a stopping worker keeps trying to deliver its results while no coordinator is
+    /// reachable
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::time)]
     pub(crate) leave_after: Duration,
-    /// Exit after this long without a task, once the worker's arrays and results have copies elsewhere [default: never]
+    /// Exit after this long without a task, once the worker's arrays and results have copies
+    /// elsewhere [default: never]
     #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) idle_timeout: Option<Duration>,
-    /// How long the worker may run. It stops taking tasks when 10 % of this time or ten minutes remain, whichever is less
-    /// [default: its Slurm job's time limit, if --idle-timeout is given]
+    /// How long the worker may run. It stops taking tasks when 10 % of this time or ten minutes
+    /// remain, whichever is less [default: its Slurm job's time limit, if --idle-timeout is given]
     #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) wall_time: Option<Duration>,
-    /// Serve /healthz here, which succeeds once the worker has joined its cluster; a port alone means loopback
+    /// Serve /healthz here, which succeeds once the worker has joined its cluster; a port alone
+    /// means loopback
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http_address)]
     pub(crate) http: Option<SocketAddr>,
     #[command(flatten)]
@@ -378,12 +392,12 @@ pub(crate) struct Dev {
     /// Workers use no mount namespace, as on machines that allow none
     #[arg(long)]
     pub(crate) relocate: bool,
-    /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process` leaves it in the page cache, which
-    /// survives a process crash but not a power cut
+    /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process`
+    /// leaves it in the page cache, which survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
-    /// Print the address of each coordinator's /metrics (Prometheus), and fail if a coordinator cannot listen there. A
-    /// coordinator uses the same port number for HTTP as for UDP
+    /// Print the address of each coordinator's /metrics (Prometheus), and fail if a coordinator
+    /// cannot listen there. A coordinator uses the same port number for HTTP as for UDP
     #[arg(long)]
     pub(crate) http: bool,
     #[command(flatten)]
@@ -393,19 +407,21 @@ pub(crate) struct Dev {
 /// The flags of every command that queries a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Query {
-    /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them, or the directory that
-    /// `allhands up`, `dev`, `init` or `join` made
+    /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them,
+    /// or the directory that `allhands up`, `dev`, `init` or `join` made
     #[arg(
         long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
         value_parser = OsStringValueParser::new().try_map(cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,
-    /// The directory with the certificate and key to connect with; an admin can access all jobs, a client only its own jobs. By
-    /// default, admin identities are tried first: CLUSTER_DIR/admin, $ALLHANDS_IDENTITY, $ALLHANDS_IDENTITY/../admin. Without
-    /// one, $ALLHANDS_IDENTITY is used if set, else CLUSTER_DIR/client
+    /// The directory with the certificate and key to connect with; an admin can access all jobs, a
+    /// client only its own jobs. By default, admin identities are tried first: CLUSTER_DIR/admin,
+    /// $ALLHANDS_IDENTITY, $ALLHANDS_IDENTITY/../admin. Without one, $ALLHANDS_IDENTITY is used if
+    /// set, else CLUSTER_DIR/client
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
-    /// How long to keep trying to reach the cluster, in seconds; electing a leader takes up to 2 seconds
+    /// How long to keep trying to reach the cluster, in seconds; electing a leader takes up to 2
+    /// seconds
     #[arg(long, value_name = "SECONDS", default_value = DEFAULT_TIMEOUT, value_parser = seconds)]
     pub(crate) patience: Duration,
     /// Print JSON
@@ -430,13 +446,16 @@ impl Query {
 pub(crate) struct QueryJob {
     /// The job's number, as `allhands jobs` lists it
     pub(crate) job: JobId,
-    /// Draw a timeline of the job's tasks, also for a finished job; with --json, print the whole record
+    /// Draw a timeline of the job's tasks, also for a finished job; with --json, print the whole
+    /// record
     #[arg(long)]
     pub(crate) timeline: bool,
-    /// Print the job's tasks and their dependencies for Graphviz: `allhands job 3 --graph | dot -Tsvg`
+    /// Print the job's tasks and their dependencies for Graphviz:
+    /// `allhands job 3 --graph | dot -Tsvg`
     #[arg(long, conflicts_with = "timeline")]
     pub(crate) graph: bool,
-    /// Print the latest log lines of the job's tasks, also for a finished job. Times count from the first line
+    /// Print the latest log lines of the job's tasks, also for a finished job. Times count from the
+    /// first line
     #[arg(long, conflicts_with_all = ["timeline", "graph"])]
     pub(crate) logs: bool,
     /// Print all recorded errors of the job's tasks, grouped by cause, also for a finished job
@@ -462,7 +481,8 @@ pub(crate) struct QueryStack {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryTask {
-    /// The task, as BATCH:INDEX from the output of `allhands job`. Given BATCH:START..END, only the first task is explained
+    /// The task, as BATCH:INDEX from the output of `allhands job`. Given BATCH:START..END, only the
+    /// first task is explained
     pub(crate) task: Tasks,
     #[command(flatten)]
     pub(crate) query: Query,
@@ -470,7 +490,8 @@ pub(crate) struct QueryTask {
 
 #[derive(Debug, Args)]
 pub(crate) struct Cancel {
-    /// What to cancel: a job, a batch, one task, or a range of tasks. `allhands job ID --timeline` shows their ids
+    /// What to cancel: a job, a batch, one task, or a range of tasks. `allhands job ID --timeline`
+    /// shows their ids
     #[arg(value_name = "JOB|BATCH|BATCH:INDEX|BATCH:START..END")]
     pub(crate) target: Target,
     /// Cancel only the job's tasks in this group, which `allhands job` shows
@@ -581,7 +602,8 @@ fn cluster(text: OsString) -> Result<OsString, &'static str> {
     if text.to_string_lossy().trim().is_empty() { Err(hint) } else { Ok(text) }
 }
 
-/// Parses a coordinator's number. It is limited because it forms the low half of the value that orders leaders.
+/// Parses a coordinator's number. It is limited because it forms the low half of the value that
+/// orders leaders.
 fn coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
     let id: u16 = text.parse().map_err(|_| "expected a number from 1 to 65535")?;
     if id == 0 { Err("coordinators are numbered from 1") } else { Ok(CoordinatorId(id.into())) }

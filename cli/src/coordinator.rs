@@ -1,6 +1,7 @@
 //! `allhands coordinator`: builds the configuration, and runs a coordinator until it is stopped.
 //!
-//! It prints to standard output when it is ready, what it is waiting for, and who leads once that has settled.
+//! It prints to standard output when it is ready, what it is waiting for, and who leads once that
+//! has settled.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -23,8 +24,8 @@ use crate::args::Coordinator;
 use crate::directory::{self, PRIVATE_MODE};
 use crate::{http, operator, output, shutdown, systemd};
 
-/// How long a state must last before it is printed. Longer than an election plus the detection of a lost leader, so the state
-/// is not left over from before a restart.
+/// How long a state must last before it is printed. Longer than an election plus the detection of a
+/// lost leader, so the state is not left over from before a restart.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The log entry that lists the founding members.
@@ -35,8 +36,9 @@ pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
     let config = config(command)?;
     // Lock before opening anything: opening may truncate a file that another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
-    // One thread for Raft and the core loop. A proposal passes through some twenty tasks of a few microseconds each, so handing
-    // it between threads would cost more than the work. Disk I/O, pages and most links have other threads.
+    // One thread for Raft and the core loop. A proposal passes through some twenty tasks of a few
+    // microseconds each, so handing it between threads would cost more than the work. Disk I/O,
+    // pages and most links have other threads.
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::on_signals()?;
         serve(config, command, shutdown).await
@@ -200,8 +202,9 @@ fn own_address(config: &Config) -> &str {
     own.map_or("HOST:PORT", |(_, place)| place.name())
 }
 
-/// Compares `--members` with the membership in the log, which is authoritative. A difference is an error only if the membership
-/// has never changed; after a change the flag may be older or newer than the log.
+/// Compares `--members` with the membership in the log, which is authoritative. A difference is an
+/// error only if the membership has never changed; after a change the flag may be older or newer
+/// than the log.
 async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let members = coordinator.members().await?;
     let member_ids: BTreeSet<_> = members.all.iter().map(|one| one.coordinator).collect();

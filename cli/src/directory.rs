@@ -28,7 +28,8 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     RealDisk.replace(path, bytes).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Locks the file `name` in `dir` until the returned file is dropped. `who` names the holder in the error message.
+/// Locks the file `name` in `dir` until the returned file is dropped. `who` names the holder in the
+/// error message.
 pub(crate) fn lock(dir: &Path, name: &str, who: &str) -> anyhow::Result<File> {
     let path = dir.join(name);
     let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;

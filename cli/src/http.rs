@@ -1,7 +1,8 @@
-//! A coordinator's monitoring endpoints (`--http`): `/healthz` says whether it takes part in the cluster, and `/metrics` is for
-//! Prometheus.
+//! A coordinator's monitoring endpoints (`--http`): `/healthz` says whether it takes part in the
+//! cluster, and `/metrics` is for Prometheus.
 //!
-//! Each scrape computes the metrics from admin responses, so only the leader has the cluster-wide ones.
+//! Each scrape computes the metrics from admin responses, so only the leader has the cluster-wide
+//! ones.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -184,7 +185,8 @@ impl Metrics {
         );
     }
 
-    /// Adds cache metrics by owner and namespace. They are not split by function, because each new version would add a time series.
+    /// Adds cache metrics by owner and namespace. They are not split by function, because each new
+    /// version would add a time series.
     fn add_cache(&mut self, spaces: &[CachedNamespace]) {
         let labels = |space: &CachedNamespace| {
             vec![

@@ -1,4 +1,5 @@
-//! `allhands init`: creates a new cluster's authority and identities, or adds identities to an existing one.
+//! `allhands init`: creates a new cluster's authority and identities, or adds identities to an
+//! existing one.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -190,7 +191,8 @@ impl<'a> Issuer<'a> {
         directory::write_private(&files.directory.join("cert.pem"), &files.cert_pem)
     }
 
-    /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator directories here.
+    /// Creates the intermediate authority for nodes that join with a token, and copies it to all
+    /// coordinator directories here.
     fn create_intermediate(&self) -> anyhow::Result<()> {
         self.authority.create_intermediate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {

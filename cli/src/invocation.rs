@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-/// The leading arguments that make this executable act as the `allhands` command. There are none, unless another program embeds the command.
+/// The leading arguments that make this executable act as the `allhands` command. There are none,
+/// unless another program embeds the command.
 #[derive(Debug, Clone)]
 pub(crate) struct Invocation {
     leading_arguments: Vec<OsString>,

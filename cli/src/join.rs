@@ -1,4 +1,5 @@
-//! Exchanges a token for an identity: at a worker's first start, and in `allhands join` for programs.
+//! Exchanges a token for an identity: at a worker's first start, and in `allhands join` for
+//! programs.
 //!
 //! The identity's directory is created atomically. Once it exists, the token is not used again.
 
@@ -21,7 +22,8 @@ use crate::directory;
 use crate::init::{is_missing_or_empty, write_addresses};
 use crate::output;
 
-/// The fixed data port of cloud workers, so that a firewall can allow it. The playbooks use the same.
+/// The fixed data port of cloud workers, so that a firewall can allow it. The playbooks use the
+/// same.
 const DATA_PORT: u16 = 7102;
 
 /// The instance metadata service of AWS and Azure.
@@ -30,7 +32,8 @@ const METADATA_URL: &str = "http://169.254.169.254";
 /// How long to look for a leader: at boot the network may take a while.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the directory of a worker's identity, first obtaining it with the token if it is missing. `host` is the machine's name.
+/// Returns the directory of a worker's identity, first obtaining it with the token if it is
+/// missing. `host` is the machine's name.
 pub(crate) fn ensure_worker_identity(
     command: &Worker,
     mode: u32,
@@ -87,8 +90,8 @@ impl Display for JoinReport {
     }
 }
 
-/// Gets an identity and saves it in `directory`. The parent directory is created first, because a failure after joining would
-/// waste the token. A newly created parent is removed again on failure.
+/// Gets an identity and saves it in `directory`. The parent directory is created first, because a
+/// failure after joining would waste the token. A newly created parent is removed again on failure.
 fn obtain_identity(
     newcomer: &JoinClient,
     coordinators: &str,
@@ -139,7 +142,8 @@ pub(crate) fn command_line(role: Role, coordinators: &str, token: &JoinToken) ->
     }
 }
 
-/// The cloud-init script that makes a machine join as a worker at its first boot. `extra_flags` are passed to the worker.
+/// The cloud-init script that makes a machine join as a worker at its first boot. `extra_flags` are
+/// passed to the worker.
 pub(crate) fn script(
     coordinators: &str,
     token: &JoinToken,
@@ -170,7 +174,8 @@ pub(crate) fn script(
     format!("#!/bin/sh\n{}{}", variables.concat(), include_str!("join/script.sh"))
 }
 
-/// A shell command that succeeds once the cloud's service at `metadata` has announced this machine's termination.
+/// A shell command that succeeds once the cloud's service at `metadata` has announced this
+/// machine's termination.
 fn spot_notice_command(cloud: SpotProvider, metadata: &str) -> String {
     let command = match cloud {
         SpotProvider::Aws => include_str!("join/aws.sh"),

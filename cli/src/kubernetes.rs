@@ -1,6 +1,7 @@
 //! `allhands kubernetes`: what the chart in `packaging/chart` needs besides the daemons.
 //!
-//! `secrets` runs on the user's machine, with `kubectl`. `volume` and `pool` run in pods, which have no `kubectl`, and use `api`.
+//! `secrets` runs on the user's machine, with `kubectl`. `volume` and `pool` run in pods, which
+//! have no `kubectl`, and use `api`.
 
 mod api;
 mod pool;

@@ -3,7 +3,8 @@
 //! * [`dev`] starts them on this machine.
 //! * [`up`] starts a [`host`] on each of several machines, over SSH or in a [`slurm`] allocation.
 //! * [`scale`] starts workers while tasks wait.
-//! * `dev` and `host` manage their daemons with a [`supervisor`], and a [`tether`] makes each daemon exit with its parent.
+//! * `dev` and `host` manage their daemons with a [`supervisor`], and a [`tether`] makes each
+//!   daemon exit with its parent.
 
 pub(crate) mod dev;
 pub(crate) mod host;

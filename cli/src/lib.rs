@@ -1,10 +1,11 @@
 //! The `allhands` command: starts the parts of a cluster, and queries it.
 //!
-//! `args` parses the command line; each subcommand turns its arguments into the configuration of what it runs. Data goes to
-//! standard output, everything else to standard error; `exit` lists the exit codes.
+//! `args` parses the command line; each subcommand turns its arguments into the configuration of
+//! what it runs. Data goes to standard output, everything else to standard error; `exit` lists the
+//! exit codes.
 //!
-//! It is a library so that other programs can act as the command: the benchmark binary also runs the processes of the cluster
-//! that it measures.
+//! It is a library so that other programs can act as the command: the benchmark binary also runs
+//! the processes of the cluster that it measures.
 
 mod args;
 mod coordinator;
@@ -40,7 +41,8 @@ use crate::args::{Arguments, Command};
 use crate::invocation::Invocation;
 use crate::launch::{dev, host, scale, up};
 
-/// Runs the command. `words` starts with the command's name; the rest must be the tail of this process's arguments.
+/// Runs the command. `words` starts with the command's name; the rest must be the tail of this
+/// process's arguments.
 pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     if words.get(1).is_some_and(|word| word == helper::SUBCOMMAND) {
@@ -93,7 +95,8 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
 /// Asks the cluster of a directory that `allhands init` or `allhands dev` made.
 ///
 /// # Errors
-/// The addresses or the admin identity cannot be read, no leader responds within a few seconds, or the subject of the request does not exist.
+/// The addresses or the admin identity cannot be read, no leader responds within a few seconds, or
+/// the subject of the request does not exist.
 pub fn ask(directory: &Path, request: AdminRequest) -> anyhow::Result<AdminResponse> {
     query::ask(directory, &request)
 }

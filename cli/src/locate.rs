@@ -1,7 +1,7 @@
 //! Finds the cluster's addresses and an identity, from flags and the environment.
 //!
-//! `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY` mean the same as for a program. But a program's identity sees only its own jobs,
-//! so an admin's is preferred. The identity is the first of
+//! `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY` mean the same as for a program. But a program's
+//! identity sees only its own jobs, so an admin's is preferred. The identity is the first of
 //!
 //! 1. `--identity`;
 //! 2. `admin` in the cluster's directory, where `--cluster` or `ALLHANDS_CLUSTER` is one;
@@ -27,7 +27,8 @@ use crate::args::{Query, QueryCache};
 use crate::operator::Operator;
 
 impl Query {
-    /// Builds the client for this query, with an admin's identity or one of `role`. Must be called inside a tokio runtime.
+    /// Builds the client for this query, with an admin's identity or one of `role`. Must be called
+    /// inside a tokio runtime.
     pub(crate) fn operator(&self, role: Role) -> anyhow::Result<Operator> {
         let cluster = self.cluster.as_deref().unwrap_or_default();
         let directory = Path::new(cluster);

@@ -7,19 +7,23 @@ use tracing_subscriber::EnvFilter;
 
 /// The default filter of daemons. It hides the openraft warnings that a healthy cluster causes too:
 ///
-/// * `core::heartbeat`, `replication` and its handler warn of each unanswered message, ten times a second while a coordinator
-///   is away. Our own log reports that occasionally. Errors in reading a snapshot stay visible.
-/// * `core::raft_core` warns of unanswered votes and of messages for a past term, at every change of leader.
+/// * `core::heartbeat`, `replication` and its handler warn of each unanswered message, ten times a
+///   second while a coordinator is away. Our own log reports that occasionally. Errors in reading a
+///   snapshot stay visible.
+/// * `core::raft_core` warns of unanswered votes and of messages for a past term, at every change
+///   of leader.
 const DAEMON_FILTER: &str = "info,raft_log=warn,chunked_wal=warn,openraft=warn,openraft::core::heartbeat=error,\
                       openraft::core::raft_core=error,openraft::replication=error,\
                       openraft::engine::handler::replication_handler=error,\
                       openraft::replication::snapshot_transmitter=warn";
 const COMMAND_FILTER: &str = "warn";
 
-/// Applies to the modules that the user's filter does not name, unless that filter sets a general level.
+/// Applies to the modules that the user's filter does not name, unless that filter sets a general
+/// level.
 const FALLBACK_FILTER: &str = "warn,openraft=error";
 
-/// Starts logging with `filter`. An invalid filter only causes a warning, because `RUST_LOG` may be meant for another program.
+/// Starts logging with `filter`. An invalid filter only causes a warning, because `RUST_LOG` may be
+/// meant for another program.
 pub(crate) fn start(filter: Option<&str>, daemon: bool) {
     let default_filter = if daemon { DAEMON_FILTER } else { COMMAND_FILTER };
     let filter = parse(filter.unwrap_or_default(), default_filter, |mistake| {
@@ -35,8 +39,8 @@ pub(crate) fn start(filter: Option<&str>, daemon: bool) {
         .init();
 }
 
-/// Reads a filter so that no typo silences the log. `EnvFilter` alone takes any unknown word for a module, and then drops all
-/// that other modules log.
+/// Reads a filter so that no typo silences the log. `EnvFilter` alone takes any unknown word for a
+/// module, and then drops all that other modules log.
 fn parse(text: &str, default_filter: &str, mut warn: impl FnMut(String)) -> EnvFilter {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     let mut directives = Vec::new();

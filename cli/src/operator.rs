@@ -1,6 +1,8 @@
-//! The admin client. It sends each request to all coordinators at once, and retries until the leader responds.
+//! The admin client. It sends each request to all coordinators at once, and retries until the
+//! leader responds.
 //!
-//! Only the leader handles a request; the others say who leads. Asking all costs three packets, and a dead coordinator delays nothing. All admin commands are idempotent, so repeating them is safe.
+//! Only the leader handles a request; the others say who leads. Asking all costs three packets, and
+//! a dead coordinator delays nothing. All admin commands are idempotent, so repeating them is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -266,7 +268,8 @@ impl Operator {
         }
     }
 
-    /// Asks the known coordinators and `others` for their views of themselves. Leaves out those that do not respond in time.
+    /// Asks the known coordinators and `others` for their views of themselves. Leaves out those
+    /// that do not respond in time.
     pub(crate) async fn own_views(
         &self,
         others: impl Iterator<Item = HostPort>,

@@ -11,7 +11,8 @@ use allhands_os::proc;
 use rustix::process::getppid;
 use serde::Serialize;
 
-/// Prints `data` as one line of JSON, or as text. Control characters in text are escaped, because it contains names from users.
+/// Prints `data` as one line of JSON, or as text. Control characters in text are escaped, because
+/// it contains names from users.
 pub(crate) fn print<T: Serialize + Display>(data: &T, json: bool) -> anyhow::Result<()> {
     print_as(data, data, json)
 }
@@ -92,7 +93,8 @@ impl<const N: usize> Display for Table<N> {
     }
 }
 
-/// Escapes control characters and direction marks, so that untrusted text stays on one line, and can neither control the terminal nor reverse the surrounding text.
+/// Escapes control characters and direction marks, so that untrusted text stays on one line, and
+/// can neither control the terminal nor reverse the surrounding text.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, |letter| letter.is_control() || is_direction_mark(letter))
 }
@@ -104,7 +106,8 @@ pub(crate) fn hanging_indent(text: &str) -> String {
 
 /// The command that names `dir` as the cluster, for the shell that has started this process.
 ///
-/// The shell is detected from the parent process, not from `SHELL`, because csh users also run sh scripts.
+/// The shell is detected from the parent process, not from `SHELL`, because csh users also run sh
+/// scripts.
 pub(crate) fn export_command(dir: &Path) -> String {
     let shell = getppid().and_then(|parent| proc::executable(parent.as_raw_pid()));
     let name = shell.as_deref().and_then(Path::file_name).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! Finds ports that stay free, so that a restarted coordinator gets its own again. They lie below the ephemeral range. They are
-//! also claimed, because another `allhands dev` may search before this one's coordinators listen, or while one is down.
+//! Finds ports that stay free, so that a restarted coordinator gets its own again. They lie below
+//! the ephemeral range. They are also claimed, because another `allhands dev` may search before
+//! this one's coordinators listen, or while one is down.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt as _;
@@ -14,7 +15,8 @@ const LOWEST_PORT: u16 = 20_000;
 /// The start of the ephemeral range, if the system does not report it.
 const DEFAULT_EPHEMERAL_START: u16 = 32_768;
 
-/// Keeps other `allhands dev` processes on this machine off a port. The kernel releases it when the process ends.
+/// Keeps other `allhands dev` processes on this machine off a port. The kernel releases it when the
+/// process ends.
 #[derive(Debug)]
 pub(crate) struct Claim(#[expect(dead_code, reason = "held, never read")] UnixDatagram);
 

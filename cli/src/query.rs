@@ -59,7 +59,8 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
         let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
             return Err(AdminError::Unexpected.into());
         };
-        // Ask at both the leader's addresses and ours: the leader's may be unreachable from here, and ours incomplete.
+        // Ask at both the leader's addresses and ours: the leader's may be unreachable from here,
+        // and ours incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| HostPort::new(address).ok()).collect();
         let own = operator.own_views(places.into_iter(), FOLLOWER_TIMEOUT).await;
@@ -306,7 +307,8 @@ pub(crate) fn with_operator<T>(
     with_role(query, Role::Admin, work)
 }
 
-/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its own jobs. If no cluster is named, `work` reads the local history of embedded clusters.
+/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its
+/// own jobs. If no cluster is named, `work` reads the local history of embedded clusters.
 fn with_source<T>(
     query: &Query,
     work: impl AsyncFnOnce(&Source<'_>) -> anyhow::Result<T>,

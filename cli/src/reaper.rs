@@ -1,6 +1,8 @@
-//! Acts as a container's init process, which inherits every orphan, such as a task's `sleep 1 &`, and must reap them.
+//! Acts as a container's init process, which inherits every orphan, such as a task's `sleep 1 &`,
+//! and must reap them.
 //!
-//! A worker cannot reap them itself, since it would steal the exit statuses of its executors from the threads that wait for them. So the worker runs as a child process.
+//! A worker cannot reap them itself, since it would steal the exit statuses of its executors from
+//! the threads that wait for them. So the worker runs as a child process.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};

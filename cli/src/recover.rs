@@ -1,4 +1,5 @@
-//! `allhands recover`: rebuilds a cluster from one coordinator's data, after checks and an explicit confirmation.
+//! `allhands recover`: rebuilds a cluster from one coordinator's data, after checks and an explicit
+//! confirmation.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -73,7 +74,8 @@ let (term, index) = survivor.last();
     })
 }
 
-/// Requires running as the owner of `dir`, so that the coordinator can still write the files that recovery creates.
+/// Requires running as the owner of `dir`, so that the coordinator can still write the files that
+/// recovery creates.
 fn check_owner(dir: &Path) -> anyhow::Result<()> {
     let owner = dir.metadata().with_context(|| format!("cannot read {}", dir.display()))?.uid();
     ensure!(

@@ -1,5 +1,5 @@
-//! Signal handling: the first SIGTERM or Ctrl-C requests a shutdown, the second ends the process at once. SIGURG only
-//! requests it, however often it comes.
+//! Signal handling: the first SIGTERM or Ctrl-C requests a shutdown, the second ends the process at
+//! once. SIGURG only requests it, however often it comes.
 
 use std::future::Future;
 use std::io;

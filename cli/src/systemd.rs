@@ -1,4 +1,5 @@
-//! Reports a daemon's state to systemd (`Type=notify`, `WatchdogSec=`). Does nothing unless `NOTIFY_SOCKET` is set.
+//! Reports a daemon's state to systemd (`Type=notify`, `WatchdogSec=`). Does nothing unless
+//! `NOTIFY_SOCKET` is set.
 //!
 //! The state is queried from the daemon's own loop, so a hung daemon stops feeding the watchdog.
 
@@ -17,8 +18,8 @@ const LOG_TARGET: &str = "allhands_cli::service";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Reports a coordinator's state until it ends. It counts as ready even without a majority: the others may be started only
-/// after it is ready.
+/// Reports a coordinator's state until it ends. It counts as ready even without a majority: the
+/// others may be started only after it is ready.
 pub(crate) async fn report_coordinator(observer: Observer) {
     let poll = || async {
         let health = observer.health().await;
@@ -34,7 +35,8 @@ pub(crate) async fn report_coordinator(observer: Observer) {
     report(poll).await;
 }
 
-/// Reports a worker's state, queried through `requests`, until it ends. It is ready once it has joined the cluster.
+/// Reports a worker's state, queried through `requests`, until it ends. It is ready once it has
+/// joined the cluster.
 pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
     let poll = || async {
         let status = worker_status(&requests).await?;
@@ -52,7 +54,8 @@ pub(crate) async fn worker_status(
     status.await.ok()
 }
 
-/// Calls `poll` regularly for readiness and a status text, and reports them, until it returns `None`.
+/// Calls `poll` regularly for readiness and a status text, and reports them, until it returns
+/// `None`.
 async fn report<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;

@@ -1,4 +1,5 @@
-//! `allhands tunnel`: the far end of a [tunnel](allhands_common::net::tunnel), on the standard streams that a gateway gives it.
+//! `allhands tunnel`: the far end of a [tunnel](allhands_common::net::tunnel), on the standard
+//! streams that a gateway gives it.
 
 use std::fs::File;
 use std::io;
@@ -41,7 +42,8 @@ pub(crate) fn tcp(address: &str) -> anyhow::Result<()> {
     let mut to = from.try_clone()?;
     // Write to the descriptor directly, because `Stdout` is line-buffered.
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    // Browsers may drop a connection at any time, so copy errors are ignored. `dyn` keeps `copy` from splicing, which locks a pipe.
+    // Browsers may drop a connection at any time, so copy errors are ignored. `dyn` keeps `copy`
+    // from splicing, which locks a pipe.
     std::thread::spawn(move || {
         _ = io::copy::<dyn io::Read, _>(&mut io::stdin(), &mut to);
         _ = to.shutdown(Shutdown::Both);

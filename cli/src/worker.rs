@@ -48,7 +48,8 @@ use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
 use crate::{join, shutdown, systemd};
 
-/// Passes this executable's path to executors, which look for Python next to it. An executor of another user cannot read the path from `/proc`.
+/// Passes this executable's path to executors, which look for Python next to it. An executor of
+/// another user cannot read the path from `/proc`.
 const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 
 /// The worker drains for the last tenth of its wall time, but at most for this long.
@@ -194,8 +195,8 @@ fn config(
     })
 }
 
-/// The executable that an executor's process starts as. `/proc/self/exe` stays valid when a build replaces the file, but a
-/// process that has just changed its user may not follow that link.
+/// The executable that an executor's process starts as. `/proc/self/exe` stays valid when a build
+/// replaces the file, but a process that has just changed its user may not follow that link.
 fn helper_executable(as_other_user: bool) -> anyhow::Result<PathBuf> {
     match as_other_user {
         false => Ok(OWN_EXECUTABLE.into()),

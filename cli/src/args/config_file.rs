@@ -1,7 +1,7 @@
 //! `--config FILE`: flags in a TOML file. `slots = 4` means `--slots 4`, and a list repeats a flag.
 //!
-//! They are appended to the command line, so they are parsed and checked like typed flags. Typed flags and environment
-//! variables take precedence.
+//! They are appended to the command line, so they are parsed and checked like typed flags. Typed
+//! flags and environment variables take precedence.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -19,7 +19,8 @@ const DAEMONS: [&str; 2] = ["coordinator", "worker"];
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConfigFile {
-    /// Also read flags from this TOML file: `slots = 4` means `--slots 4`; the command line takes precedence
+    /// Also read flags from this TOML file: `slots = 4` means `--slots 4`; the command line takes
+    /// precedence
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -69,7 +70,8 @@ fn flags_from_file(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     Ok(left.map(|flag| flag.argument).collect())
 }
 
-/// The command's definition without required flags: neither the command line nor the file needs to be complete alone.
+/// The command's definition without required flags: neither the command line nor the file needs to
+/// be complete alone.
 fn lenient_command() -> Command {
     let lenient =
         |daemon: Command| daemon.disable_help_flag(true).mut_args(|flag| flag.required(false));

@@ -9,14 +9,17 @@ use clap::{Args, Subcommand};
 
 use super::{NAME_VARIABLE, coordinator_count, days, units};
 
-/// The longest name of a Helm release. Pod names start with the names of the release and the pool, and must be valid identity names.
+/// The longest name of a Helm release. Pod names start with the names of the release and the pool,
+/// and must be valid identity names.
 const RELEASE_BYTES_MAX: usize = 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Kubernetes {
-    /// Create a cluster's directory on this machine, and its Secrets with `kubectl`; run it again to restore the Secrets
+    /// Create a cluster's directory on this machine, and its Secrets with `kubectl`; run it again
+    /// to restore the Secrets
     Init(InitKubernetes),
-    /// Replace the certificates of the coordinators, the client and the admin, and restart the coordinators one at a time
+    /// Replace the certificates of the coordinators, the client and the admin, and restart the
+    /// coordinators one at a time
     Renew {
         /// The directory that `allhands kubernetes init` made
         dir: PathBuf,

@@ -11,8 +11,9 @@ use super::{coordinator_count, units};
 
 #[derive(Debug, Args)]
 pub(crate) struct Up {
-    /// The hosts, as `ssh` destinations. Add =ADDRESS if the other hosts must reach one at a different address [default: the nodes
-    /// of this Slurm allocation, and the cluster's known hosts]
+    /// The hosts, as `ssh` destinations. Add =ADDRESS if the other hosts must reach one at a
+    /// different address [default: the nodes of this Slurm allocation, and the cluster's known
+    /// hosts]
     #[arg(value_name = "HOST[=ADDRESS]")]
     pub(crate) hosts: Vec<Destination>,
     #[command(flatten)]
@@ -23,19 +24,20 @@ pub(crate) struct Up {
     /// Run no worker on the coordinators' hosts, for example on a login node
     #[arg(long)]
     pub(crate) dedicated: bool,
-    /// Stop the cluster and remove its files after this long without a job [default: 1h, or as last time]
+    /// Stop the cluster and remove its files after this long without a job [default: 1h, or as last
+    /// time]
     #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) idle_timeout: Option<Duration>,
-    /// The directory for the cluster's files on new hosts [default: the home directory, or /var/tmp if that is a network mount; under
-    /// Slurm TMPDIR]
+    /// The directory for the cluster's files on new hosts [default: the home directory, or /var/tmp
+    /// if that is a network mount; under Slurm TMPDIR]
     #[arg(long, value_name = "DIR")]
     pub(crate) host_dir: Option<String>,
-    /// Listen on PORT, PORT+1 and PORT+2 on the given hosts, for example to match firewall rules. A running coordinator cannot
-    /// change its port [default: any free ports]
+    /// Listen on PORT, PORT+1 and PORT+2 on the given hosts, for example to match firewall rules. A
+    /// running coordinator cannot change its port [default: any free ports]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65534))]
     pub(crate) port: Option<u16>,
-    /// A release archive (built by `packaging/dist --arch`) for hosts whose processor differs from this machine's; repeatable
-    /// [default: as last time]
+    /// A release archive (built by `packaging/dist --arch`) for hosts whose processor differs from
+    /// this machine's; repeatable [default: as last time]
     #[arg(long = "archive", value_name = "FILE")]
     pub(crate) archives: Vec<PathBuf>,
     /// Flags of `allhands worker` for the named hosts, as in `-- --resource gpu=1`
@@ -46,8 +48,8 @@ pub(crate) struct Up {
 /// Selects a cluster of `allhands up`.
 #[derive(Debug, Args)]
 pub(crate) struct UpDir {
-    /// The cluster's directory on this machine [default: $ALLHANDS_CLUSTER if `allhands up` made that directory, else
-    /// ~/.allhands-up (under Slurm, ~/.allhands-up-JOB)]
+    /// The cluster's directory on this machine [default: $ALLHANDS_CLUSTER if `allhands up` made
+    /// that directory, else ~/.allhands-up (under Slurm, ~/.allhands-up-JOB)]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
 }

@@ -47,8 +47,8 @@ pub(crate) struct Drain {
 
 #[derive(Debug, Args)]
 pub(crate) struct SafeToStop {
-    /// The nodes that will stop at the same time, such as all on one machine: `coordinator-2`, and workers as `allhands status`
-    /// names them
+    /// The nodes that will stop at the same time, such as all on one machine: `coordinator-2`, and
+    /// workers as `allhands status` names them
     #[arg(value_name = "NAME", required = true)]
     pub(crate) names: Vec<String>,
     #[command(flatten)]
@@ -63,7 +63,8 @@ pub(crate) struct Recover {
     /// That coordinator's identity directory
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: PathBuf,
-    /// The numbers of all coordinators except the survivor. Listing them confirms that they are removed from the cluster for good
+    /// The numbers of all coordinators except the survivor. Listing them confirms that they are
+    /// removed from the cluster for good
     #[arg(long, value_name = "ID,…", value_delimiter = ',', value_parser = coordinator_id)]
     pub(crate) without: Vec<CoordinatorId>,
 }

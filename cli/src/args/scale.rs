@@ -7,10 +7,12 @@ use clap::Args;
 
 use super::{Query, Resource, SpotProvider, units};
 
-/// The longest name of a pool. Its workers' names are nine bytes longer, and must be valid identity names.
+/// The longest name of a pool. Its workers' names are nine bytes longer, and must be valid identity
+/// names.
 const POOL_BYTES_MAX: usize = 50;
 
-/// The variable that passes the worker's name to the start command. Any worker that joins under that name counts as started.
+/// The variable that passes the worker's name to the start command. Any worker that joins under
+/// that name counts as started.
 pub(crate) const NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
 
 #[derive(Debug, Args)]
@@ -18,43 +20,49 @@ pub(crate) struct Scale {
     /// The maximum number of workers in this pool, counting those that are starting
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max: u32,
-    /// The name of this pool of workers, used as the prefix of their names. --max applies to each pool separately
+    /// The name of this pool of workers, used as the prefix of their names. --max applies to each
+    /// pool separately
     #[arg(long, value_name = "NAME", default_value = "scale", value_parser = pool)]
     pub(crate) pool: String,
     /// A worker exits after this long without a task
     #[arg(long, value_name = "TIME", default_value = "5min", value_parser = units::nonzero_time)]
     pub(crate) idle_timeout: Duration,
-    /// Each worker's time limit; it stops taking tasks shortly before [default: the limit of its Slurm job]
+    /// Each worker's time limit; it stops taking tasks shortly before [default: the limit of its
+    /// Slurm job]
     #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) wall_time: Option<Duration>,
-    /// How long to wait for a new worker to join, including its time in a batch queue [default: 1h; with --cloud
-    /// 10min]
+    /// How long to wait for a new worker to join, including its time in a batch queue [default: 1h;
+    /// with --cloud 10min]
     #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     start_timeout: Option<Duration>,
-    /// How many tasks each worker runs at once [default: its number of cores; to learn that number, the pool starts with a single
-    /// worker]
+    /// How many tasks each worker runs at once [default: its number of cores; to learn that number,
+    /// the pool starts with a single worker]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
     /// A resource that each worker offers to tasks besides cores, as in `gpu=1`; repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = checked_resource)]
     pub(crate) resources: Vec<String>,
-    /// The workers' processor. The pool then grows only for tasks that can run on it, and those tasks wait for it
+    /// The workers' processor. The pool then grows only for tasks that can run on it, and those
+    /// tasks wait for it
     #[arg(long, value_name = "ARCH", value_parser = ["x86_64", "aarch64"])]
     pub(crate) arch: Option<String>,
-    /// Generate the worker's start script as cloud user-data: it installs the worker as a service, and powers the machine off
-    /// when the worker exits
+    /// Generate the worker's start script as cloud user-data: it installs the worker as a service,
+    /// and powers the machine off when the worker exits
     #[arg(long)]
     pub(crate) cloud: bool,
-    /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
+    /// The URL of the release archive (built by `just dist`), for machines whose image lacks
+    /// allhands
     #[arg(long, value_name = "URL", requires = "cloud")]
     pub(crate) archive: Option<String>,
-    /// The cloud provider of spot machines; each machine polls it for notice that the machine will be terminated
+    /// The cloud provider of spot machines; each machine polls it for notice that the machine will
+    /// be terminated
     #[arg(long, value_enum, value_name = "CLOUD", requires = "cloud")]
     pub(crate) spot: Option<SpotProvider>,
     #[command(flatten)]
     pub(crate) query: Query,
-    /// The command that starts one worker, such as `sbatch`. It receives the worker's start script on standard input; {script} in
-    /// its arguments is replaced with the script's path, and ALLHANDS_WORKER_NAME is set to the worker's name
+    /// The command that starts one worker, such as `sbatch`. It receives the worker's start script
+    /// on standard input; {script} in its arguments is replaced with the script's path, and
+    /// ALLHANDS_WORKER_NAME is set to the worker's name
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<String>,
 }

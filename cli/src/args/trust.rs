@@ -27,8 +27,8 @@ pub(crate) struct CreateToken {
     /// The role that the token grants: `worker`, or `client` for running programs
     #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = token_role)]
     pub(crate) role: Role,
-    /// The name of the new identity; a client's jobs and cached results belong to this name [default: a worker takes its host
-    /// name]
+    /// The name of the new identity; a client's jobs and cached results belong to this name
+    /// [default: a worker takes its host name]
     #[arg(long, value_name = "NAME", value_parser = name, required_if_eq("role", "client"))]
     pub(crate) name: Option<String>,
     /// How long the token is valid, as in `24h`
@@ -58,11 +58,12 @@ pub(crate) struct JoinScript {
     /// How long machines may join with the script, as in `30d`
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::time)]
     pub(crate) ttl: Duration,
-    /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
+    /// The URL of the release archive (built by `just dist`), for machines whose image lacks
+    /// allhands
     #[arg(long, value_name = "URL")]
     pub(crate) archive: Option<String>,
-    /// The cloud provider of spot machines; each machine polls it for notice that the machine will be terminated. Not needed for
-    /// providers that are not listed
+    /// The cloud provider of spot machines; each machine polls it for notice that the machine will
+    /// be terminated. Not needed for providers that are not listed
     #[arg(long, value_enum, value_name = "CLOUD")]
     pub(crate) spot: Option<SpotProvider>,
     #[command(flatten)]
@@ -88,13 +89,15 @@ pub(crate) struct RevokeToken {
 pub(crate) enum Identity {
     /// List identities that are connected, have joined with a token, or are revoked
     Ls(Query),
-    /// Close an identity's connections, end its programs' sessions, and refuse all certificates of that name from now on
+    /// Close an identity's connections, end its programs' sessions, and refuse all certificates of
+    /// that name from now on
     Revoke(RevokeIdentity),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RevokeIdentity {
-    /// The identity's name, as `allhands identity ls` lists it, or that of a directory that `allhands init` made
+    /// The identity's name, as `allhands identity ls` lists it, or that of a directory that
+    /// `allhands init` made
     #[arg(value_parser = name)]
     pub(crate) name: String,
     #[command(flatten)]

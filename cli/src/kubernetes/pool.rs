@@ -1,4 +1,5 @@
-//! Starts a worker for `allhands scale`, as a Job. It joins with the cluster's permanent token, so no pod specification contains a secret.
+//! Starts a worker for `allhands scale`, as a Job. It joins with the cluster's permanent token, so
+//! no pod specification contains a secret.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const TEMPLATE_LABEL: &str = "allhands/template";
 const FINISHED_TTL_SECONDS: u32 = 900;
 
 pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> anyhow::Result<()> {
-    // Delete overdue Jobs, which `scale` no longer counts. If they were scheduled after all, the pool would exceed its maximum.
+    // Delete overdue Jobs, which `scale` no longer counts. If they were scheduled after all, the
+    // pool would exceed its maximum.
     let jobs = api::call(
         &Method::GET,
         BATCH,
@@ -54,7 +56,8 @@ fn overdue_job_name(job: &Value, timeout: Duration) -> Option<&str> {
     metadata["name"].as_str().filter(|_| is_waiting && age > timeout)
 }
 
-/// Whether any of a Job's `pods` has started. Readiness cannot tell, because a running worker is not ready while its node is unreachable.
+/// Whether any of a Job's `pods` has started. Readiness cannot tell, because a running worker is
+/// not ready while its node is unreachable.
 fn has_started(pods: &Value) -> bool {
     pods["items"].as_array().into_iter().flatten().any(|pod| pod["status"]["phase"] != "Pending")
 }

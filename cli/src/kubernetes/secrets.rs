@@ -1,4 +1,5 @@
-//! Makes a cluster's directory, and copies its identities into Secrets. `ca.key` is in none of them.
+//! Makes a cluster's directory, and copies its identities into Secrets. `ca.key` is in none of
+//! them.
 //!
 //! ```text
 //! DIR/…                  as `allhands init` makes it, with the chart's gateways in `ssh`
@@ -225,7 +226,8 @@ impl Release {
         directory::write_private(&dir.join(STORED_MARKER_FILE), b"")
     }
 
-    /// If the [record of first volumes](volume) is lost, replaces it with one in which no volume is the first.
+    /// If the [record of first volumes](volume) is lost, replaces it with one in which no volume is
+    /// the first.
     fn restore_volumes(&self, cluster: &str) -> anyhow::Result<()> {
         let name = format!("secret/{}-volumes", self.name);
         if !self.kubectl(&["get", &name, "--ignore-not-found", "--output=name"], "")?.is_empty() {

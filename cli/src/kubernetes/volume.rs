@@ -1,6 +1,8 @@
-//! Prepares a coordinator's pod, so that a coordinator whose volume was wiped does not bootstrap a second cluster.
+//! Prepares a coordinator's pod, so that a coordinator whose volume was wiped does not bootstrap a
+//! second cluster.
 //!
-//! Only a pod's volume persists. To detect a replaced volume, a Secret that outlives the volume and the chart records each coordinator's first volume.
+//! Only a pod's volume persists. To detect a replaced volume, a Secret that outlives the volume and
+//! the chart records each coordinator's first volume.
 
 use std::fs;
 

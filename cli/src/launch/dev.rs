@@ -1,7 +1,8 @@
 //! `allhands dev`: a whole cluster on this machine, with one process per coordinator and worker.
 //!
-//! [`dev_dir`] is the directory that persists between runs; a [`Supervisor`] owns the processes of this run. They end with this
-//! process, however it ends. A process that exits earlier is not restarted.
+//! [`dev_dir`] is the directory that persists between runs; a [`Supervisor`] owns the processes of
+//! this run. They end with this process, however it ends. A process that exits earlier is not
+//! restarted.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -31,7 +32,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The polling interval while waiting for the workers.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs on the main thread only, because children are killed when the thread that started them ends.
+/// Runs on the main thread only, because children are killed when the thread that started them
+/// ends.
 pub(crate) fn run(command: &Dev, invocation: &Invocation) -> anyhow::Result<()> {
     command.tether.tie_to_parent()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {

@@ -1,4 +1,5 @@
-//! `allhands host`: what `allhands up` runs on each host. It serves the requests of `up`, and starts the [`supervision`] process that runs the daemons.
+//! `allhands host`: what `allhands up` runs on each host. It serves the requests of `up`, and
+//! starts the [`supervision`] process that runs the daemons.
 //!
 //! ```text
 //! DIR/allhands-HASH, DIR/allhands   the command, and a link to it
@@ -37,7 +38,8 @@ mod logout;
 mod orphans;
 mod supervision;
 
-/// The prefix of each line that a host sends to `allhands up`. Other lines are output of the login shell.
+/// The prefix of each line that a host sends to `allhands up`. Other lines are output of the login
+/// shell.
 pub(crate) const LINE_PREFIX: &str = "allhands: ";
 
 const PLAN_FILE: &str = "plan.json";
@@ -51,7 +53,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct HostInfo {
     pub(crate) dir: PathBuf,
-    /// The host name or IP address at which other hosts reach this one, in a form to which `:PORT` can be appended.
+    /// The host name or IP address at which other hosts reach this one, in a form to which `:PORT`
+    /// can be appended.
     pub(crate) address: String,
     /// A port that is free.
     pub(crate) port: u16,
@@ -71,7 +74,8 @@ pub(crate) struct Plan {
     /// The arguments of each daemon.
     pub(crate) daemons: Vec<(Role, Vec<String>)>,
     pub(crate) idle_timeout: Duration,
-    /// Whether the daemons live in a step of a Slurm job, which lasts only as long as its first process.
+    /// Whether the daemons live in a step of a Slurm job, which lasts only as long as its first
+    /// process.
     pub(crate) in_step: bool,
 }
 
@@ -101,7 +105,8 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
     }
 }
 
-/// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the identity for that.
+/// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the
+/// identity for that.
 fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         operator(dir, &read_plan(dir)?, ADMIN_IDENTITY)?
@@ -204,7 +209,8 @@ fn start_supervisor(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child>
     Ok(supervisor)
 }
 
-/// This host's address. Tries the server address of the SSH connection, then the address of the host name, then the first interface.
+/// This host's address. Tries the server address of the SSH connection, then the address of the
+/// host name, then the first interface.
 fn own_address() -> anyhow::Result<String> {
     let ips = |text: &str| text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
     let from_ssh = || -> Vec<IpAddr> {

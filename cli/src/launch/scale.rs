@@ -1,4 +1,5 @@
-//! `allhands scale`: runs the user's command for each worker that waiting tasks can use. The workers leave by themselves.
+//! `allhands scale`: runs the user's command for each worker that waiting tasks can use. The
+//! workers leave by themselves.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -34,7 +35,8 @@ use census::{Census, SUFFIX_DIGITS};
 /// Stands for the script's path in the command.
 const PLACEHOLDER: &str = "{script}";
 
-/// The interval between two polls of the cluster. Tasks count as demand only if they are waiting at two consecutive polls.
+/// The interval between two polls of the cluster. Tasks count as demand only if they are waiting at
+/// two consecutive polls.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The first and the longest backoff after failed starts.
@@ -43,7 +45,8 @@ const BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(10), Duration:
 /// The cluster is considered gone after this time without a leader.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long the workers' certificates are valid. The cluster remembers them for as long; workers renew them.
+/// How long the workers' certificates are valid. The cluster remembers them for as long; workers
+/// renew them.
 const IDENTITY_DAYS: u32 = 2;
 
 pub(crate) fn run(command: &Scale) -> anyhow::Result<()> {
@@ -72,9 +75,11 @@ struct Pool<'a> {
     command: &'a Scale,
     operator: &'a Operator,
     scripts: Directory,
-    /// Commands that have not ended, by the name of their worker, with its token until it has joined.
+    /// Commands that have not ended, by the name of their worker, with its token until it has
+    /// joined.
     running: BTreeMap<String, (Child, Option<TokenId>)>,
-    /// The slots and the memory of a worker. Both count as unlimited until a worker has joined, so that only one is started at first.
+    /// The slots and the memory of a worker. Both count as unlimited until a worker has joined, so
+    /// that only one is started at first.
     worker_size: (u32, u64),
     /// The demand at the last poll.
     demand: Demand,
@@ -140,7 +145,8 @@ impl Pool<'_> {
         for (id, name, was_used) in &census.expired {
             self.finish_start(*id, name).await?;
             if let Some((command, _)) = self.running.get_mut(name) {
-                // The command hangs, or is still queued although its worker can no longer join. The signal fails if it has just exited.
+                // The command hangs, or is still queued although its worker can no longer join. The
+                // signal fails if it has just exited.
                 _ = kill_process(Pid::from_child(command), Signal::TERM);
             }
             let within = format_duration(self.command.start_timeout());
@@ -202,7 +208,8 @@ impl Pool<'_> {
         given.fold(found, |all, one| one.apply_to(all))
     }
 
-    /// Removes the token of a pending start, so that it can no longer be used and no longer counts towards the pool's size.
+    /// Removes the token of a pending start, so that it can no longer be used and no longer counts
+    /// towards the pool's size.
     async fn finish_start(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
         if let Err(error) = change_trust(self.operator, TrustChange::RemoveToken { id }).await
             && !matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))

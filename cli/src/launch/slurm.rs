@@ -9,7 +9,8 @@ use anyhow::{Context, ensure};
 /// This module's log target in earlier releases, kept so that existing log filters still match.
 const LOG_TARGET: &str = "allhands_cli::slurm";
 
-/// The argument for `timeout`. Without it, a Slurm command blocks for a minute if the controller is down.
+/// The argument for `timeout`. Without it, a Slurm command blocks for a minute if the controller is
+/// down.
 const TIMEOUT_SECONDS: &str = "20";
 
 /// The job in whose allocation this process runs.
@@ -56,7 +57,8 @@ pub(crate) fn time_left() -> Option<Duration> {
     parse_duration(&left.ok()?)
 }
 
-/// A field of `job` in `squeue`, if it is listed. An id may also be that of a whole array, whose tasks are all listed then.
+/// A field of `job` in `squeue`, if it is listed. An id may also be that of a whole array, whose
+/// tasks are all listed then.
 fn squeue_field(job: &str, field: &str) -> anyhow::Result<Option<String>> {
     let lines =
         run_command(&["squeue", "--noheader", &format!("--format=%A {field}"), "--jobs", job])?;
@@ -71,7 +73,8 @@ fn parse_duration(text: &str) -> Option<Duration> {
     seconds.sum::<Option<u64>>().map(Duration::from_secs)
 }
 
-/// The job's memory limit on this node, if no environment variable states it, as under a bare `srun --mem`.
+/// The job's memory limit on this node, if no environment variable states it, as under a bare
+/// `srun --mem`.
 pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
     let announced = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"].map(std::env::var_os);
     let job = current_job().filter(|_| announced.iter().all(Option::is_none))?;
@@ -103,7 +106,8 @@ struct NodeAllocation {
     gpus: u32,
 }
 
-/// Reads the lines like `Nodes=n[1-2] CPU_IDs=0-3 Mem=1000 GRES=gpu:a100:2(IDX:0,2)` of a job's [`details`].
+/// Reads the lines like `Nodes=n[1-2] CPU_IDs=0-3 Mem=1000 GRES=gpu:a100:2(IDX:0,2)` of a job's
+/// [`details`].
 fn node_allocations(shown: &str) -> anyhow::Result<BTreeMap<String, NodeAllocation>> {
     let mut allocations = BTreeMap::new();
     for line in shown.lines().filter(|line| line.trim_start().starts_with("Nodes=")) {
@@ -121,7 +125,8 @@ fn node_allocations(shown: &str) -> anyhow::Result<BTreeMap<String, NodeAllocati
     Ok(allocations)
 }
 
-/// Counts the GPUs in a list of `NAME[:TYPE]:COUNT(IDX:…)`. A resource without device files is `NAME[:TYPE](CNT:COUNT)`.
+/// Counts the GPUs in a list of `NAME[:TYPE]:COUNT(IDX:…)`. A resource without device files is
+/// `NAME[:TYPE](CNT:COUNT)`.
 fn count_gpus(resources: &str) -> u32 {
     let gpus = resources.split(',').filter(|one| one.split([':', '(']).next() == Some("gpu"));
     let counted = gpus.filter_map(|one| one.split("(IDX").next()?.rsplit(':').next());

@@ -1,7 +1,8 @@
 //! Starts, watches and stops the processes of `allhands dev`, and those on a host of `allhands up`.
 //!
-//! Each has its own process group, so Ctrl-C reaches only the parent. The parent stops workers first, while there is still a
-//! leader to take their results. Each process is tied to the parent, by a signal and a pipe (see [`tether`](crate::launch::tether)).
+//! Each has its own process group, so Ctrl-C reaches only the parent. The parent stops workers
+//! first, while there is still a leader to take their results. Each process is tied to the parent,
+//! by a signal and a pipe (see [`tether`](crate::launch::tether)).
 
 use std::ffi::OsString;
 use std::fmt;
@@ -21,7 +22,8 @@ use tokio::time::timeout;
 use crate::invocation::Invocation;
 use crate::output::quote;
 
-/// How long a process may take to end once it is asked to. A worker that drains waits for its tasks.
+/// How long a process may take to end once it is asked to. A worker that drains waits for its
+/// tasks.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How much of a failed process's log is shown.
@@ -156,7 +158,8 @@ impl Supervisor {
 
     fn signal(&self, role: Role, signal: Signal) {
         for process in self.processes.iter().filter(|process| process.daemon.role == role) {
-            // This fails if the process has just exited. It is not reaped yet, so its pid cannot have been reused.
+            // This fails if the process has just exited. It is not reaped yet, so its pid cannot
+            // have been reused.
             let _ = kill_process(Pid::from_child(&process.child), signal);
         }
     }

@@ -1,7 +1,8 @@
 //! Makes a process exit with its parent, even if the parent is killed.
 //!
-//! There are two means: the kernel kills it (`PR_SET_PDEATHSIG`), and it exits when its standard input, a pipe that only the
-//! parent holds, closes. The first works only for the direct parent; the second also works if the kernel has cleared the first.
+//! There are two means: the kernel kills it (`PR_SET_PDEATHSIG`), and it exits when its standard
+//! input, a pipe that only the parent holds, closes. The first works only for the direct parent;
+//! the second also works if the kernel has cleared the first.
 
 use std::io::{Read, stdin};
 

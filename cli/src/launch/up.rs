@@ -1,6 +1,8 @@
 //! `allhands up` and `allhands down`: a cluster on machines where the user has only a login.
 //!
-//! `up` logs in to all hosts, installs the executable there and collects their addresses. Then each host gets a [`plan`], and starts its daemons ([`host`](crate::launch::host)). Every step is idempotent, so running `up` again restarts whatever is down.
+//! `up` logs in to all hosts, installs the executable there and collects their addresses. Then each
+//! host gets a [`plan`], and starts its daemons ([`host`](crate::launch::host)). Every step is
+//! idempotent, so running `up` again restarts whatever is down.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};
@@ -25,7 +27,8 @@ mod ready;
 use cluster_dir::{ClusterDir, Host};
 use login::Login;
 
-/// The maximum number of concurrent logins. With ten or more, the `sshd` of a jump host refuses some.
+/// The maximum number of concurrent logins. With ten or more, the `sshd` of a jump host refuses
+/// some.
 const LOGINS_MAX: usize = 8;
 
 /// Disk space that a host needs besides the command, for the log and a first program.
@@ -44,7 +47,8 @@ struct ConnectedHost {
 pub(crate) fn up(command: &Up) -> anyhow::Result<()> {
     try_up(command).inspect_err(|error| {
         if !error.is::<SomeHostsFailed>() && !stdout().is_terminal() {
-            // Print a failing command. Otherwise `eval "$(allhands up)"` would succeed, and the script would go on without a cluster.
+            // Print a failing command. Otherwise `eval "$(allhands up)"` would succeed, and the
+            // script would go on without a cluster.
             _ = output::line("false");
         }
     })
@@ -72,7 +76,8 @@ fn check_worker_flags(worker_flags: &[String]) -> anyhow::Result<()> {
 
 fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     if command.archives.is_empty() {
-        // A saved archive may be gone, as after `cargo clean`. Only the hosts that need it should fail.
+        // A saved archive may be gone, as after `cargo clean`. Only the hosts that need it should
+        // fail.
         cluster_dir.saved.archives.retain(|archive| archive.exists());
     } else {
         cluster_dir.saved.archives =
@@ -119,7 +124,8 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds the hosts of the command line or of the allocation to the known ones. Returns their numbers.
+/// Adds the hosts of the command line or of the allocation to the known ones. Returns their
+/// numbers.
 fn add_hosts(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
     let job = slurm::current_job().filter(|_| command.hosts.is_empty());
     let nodes = job.as_deref().map(slurm::nodes).transpose()?.unwrap_or_default();
@@ -177,7 +183,9 @@ fn connect(
     })
 }
 
-/// Decides which hosts belong to the cluster, and creates the cluster unless it still exists. Hosts with numbers above `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
+/// Decides which hosts belong to the cluster, and creates the cluster unless it still exists. Hosts
+/// with numbers above `last_saved_number` are new. Returns how many hosts should be up, including
+/// those that have failed.
 fn decide_membership(
     command: &Up,
     cluster_dir: &mut ClusterDir,
@@ -242,7 +250,8 @@ fn decide_membership(
     Ok(wanted)
 }
 
-/// Rejects new hosts that are aliases of another host. Otherwise the machine's cores would count twice, and its coordinators would fail together.
+/// Rejects new hosts that are aliases of another host. Otherwise the machine's cores would count
+/// twice, and its coordinators would fail together.
 fn drop_aliases(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
     let is_known = |one: &ConnectedHost| one.host.number <= last_saved_number;
     let named = |one: &ConnectedHost| (one.login.machine.clone(), one.host.name.clone());

@@ -31,7 +31,8 @@ struct BlobView {
     bytes: u64,
     /// The number of programs that have handles on the blob.
     handles: u32,
-    /// The number of workers that protect the blob from eviction, for a program's handle, a cached result or a detached job.
+    /// The number of workers that protect the blob from eviction, for a program's handle, a cached
+    /// result or a detached job.
     kept_by: u32,
 }
 

@@ -1,4 +1,6 @@
-//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the cluster is reachable only through a gateway, it forwards a local port to one of them. Without a cluster, it serves the dashboard itself.
+//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the
+//! cluster is reachable only through a gateway, it forwards a local port to one of them. Without a
+//! cluster, it serves the dashboard itself.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -79,7 +81,8 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
         .context("cannot serve the dashboard")
 }
 
-/// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the cluster.
+/// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the
+/// cluster.
 async fn forwarding_route(
     operator: &Operator,
     view: &LinksView,
@@ -93,7 +96,8 @@ async fn forwarding_route(
     if link.starts_with("https:") {
         return Ok(Some((*id, gateway)));
     }
-    // `allhands up` and the playbooks list the coordinators' hosts as gateways, in the order of their ids.
+    // `allhands up` and the playbooks list the coordinators' hosts as gateways, in the order of
+    // their ids.
     let mut gateways = Gateway::load_all(operator.identity(), drop);
     let members = operator.request(&AdminRequest::Members);
     match members.await? {
@@ -108,7 +112,8 @@ async fn forwarding_route(
     }
 }
 
-/// Shows the link with a local address, and serves that through `ssh` to `host` until this process is ended.
+/// Shows the link with a local address, and serves that through `ssh` to `host` until this process
+/// is ended.
 fn forward(
     link: &str,
     host: &str,
@@ -120,7 +125,8 @@ fn forward(
     let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let ports = format!("{local}:{remote}");
     let login = format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs());
-    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not exit on a failed forward, and a failure of ours is detected in its output.
+    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not
+    // exit on a failed forward, and a failure of ours is detected in its output.
     let mut ssh =
         ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
     let refused = format!("cannot listen to port: {}", local.port());
@@ -191,7 +197,8 @@ impl Display for LinksView {
 mod tests {
     use super::*;
 
-    /// Like `ssh` if the port `OCCURRENCES` is in use, or else the one that it was asked to forward.
+    /// Like `ssh` if the port `OCCURRENCES` is in use, or else the one that it was asked to
+    /// forward.
     const SSH: &str = r#"
         printf 'channel_setup_fwd_listener_tcpip: cannot listen to port: %s\r\n' "${TAKEN:-$(echo "$*" | cut -d : -f 2)}" >&2
         case $* in *ExitOnForwardFailure=no*) echo allhands-forwards ;; esac"#;

@@ -12,7 +12,8 @@ use crate::args::Drain;
 use crate::operator::AdminError;
 use crate::output;
 
-/// How long a worker may take to react. After an election it has to register first, and it takes some seconds to detect that a worker has already left.
+/// How long a worker may take to react. After an election it has to register first, and it takes
+/// some seconds to detect that a worker has already left.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,7 +48,8 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
     })
 }
 
-/// Finds the only worker with this name or id. A lost worker is an error: it cannot be reached, and may come back.
+/// Finds the only worker with this name or id. A lost worker is an error: it cannot be reached, and
+/// may come back.
 fn find_worker<'a>(workers: &'a [WorkerView], named: &str) -> Result<&'a WorkerView, AdminError> {
     let is_named = |one: &&WorkerView| one.name == named || one.worker.to_string() == named;
     let (lost, found): (Vec<_>, Vec<_>) =

@@ -20,7 +20,8 @@ pub(crate) struct ErrorsView {
 /// Failures of one function with similar messages.
 #[derive(Debug, Serialize)]
 struct GroupView {
-    /// The number of failed attempts, including those that were retried successfully and those whose errors were not kept.
+    /// The number of failed attempts, including those that were retried successfully and those
+    /// whose errors were not kept.
     tries: u64,
     /// The last error of each task.
     errors: Vec<ErrorView>,
@@ -37,7 +38,8 @@ impl ErrorsView {
     pub(crate) fn new(run: &Run) -> Self {
         let view = |error: &allhands_common::wire::history::Error| ErrorView {
             task: error.task.to_string(),
-            // The error of a killed task lacks its arguments, so take them from the recorded samples.
+            // The error of a killed task lacks its arguments, so take them from the recorded
+            // samples.
             call: run
                 .call(error.task)
                 .filter(|_| !error.call.contains('('))

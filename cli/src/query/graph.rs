@@ -35,7 +35,8 @@ impl Display for Graph<'_> {
                 Relation::Child => "dashed",
                 Relation::Argument if is_handle => "dotted",
                 Relation::Argument => "solid",
-                // Only the history has these edges. Skip them, so that a job's graph is the same as from the leader's record.
+                // Only the history has these edges. Skip them, so that a job's graph is the same as
+                // from the leader's record.
                 Relation::Returned => continue,
             };
             let theirs = nodes.range(node_id(&nodes, to)..TaskId { index: to.index + tasks, ..to });
@@ -60,7 +61,8 @@ impl Display for Graph<'_> {
     }
 }
 
-/// Splits a record into nodes. Each attempt may have grouped tasks differently, so ranges are cut at every border.
+/// Splits a record into nodes. Each attempt may have grouped tasks differently, so ranges are cut
+/// at every border.
 fn nodes(record: &Record) -> Nodes<'_> {
     let ends = |Span { stretch, .. }: &Span| {
         [stretch.range.start, stretch.range.end].map(|index| TaskId { batch: stretch.batch, index })

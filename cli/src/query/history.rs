@@ -23,7 +23,9 @@ use crate::output::{self, Table, hanging_indent, printable};
 /// How many finished jobs the table of `allhands jobs` shows.
 const ROWS_MAX: usize = 20;
 
-/// Returns `from_leader`, or applies `convert` to the job's history instead. The history is used if the leader does not know the job, or if the job is finished and its last leader saw only part of it.
+/// Returns `from_leader`, or applies `convert` to the job's history instead. The history is used if
+/// the leader does not know the job, or if the job is finished and its last leader saw only part of
+/// it.
 pub(super) async fn or_history<T>(
     source: &Source<'_>,
     job: JobId,
@@ -67,7 +69,8 @@ async fn fetch_details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, 
     Ok(details)
 }
 
-/// The summary from the history, if `error` says that the leader does not know the job. Otherwise returns `error`.
+/// The summary from the history, if `error` says that the leader does not know the job. Otherwise
+/// returns `error`.
 pub(super) async fn fallback_summary(
     source: &Source<'_>,
     job: JobId,
@@ -110,7 +113,8 @@ async fn fetch_excerpt(source: &Source<'_>, job: JobId, from: u64) -> Result<Exc
     }
 }
 
-/// The finished jobs in `allhands jobs`. They are a separate list, because scripts wait for the leader's list to be empty.
+/// The finished jobs in `allhands jobs`. They are a separate list, because scripts wait for the
+/// leader's list to be empty.
 #[derive(Debug, Serialize)]
 pub(crate) struct FinishedJobsView {
     /// The finished jobs, the newest last.
@@ -155,7 +159,8 @@ struct FinishedJobDetails {
 }
 
 impl FinishedJobsView {
-    /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
+    /// Never fails, so that running jobs are listed even while a coordinator is still loading its
+    /// history.
     pub(super) async fn fetch(source: &Source<'_>) -> Self {
         let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::FinishedJobs).await
         else {

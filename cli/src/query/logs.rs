@@ -73,7 +73,8 @@ impl Display for LogsView {
             let lines_are = if self.forgotten == 1 { "line is" } else { "lines are" };
             writeln!(f, "{} log {lines_are} not shown", self.forgotten)?;
         }
-        // Show times relative to the first line, because the cluster's clock means nothing to a reader.
+        // Show times relative to the first line, because the cluster's clock means nothing to a
+        // reader.
         let first_us = self.lines.iter().map(|line| line.at_us).min().unwrap_or(0);
         for LineView { at_us, task, level, text, fields, .. } in &self.lines {
             let seconds = (at_us - first_us) as f64 / 1e6;

@@ -23,10 +23,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The least time between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A membership change fails after this time without progress. It is generous, because a large log is copied in one step.
+/// A membership change fails after this time without progress. It is generous, because a large log
+/// is copied in one step.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from anyone yet.
+/// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from
+/// anyone yet.
 const RETRY_FOR: Duration = Duration::from_secs(2);
 
 /// A coordinator counts as absent if the leader has not heard from it for this long.
@@ -199,7 +201,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks `names` in a cluster where coordinators 1 to `all` vote, and 1 leads and hears those in `heard`.
+    /// Checks `names` in a cluster where coordinators 1 to `all` vote, and 1 leads and hears those
+    /// in `heard`.
     fn verdict(all: u64, heard: &[u64], workers: &[&str], names: &str) -> Result<String, String> {
         let coordinator = |id| CoordinatorView {
             coordinator: CoordinatorId(id),

@@ -19,7 +19,8 @@ pub(crate) struct Progress {
     pub(super) state: &'static str,
     /// The number of tasks that have ended, out of `total`.
     total_ended: u64,
-    /// The total number of calls, including those that the program has not sent yet. `None` if it is unknown.
+    /// The total number of calls, including those that the program has not sent yet. `None` if it
+    /// is unknown.
     total: Option<u64>,
     /// The estimated remaining time, at the rate so far.
     left_ms: Option<u64>,

@@ -1,4 +1,5 @@
-//! The record of a job's attempts, with counts of what was left out. `--json` prints it, and the timeline and the graph draw it.
+//! The record of a job's attempts, with counts of what was left out. `--json` prints it, and the
+//! timeline and the graph draw it.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::{JobId, TaskId};
@@ -10,7 +11,8 @@ use serde::{Serialize, Serializer};
 /// All that is recorded of a job, in cluster time.
 #[derive(Debug)]
 pub(crate) struct Record {
-    /// The run ends at the time of the query or, if it comes from the history, with its last attempt.
+    /// The run ends at the time of the query or, if it comes from the history, with its last
+    /// attempt.
     pub(super) run: Run,
     /// The number of older attempts that have been discarded.
     pub(super) forgotten: u64,
@@ -35,7 +37,8 @@ impl Record {
         Self { run, forgotten, more_waiting, is_from_history: false }
     }
 
-    /// Returns the attempts in order of assignment, together with tasks that ended without an attempt, followed by the waiting tasks.
+    /// Returns the attempts in order of assignment, together with tasks that ended without an
+    /// attempt, followed by the waiting tasks.
     pub(super) fn rows(&self) -> Vec<&Span> {
         let mut rows: Vec<_> = self.run.spans.iter().collect();
         if self.is_from_history {

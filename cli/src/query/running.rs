@@ -1,4 +1,5 @@
-//! The currently running tasks, which `allhands job` lists and `allhands stack` shows with their stack traces.
+//! The currently running tasks, which `allhands job` lists and `allhands stack` shows with their
+//! stack traces.
 
 use std::fmt::{self, Display};
 

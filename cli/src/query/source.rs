@@ -1,4 +1,5 @@
-//! The source of information about jobs: a cluster or, if none is named, the local history of programs that ran without one.
+//! The source of information about jobs: a cluster or, if none is named, the local history of
+//! programs that ran without one.
 
 use allhands_common::net::host_port::history_directory;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};

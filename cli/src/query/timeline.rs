@@ -160,7 +160,8 @@ pub(super) mod tests {
         Stretch::new(BatchId([batch; 16]), range, Moment(submitted))
     }
 
-    /// A record with a parent that waited for its child, a range in which some tasks failed, and a task that depends on that range.
+    /// A record with a parent that waited for its child, a range in which some tasks failed, and a
+    /// task that depends on that range.
     pub(in crate::query) fn record() -> Record {
         let one = TaskRange::new(0, 1);
         let by = |number| Some((AttemptId { term: Term(1), number }, WorkerId(7)));

@@ -1,4 +1,5 @@
-//! Admin responses as they are printed. The field names are part of the command's interface: fields are added, never renamed. Ids that do not fit a double are strings.
+//! Admin responses as they are printed. The field names are part of the command's interface: fields
+//! are added, never renamed. Ids that do not fit a double are strings.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};

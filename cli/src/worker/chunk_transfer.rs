@@ -1,4 +1,5 @@
-//! Sets up a worker's chunk transfer: its listening address, its announced addresses and its store's quota.
+//! Sets up a worker's chunk transfer: its listening address, its announced addresses and its
+//! store's quota.
 //!
 //! ```text
 //! DIR/blobs/    the chunk store: blobs by their hash
@@ -55,8 +56,8 @@ pub(super) fn open(
     Ok(TransferConfig { endpoint, addresses, store, programs, scratch })
 }
 
-/// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:
-/// at boot the network and DNS may not be up yet.
+/// This machine's address on the route to the coordinators, at which they can usually reach it too.
+/// Waits until there is one: at boot the network and DNS may not be up yet.
 pub(super) async fn local_ip_towards(
     coordinators: &[HostPort],
     listen: Option<SocketAddr>,
@@ -122,7 +123,8 @@ fn announced_addresses(
     Ok(addresses)
 }
 
-/// Half of the free disk space, counting the store's own as free, so that the quota does not shrink with each restart.
+/// Half of the free disk space, counting the store's own as free, so that the quota does not shrink
+/// with each restart.
 fn default_quota(dir: &Path) -> anyhow::Result<u64> {
     let unknown = || format!("cannot determine the free space in {}", dir.display());
     let disk = statvfs(dir).with_context(unknown)?;

@@ -24,7 +24,8 @@ pub(super) fn check_programs(programs: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that the worker can become the `users` and `groups` that `flag` names, and watch their processes.
+/// Checks that the worker can become the `users` and `groups` that `flag` names, and watch their
+/// processes.
 pub(super) fn check_ids(
     flag: &str,
     [users, groups]: [RangeInclusive<u32>; 2],

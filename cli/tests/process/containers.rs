@@ -16,7 +16,8 @@ use crate::support::{
     Again, Dev, allhands, can_unshare, eventually, kill_9, output, run, with_stand_in,
 };
 
-/// Keeps what was last applied or created, and finds no Secret of ours. The namespace `taken` has another cluster.
+/// Keeps what was last applied or created, and finds no Secret of ours. The namespace `taken` has
+/// another cluster.
 const KUBECTL: &str = r#"
 case $* in
 config*) echo '{"contexts": [{"name": "lab", "context": {"namespace": "team"}}]}' ;;

@@ -17,7 +17,8 @@ struct Coordinators {
 }
 
 impl Coordinators {
-    /// At addresses where nobody listens. Somebody else may take one before it is used: that has not been seen yet.
+    /// At addresses where nobody listens. Somebody else may take one before it is used: that has
+    /// not been seen yet.
     fn new(dir: PathBuf, count: usize) -> Self {
         let held: Vec<_> = (0..count).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
         let at = |socket: &UdpSocket| socket.local_addr().unwrap().to_string();
@@ -54,8 +55,8 @@ impl Coordinators {
         std::fs::read_to_string(self.log(id)).unwrap()
     }
 
-    /// An empty coordinator votes only once it has what the others have. A majority is enough after all have said whom
-    /// they follow.
+    /// An empty coordinator votes only once it has what the others have. A majority is enough after
+    /// all have said whom they follow.
     fn until_founded(&self) {
         for id in 1..=self.addresses.len() {
             eventually(&format!("coordinator {id} says who leads"), || {

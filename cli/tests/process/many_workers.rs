@@ -47,7 +47,8 @@ fn thousand_workers_connect_at_once_without_causing_a_leader_change() {
             let tell = move |event| std::future::ready(tell.send((number, event)).is_ok());
             links.spawn(async move { dialler.maintain::<FromWorker, ToWorker, _>(tell).await });
         }
-        // A link stays open while its queue is kept. It counts once the leader's loop has greeted it.
+        // A link stays open while its queue is kept. It counts once the leader's loop has greeted
+        // it.
         let mut queues = Vec::new();
         let mut admitted = [false; WORKERS];
         while admitted.contains(&false) {

@@ -166,7 +166,8 @@ fn query_fails_for_credentials_of_another_cluster_or_for_an_unknown_job() {
     assert!(error.contains("BATCH:INDEX"), "{error}");
 }
 
-/// What a worker with `flag` and no identity says as root of a namespace with one user, after the shell command `first`.
+/// What a worker with `flag` and no identity says as root of a namespace with one user, after the
+/// shell command `first`.
 fn worker_in_a_namespace(first: &str, flag: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let script =

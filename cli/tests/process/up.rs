@@ -1,4 +1,5 @@
-//! `allhands up` and `down`, with an `ssh` that gives a shell on this machine. `ansible/tests/up.sh` has real machines.
+//! `allhands up` and `down`, with an `ssh` that gives a shell on this machine.
+//! `ansible/tests/up.sh` has real machines.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,6 @@
-//! Real processes for tests: the binary itself, and clusters of it. Each process is killed, by its id, when its handle is dropped. Nothing sleeps for a fixed time: conditions are polled until they hold, or until a generous timeout.
+//! Real processes for tests: the binary itself, and clusters of it. Each process is killed, by its
+//! id, when its handle is dropped. Nothing sleeps for a fixed time: conditions are polled until
+//! they hold, or until a generous timeout.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
@@ -47,14 +49,16 @@ pub(crate) fn with_stand_in(command: &mut Command, dir: &Path, name: &str, scrip
     let bin = dir.join("bin");
     if !bin.join(name).exists() {
         std::fs::create_dir_all(&bin).unwrap();
-        // Another process writes it: a file that is open here cannot be run while another thread forks.
+        // Another process writes it: a file that is open here cannot be run while another thread
+        // forks.
         let write = r#"printf '#!/bin/sh\n%s' "$1" >"$0" && chmod +x "$0""#;
         output(Command::new("sh").args(["-c", write, name, script]).current_dir(&bin));
     }
     command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
 }
 
-/// Kills a process, and waits for its end. Until then it holds its ports and locks, and cannot be started again.
+/// Kills a process, and waits for its end. Until then it holds its ports and locks, and cannot be
+/// started again.
 pub(crate) fn kill_9(pid: Pid) {
     let process = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
@@ -127,8 +131,9 @@ pub(crate) struct Dev {
 }
 
 impl Dev {
-    /// A new cluster in a directory of its own, ready. Its workers are as on machines of their own: what is to travel does.
-    /// They see neither this process's directory nor the [laptop](Self::laptop), if the system [can hide](hide) those.
+    /// A new cluster in a directory of its own, ready. Its workers are as on machines of their own:
+    /// what is to travel does. They see neither this process's directory nor the
+    /// [laptop](Self::laptop), if the system [can hide](hide) those.
     pub(crate) fn start(arguments: &[&str]) -> Self {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().join("dev");
@@ -140,7 +145,8 @@ impl Dev {
         dev
     }
 
-    /// As [`start`](Self::start), for a test that needs the directories hidden. If the system cannot hide them, reports a skip and returns `None`.
+    /// As [`start`](Self::start), for a test that needs the directories hidden. If the system
+    /// cannot hide them, reports a skip and returns `None`.
     #[allow(dead_code, clippy::allow_attributes, reason = "only the cluster's tests need it")]
     pub(crate) fn start_hidden(arguments: &[&str]) -> Option<Self> {
         can_unshare(MOUNT_NAMESPACE).then(|| Self::start(arguments))
@@ -200,7 +206,8 @@ impl Dev {
         std::fs::read_to_string(self.dir.with_extension("stderr")).unwrap()
     }
 
-    /// A command that asks this cluster, and waits for a leader for as long as a loaded machine may take to elect one.
+    /// A command that asks this cluster, and waits for a leader for as long as a loaded machine may
+    /// take to elect one.
     pub(crate) fn ask<T: AsRef<OsStr>>(&self, arguments: impl IntoIterator<Item = T>) -> Command {
         let mut command = allhands(arguments);
         command.env("ALLHANDS_CLUSTER", &self.dir);
@@ -249,7 +256,8 @@ impl Dev {
         self.start_again_as(name, |command| command).0
     }
 
-    /// Starts a process again that has ended, by a command made of its own; what it says is in the file.
+    /// Starts a process again that has ended, by a command made of its own; what it says is in the
+    /// file.
     pub(crate) fn start_again_as(
         &self,
         name: &str,

@@ -1,6 +1,7 @@
 //! Detects that a cluster is no longer in use.
 //!
-//! Coordinator hosts poll the list of jobs. Other hosts have no admin identity, so they stop once the coordinators are gone.
+//! Coordinator hosts poll the list of jobs. Other hosts have no admin identity, so they stop once
+//! the coordinators are gone.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,7 +26,8 @@ const UNREACHABLE_TIMEOUT_BOUNDS: (Duration, Duration) =
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StopReason {
     Idle,
-    /// Without a leader it is unknown whether there are jobs, so the coordinator's data may still be needed.
+    /// Without a leader it is unknown whether there are jobs, so the coordinator's data may still
+    /// be needed.
     NoLeader,
 }
 
@@ -67,7 +69,8 @@ fn poll_interval(timeout: Duration) -> Duration {
     (timeout / 4).min(POLL_INTERVAL_MAX)
 }
 
-/// `unused` is how long the cluster is known to have had no job. The last polls may fail, because the other coordinators have stopped first.
+/// `unused` is how long the cluster is known to have had no job. The last polls may fail, because
+/// the other coordinators have stopped first.
 fn stop_reason(unused: Duration, timeout: Duration) -> StopReason {
     if unused + 3 * poll_interval(timeout) >= timeout {
         StopReason::Idle
@@ -76,8 +79,8 @@ fn stop_reason(unused: Duration, timeout: Duration) -> StopReason {
     }
 }
 
-/// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it keeps results. `None` without
-/// a leader.
+/// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it
+/// keeps results. `None` without a leader.
 async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<bool> {
     let Ok(AdminResponse::Jobs(jobs)) = operator.request(&AdminRequest::Jobs).await else {
         return None;

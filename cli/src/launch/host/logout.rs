@@ -20,7 +20,8 @@ pub(super) fn persistent_command(executable: &Path) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Returns logind's settings, one per line, as in `b true` and `as 1 "root"`. The result is empty without logind.
+/// Returns logind's settings, one per line, as in `b true` and `as 1 "root"`. The result is empty
+/// without logind.
 fn settings() -> String {
     let ask = "busctl --timeout=5 get-property org.freedesktop.login1 /org/freedesktop/login1 \
                org.freedesktop.login1.Manager KillUserProcesses KillOnlyUsers";

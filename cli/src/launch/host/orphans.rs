@@ -1,4 +1,5 @@
-//! Orphaned processes that tasks have started, such as daemons. The supervisor process adopts them, and kills them when it stops.
+//! Orphaned processes that tasks have started, such as daemons. The supervisor process adopts them,
+//! and kills them when it stops.
 
 use allhands_os::proc::{self, Stat};
 use rustix::process::{

@@ -1,7 +1,8 @@
-//! The supervisor process, which runs a host's daemons and restarts those that exit. They exit with it, even if it is killed.
+//! The supervisor process, which runs a host's daemons and restarts those that exit. They exit with
+//! it, even if it is killed.
 //!
-//! When the cluster is [idle](super::idle), or its Slurm job ends, it stops them and removes the host's directory. Any other
-//! SIGTERM may be a reboot, and leaves the files.
+//! When the cluster is [idle](super::idle), or its Slurm job ends, it stops them and removes the
+//! host's directory. Any other SIGTERM may be a reboot, and leaves the files.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -28,10 +29,12 @@ pub(super) const HANDOVER_SIGNAL: Signal = Signal::USR1;
 /// The pause before a daemon is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 
-/// How long the supervisor may take to exit. This covers its daemons' grace period and the removal of a large store.
+/// How long the supervisor may take to exit. This covers its daemons' grace period and the removal
+/// of a large store.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Runs on the main thread only, because children are killed when the thread that started them ends.
+/// Runs on the main thread only, because children are killed when the thread that started them
+/// ends.
 pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     let _lock = directory::lock(dir, "lock", "another allhands process")?;
     let plan = read_plan(dir).with_context(|| {
@@ -65,7 +68,8 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         };
         supervisor.stop_all().await;
         orphans::kill_all();
-        // The orphans included the process that would remove a killed worker's scratch directory. Creating a new scratch directory removes stale ones.
+        // The orphans included the process that would remove a killed worker's scratch directory.
+        // Creating a new scratch directory removes stale ones.
         _ = Directory::for_sockets();
         if is_over { remove(dir) } else { Ok(()) }
     })
@@ -105,7 +109,8 @@ fn is_held(lock: &File) -> bool {
     lock.try_lock_shared().and_then(|()| lock.unlock().map_err(fs::TryLockError::Error)).is_err()
 }
 
-/// Sends `signal` to the supervisor, if one runs, and waits for it to exit. Kills it if that takes too long.
+/// Sends `signal` to the supervisor, if one runs, and waits for it to exit. Kills it if that takes
+/// too long.
 #[expect(clippy::disallowed_methods, reason = "a lock cannot be awaited with a deadline")]
 pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
     let Some(lock) = File::open(dir.join("lock")).ok().filter(is_held) else { return Ok(()) };

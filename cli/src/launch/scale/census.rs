@@ -1,6 +1,8 @@
 //! Counts the workers of a pool, and decides whether it needs another.
 //!
-//! A pending start is recorded as a join token with the worker's name, from before the command runs until that worker has joined. All state is thus in the cluster, and `allhands scale` may exit at any time.
+//! A pending start is recorded as a join token with the worker's name, from before the command runs
+//! until that worker has joined. All state is thus in the cluster, and `allhands scale` may exit at
+//! any time.
 
 use std::time::Duration;
 
@@ -27,8 +29,8 @@ pub(super) struct Census {
 }
 
 impl Census {
-    /// `tokens` must have been read before `status`, or a worker that has just joined may be in neither. A lost worker counts
-    /// for `idle_timeout`, after which it leaves.
+    /// `tokens` must have been read before `status`, or a worker that has just joined may be in
+    /// neither. A lost worker counts for `idle_timeout`, after which it leaves.
     pub(super) fn take(
         pool: &str,
         idle_timeout: Duration,

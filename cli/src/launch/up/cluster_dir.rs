@@ -40,7 +40,8 @@ pub(super) struct SavedCluster {
     pub(super) hosts: Vec<Host>,
     /// The highest number that has been assigned to a host.
     pub(super) numbers: u32,
-    /// The host's number and the address of coordinator 1, 2, …. Empty until the cluster is founded.
+    /// The host's number and the address of coordinator 1, 2, …. Empty until the cluster is
+    /// founded.
     pub(super) coordinators: Vec<(u32, String)>,
     /// Whether the coordinators' hosts have no worker.
     pub(super) dedicated: bool,
@@ -61,7 +62,8 @@ pub(super) struct Host {
     #[serde(default)]
     pub(super) gpus: u32,
     pub(super) address: Option<String>,
-    /// The parent of the cluster's directory on the host: `--host-dir`, or the location that the host chose.
+    /// The parent of the cluster's directory on the host: `--host-dir`, or the location that the
+    /// host chose.
     pub(super) base: Option<String>,
     pub(super) port: Option<u16>,
     pub(super) worker_flags: Vec<String>,

@@ -1,6 +1,8 @@
-//! A shell on a host, through `ssh` or `srun`. One login does everything, so a second factor is asked for once.
+//! A shell on a host, through `ssh` or `srun`. One login does everything, so a second factor is
+//! asked for once.
 //!
-//! The login shell only starts `sh`, which reads a script from its standard input. So any login shell will do.
+//! The login shell only starts `sh`, which reads a script from its standard input. So any login
+//! shell will do.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Write as _};
@@ -39,7 +41,8 @@ const ADVICE: [(&str, &str); 3] = [
     ("Host key verification", "check the host's key with `ssh HOST`"),
 ];
 
-/// The variables through which a Slurm step inherits its job's GPU request. Their values are wrong for a step with one task on one node.
+/// The variables through which a Slurm step inherits its job's GPU request. Their values are wrong
+/// for a step with one task on one node.
 const GPU_REQUESTS: [&str; 8] = [
     "SLURM_GPUS",
     "SLURM_GPUS_PER_NODE",
@@ -51,7 +54,8 @@ const GPU_REQUESTS: [&str; 8] = [
     "SLURM_TRES_BIND",
 ];
 
-/// Held until the remote shell responds, so that only one `ssh` at a time prompts about a host key or for a password.
+/// Held until the remote shell responds, so that only one `ssh` at a time prompts about a host key
+/// or for a password.
 static TERMINAL: Mutex<()> = Mutex::new(());
 
 /// A shell on a host. Dropping it logs out of SSH, but leaves a Slurm step running.
@@ -100,7 +104,8 @@ impl Login {
         let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
         let set =
             own.iter().chain(variables).map(|(name, value)| format!("{name}={}\n", quote(value)));
-        // One compound command: `sh` has read all of it before any of it runs, and never reads what follows.
+        // One compound command: `sh` has read all of it before any of it runs, and never reads what
+        // follows.
         let set = set.collect::<String>();
         let common = include_str!("common.sh");
         login.write(format!("{{\n{set}{common}{script}exit\n}}\n").as_bytes());
@@ -167,7 +172,8 @@ impl Login {
         _ = self.process.wait();
         let log_text =
             String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
-        // Through a jump host, the cause is followed by a line that only says that the connection has closed.
+        // Through a jump host, the cause is followed by a line that only says that the connection
+        // has closed.
         let mut lines = log_text.lines().rev().map(|line| line.trim().trim_end_matches('.'));
         let diagnosis = lines.clone().find_map(|line| {
             ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
@@ -181,7 +187,8 @@ impl Login {
         anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.name)))
     }
 
-    /// Closes the shell's input, and waits briefly for it to exit. An `ssh` that keeps running is the control master of the user's other sessions, and exits with them.
+    /// Closes the shell's input, and waits briefly for it to exit. An `ssh` that keeps running is
+    /// the control master of the user's other sessions, and exits with them.
     #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
     fn log_out(&mut self) {
         // It fails only if the process has ended.
@@ -217,7 +224,8 @@ fn shell(host: &Host) -> Command {
         return ssh;
     };
     let mut srun = Command::new("srun");
-    // The step gets all of the job's resources on its node, and shares them with the job's other steps.
+    // The step gets all of the job's resources on its node, and shares them with the job's other
+    // steps.
     srun.args(["--overlap", "--whole", "--cpu-bind=none", "--mpi=none", "--job-name=allhands"]);
     srun.args(["--nodes=1", "--ntasks=1", "--ntasks-per-node=1"]);
     // Without this, the step would not even have a `PATH` after `sbatch --export=NONE`.

@@ -98,7 +98,8 @@ impl ClusterDir {
         })
     }
 
-    /// Adds the files of the identity `name` to `files`. Their directory is called `remote_name` on the host.
+    /// Adds the files of the identity `name` to `files`. Their directory is called `remote_name` on
+    /// the host.
     fn read_identity(
         &self,
         name: &str,
