@@ -3,9 +3,9 @@
 //! ```text
 //! cargo run --release --example cube -- 512
 //! ```
-//! The cube is opened where it is, and each task gets a handle on its own image. Without a cluster nothing of it is copied:
-//! tasks read it from the pages that the system has in memory for everybody. On a cluster each worker gets the images of its
-//! tasks, and no others.
+//! The cube is opened where it is, and each task gets a handle on its own image. Without a cluster
+//! nothing of it is copied: tasks read it from the pages that the system has in memory for
+//! everybody. On a cluster each worker gets the images of its tasks, and no others.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};

@@ -1,9 +1,11 @@
-//! Reads five files and converts them to upper case, one task per file. One file is missing: its result is an error value, and the other tasks still finish.
+//! Reads five files and converts them to upper case, one task per file. One file is missing: its
+//! result is an error value, and the other tasks still finish.
 //!
 //! ```text
 //! cargo run --release --example files
 //! ```
-//! On a cluster of several machines the files have to lie where all of them find them: `files DIRECTORY_FLAGS` names such a place.
+//! On a cluster of several machines the files have to lie where all of them find them:
+//! `files DIRECTORY_FLAGS` names such a place.
 
 use std::fs;
 use std::path::PathBuf;

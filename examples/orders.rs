@@ -1,4 +1,5 @@
-//! A workflow, wired in three ways: a user and a product are loaded concurrently and combined into an order, and a notification is sent without waiting for it.
+//! A workflow, wired in three ways: a user and a product are loaded concurrently and combined into
+//! an order, and a notification is sent without waiting for it.
 //!
 //! ```text
 //! cargo run --release --example orders
@@ -49,8 +50,8 @@ fn create_order(user: User, product: Product) -> Order {
     order(&user, &product)
 }
 
-/// By reference: it is given handles, and asks itself. It starts when the product is there, and waits for the user
-/// while it runs, without holding up a slot.
+/// By reference: it is given handles, and asks itself. It starts when the product is there, and
+/// waits for the user while it runs, without holding up a slot.
 #[allhands::task(wait(product))]
 fn create_order_of(
     user: Execution<Result<User, String>>,
@@ -61,7 +62,8 @@ fn create_order_of(
     Ok(order(&user, &product))
 }
 
-/// Returns an execution: its own work is done when the calls are made, and what comes of them is its result.
+/// Returns an execution: its own work is done when the calls are made, and what comes of them is
+/// its result.
 #[allhands::task]
 fn order_of(user: u64, product: u64) -> Result<Execution<Order>, String> {
     let submitted = (|| {

@@ -1,4 +1,6 @@
-//! A pipeline. Books are surveyed concurrently (fan-out), each by a task that calls others to count its pages (nesting), and the counts are merged in pairs (fan-in). In a second set of calls, the first failure cancels the rest.
+//! A pipeline. Books are surveyed concurrently (fan-out), each by a task that calls others to count
+//! its pages (nesting), and the counts are merged in pairs (fan-in). In a second set of calls, the
+//! first failure cancels the rest.
 //!
 //! ```text
 //! cargo run --release --example pipeline
@@ -45,8 +47,8 @@ fn sum(all: &[Letters]) -> Letters {
     all.iter().cloned().fold(Letters::new(), add)
 }
 
-/// Each page is a task of its own, and their sum another one. This one ends when it has called them: what it returns
-/// is what will come of the last.
+/// Each page is a task of its own, and their sum another one. This one ends when it has called
+/// them: what it returns is what will come of the last.
 #[allhands::task]
 fn survey(book: u64) -> Result<Execution<Letters>, String> {
     let pages = (0..16).map(|page| read(book, page)).collect::<Result<Vec<_>, _>>()?;

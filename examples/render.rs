@@ -1,4 +1,5 @@
-//! Renders frames of 100 KB from a directory of palettes, one task a frame. The workers need not see either directory.
+//! Renders frames of 100 KB from a directory of palettes, one task a frame. The workers need not
+//! see either directory.
 //!
 //! ```text
 //! cargo run --release --example render -- /tmp/film 2000

@@ -1,4 +1,5 @@
-//! Jobs of different shapes, to look at in the dashboard. Several are slow, each for another reason.
+//! Jobs of different shapes, to look at in the dashboard. Several are slow, each for another
+//! reason.
 //!
 //! ```text
 //! allhands dev --workers 2 --slots 2 --apart

@@ -1,4 +1,6 @@
-//! A self-checking job, to run while machines come and go. While a given file exists, it makes calls, and sums arrays with calls that depend on each other. Each call must return its own value exactly once, and all readers of a random value must agree.
+//! A self-checking job, to run while machines come and go. While a given file exists, it makes
+//! calls, and sums arrays with calls that depend on each other. Each call must return its own value
+//! exactly once, and all readers of a random value must agree.
 //!
 //! ```text
 //! touch runs && ALLHANDS_CLUSTER=… cargo run --release --example steady -- runs & … rm runs
@@ -26,7 +28,8 @@ fn text(n: u64, kilobytes: usize) -> String {
     format!("{n:020}").repeat(50 * kilobytes)
 }
 
-/// This task's argument and result are large enough to travel directly between the program and the worker.
+/// This task's argument and result are large enough to travel directly between the program and the
+/// worker.
 fn next(number: String) -> String {
     std::thread::sleep(NAP);
     text(number[..20].parse::<u64>().map_or(0, |n| n + 1), 100)

@@ -3,8 +3,8 @@
 //! ```text
 //! cargo run --release --example transform
 //! ```
-//! Without further ado this starts a cluster in the process, with a slot for each core: on less than four
-//! cores fewer run at once. With `ALLHANDS_CLUSTER` set it runs on that one, unchanged.
+//! Without further ado this starts a cluster in the process, with a slot for each core: on less
+//! than four cores fewer run at once. With `ALLHANDS_CLUSTER` set it runs on that one, unchanged.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Arrays as results: each task writes a long random walk and leaves it on its worker. Other tasks read all of it there, and this program reads only the end of one.
+//! Arrays as results: each task writes a long random walk and leaves it on its worker. Other tasks
+//! read all of it there, and this program reads only the end of one.
 //!
 //! ```text
 //! cargo run --release --example walks

@@ -85,7 +85,8 @@ impl Dev {
                 continue;
             };
             let stat = read(format!("/proc/{id}/stat"));
-            // The name in parentheses may contain spaces. The parent's id is the second field after it.
+            // The name in parentheses may contain spaces. The parent's id is the second field after
+            // it.
             let after = stat.rsplit_once(") ").map(|(_, rest)| rest.to_owned()).unwrap_or_default();
             let ppid = after.split(' ').nth(1).and_then(|text| text.parse::<u32>().ok());
             if ppid == Some(parent) {

@@ -1,12 +1,14 @@
-//! The baseline for one call through three coordinators: the same processes, connections and fsyncs as in a cluster, but no computation.
+//! The baseline for one call through three coordinators: the same processes, connections and fsyncs
+//! as in a cluster, but no computation.
 //!
 //! ```text
 //! client ─► leader ─► 2 followers ─► leader ─► worker ─► executor ─► worker ─► leader ─► 2 followers ─► leader ─► client
 //!           fsync     fsync                                                    fsync     fsync
 //! ```
-//! Each is a process with one thread (the leader's disk has another, so that its fsync runs beside those of the
-//! followers), with QUIC and mutual TLS between them and a Unix socket to the executor. What is sent has the
-//! length of what the cluster sends. No system on this design can be quicker on this machine.
+//! Each is a process with one thread (the leader's disk has another, so that its fsync runs beside
+//! those of the followers), with QUIC and mutual TLS between them and a Unix socket to the
+//! executor. What is sent has the length of what the cluster sends. No system on this design can be
+//! quicker on this machine.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -214,7 +216,8 @@ fn work(directory: PathBuf, name: String) -> anyhow::Result<()> {
     worked
 }
 
-/// The leader: commits each call, sends it to the worker, commits the report, and answers the client.
+/// The leader: commits each call, sends it to the worker, commits the report, and answers the
+/// client.
 fn lead(directory: PathBuf, name: String, addresses: [SocketAddr; 3]) -> anyhow::Result<()> {
     let mut disk = File::create_new(directory.join(&name))?;
     local::run(async move {

@@ -36,7 +36,8 @@ enum Workload {
     Memory,
     /// The core alone, with workers that execute nothing.
     Scheduler,
-    /// The core with `--workers` real agents, in virtual time: what a leader of thousands would have to do.
+    /// The core with `--workers` real agents, in virtual time: what a leader of thousands would
+    /// have to do.
     Fleet,
     /// Means of slices of an array that tasks map; beside it threads of one process.
     Array,
@@ -56,14 +57,16 @@ enum Workload {
     Kill,
     /// Calls that are made and not run, with the key of a cached result and without.
     Key,
-    /// Single calls whose results are cached, each awaited; on an embedded cluster also results of 64 MiB, of this
-    /// program and of another, and calls with as much of arguments.
+    /// Single calls whose results are cached, each awaited; on an embedded cluster also results of
+    /// 64 MiB, of this program and of another, and calls with as much of arguments.
     Cached,
     /// The same in one batch.
     CachedBatch,
-    /// What a program costs that has a cache of 10,000 and of N results, and how long it looks for one.
+    /// What a program costs that has a cache of 10,000 and of N results, and how long it looks for
+    /// one.
     CachedMany,
-    /// Calls that sleep, on the cluster that ALLHANDS_CLUSTER names. `bench/wide.py` makes one that is wide or far.
+    /// Calls that sleep, on the cluster that ALLHANDS_CLUSTER names. `bench/wide.py` makes one that
+    /// is wide or far.
     WideNaps,
     /// The same for calls that return large strings.
     WideResults,
@@ -104,13 +107,15 @@ pub(crate) struct Arguments {
     /// `kill`: a worker instead of the leader.
     #[arg(long)]
     worker: bool,
-    /// `kill`: with SIGTERM, as when its machine is shut down: a leader hands over, a worker drains.
+    /// `kill`: with SIGTERM, as when its machine is shut down: a leader hands over, a worker
+    /// drains.
     #[arg(long)]
     planned: bool,
     /// `kill`: in the middle of calls that do nothing, instead of calls that sleep.
     #[arg(long)]
     noop: bool,
-    /// `array`, `put`, `transfer`, `broadcast`, `slices`, `delta`, `key`: length of the array in MiB; each has its own default.
+    /// `array`, `put`, `transfer`, `broadcast`, `slices`, `delta`, `key`: length of the array in
+    /// MiB; each has its own default.
     #[arg(long)]
     mib: Option<u64>,
     /// `broadcast`, `slices`: how many processes fetch.
@@ -125,7 +130,8 @@ pub(crate) struct Arguments {
     /// `wide-results`, `wide-arguments`: the length of each string.
     #[arg(long, default_value_t = 100_000)]
     bytes: usize,
-    /// `graph`: a Python that has `dask` and `distributed`, which runs the same graphs after each repeat.
+    /// `graph`: a Python that has `dask` and `distributed`, which runs the same graphs after each
+    /// repeat.
     #[arg(long)]
     dask: Option<PathBuf>,
 }

@@ -1,4 +1,5 @@
-//! The format of the output, measures of memory, and the bare round trips that calls are compared with.
+//! The format of the output, measures of memory, and the bare round trips that calls are compared
+//! with.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -144,7 +145,8 @@ impl Peer {
     }
 }
 
-/// Bare round trips of 64 bytes between two processes over a Unix socket, its ends on different cores.
+/// Bare round trips of 64 bytes between two processes over a Unix socket, its ends on different
+/// cores.
 pub(crate) fn bare_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     let (mut peer, listener) = Peer::spawn()?;
     // A thread of its own: the pin must not outlive the measurement.
@@ -166,8 +168,8 @@ pub(crate) fn bare_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     times
 }
 
-/// Bare round trips through a relay thread, which polls the caller and the other process at once: caller, thread, process,
-/// thread, caller.
+/// Bare round trips through a relay thread, which polls the caller and the other process at once:
+/// caller, thread, process, thread, caller.
 pub(crate) fn relayed_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     let (mut peer, listener) = Peer::spawn()?;
     let bell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?);

@@ -52,7 +52,8 @@ enum Order {
 pub(crate) enum Raw {
     /// One QUIC stream between bulk endpoints.
     Quinn,
-    /// One QUIC stream whose chunks are hashed and written to a file: the least work that storing them takes.
+    /// One QUIC stream whose chunks are hashed and written to a file: the least work that storing
+    /// them takes.
     Kept,
     /// TLS over TCP.
     Tls,
@@ -107,8 +108,9 @@ impl Nodes {
         Node::start(self.directory.path(), name, ip)
     }
 
-    /// Touches as much memory as a blob will need, and frees it. A virtual machine gets memory from its host on first touch, and
-    /// soon loses it again. Without this, the next measurement would include that cost.
+    /// Touches as much memory as a blob will need, and frees it. A virtual machine gets memory from
+    /// its host on first touch, and soon loses it again. Without this, the next measurement would
+    /// include that cost.
     pub(crate) fn touch_memory(&self, blob_bytes: u64) -> anyhow::Result<()> {
         let mut file = tempfile::tempfile_in(&self.directory)?;
         let bytes = blob_bytes / 4 * 5;

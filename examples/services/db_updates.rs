@@ -4,7 +4,8 @@
 //! ```text
 //! cargo run --release --example db_updates --features services
 //! ```
-//! The database is a file of this machine, so the tasks have to run here: without a cluster, or with `allhands dev`.
+//! The database is a file of this machine, so the tasks have to run here: without a cluster, or
+//! with `allhands dev`.
 
 use std::path::PathBuf;
 use std::time::Duration;

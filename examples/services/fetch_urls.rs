@@ -1,11 +1,11 @@
-//! Forty pages are fetched from a server that takes its time: tasks that wait rather than compute run
-//! as threads of one executor, twenty at once.
+//! Forty pages are fetched from a server that takes its time: tasks that wait rather than compute
+//! run as threads of one executor, twenty at once.
 //!
 //! ```text
 //! cargo run --release --example fetch_urls --features services
 //! ```
-//! The server is this program's own, on loopback. On a cluster of several machines say by which of its addresses they reach
-//! this one: `fetch_urls 192.0.2.10`.
+//! The server is this program's own, on loopback. On a cluster of several machines say by which of
+//! its addresses they reach this one: `fetch_urls 192.0.2.10`.
 
 use std::thread;
 use std::time::{Duration, Instant};

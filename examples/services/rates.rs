@@ -1,11 +1,13 @@
-//! An exchange rate is fetched only once, however many callers want it. The result of a `#[task(cache)]` is kept by the cluster or, without one, in this user's cache directory.
+//! An exchange rate is fetched only once, however many callers want it. The result of a
+//! `#[task(cache)]` is kept by the cluster or, without one, in this user's cache directory.
 //!
 //! ```text
 //! cargo run --release --example rates --features services
 //! ```
-//! The server is this program's own, on loopback, and counts its requests. Two calls are one request; another process,
-//! which is this program once more, makes none; a call for which that rate is too old makes one again. On a cluster of several
-//! machines say by which of its addresses they reach this one: `rates 192.0.2.10`.
+//! The server is this program's own, on loopback, and counts its requests. Two calls are one
+//! request; another process, which is this program once more, makes none; a call for which that
+//! rate is too old makes one again. On a cluster of several machines say by which of its addresses
+//! they reach this one: `rates 192.0.2.10`.
 
 use std::process::Command;
 use std::thread;

@@ -1,4 +1,5 @@
-//! Every example runs, prints what it promises and leaves nothing behind. `cargo test` has built them.
+//! Every example runs, prints what it promises and leaves nothing behind. `cargo test` has built
+//! them.
 
 use allhands_examples::{run, run_to_its_end, run_with};
 

@@ -1,4 +1,6 @@
-//! Fuzz targets: each feeds arbitrary bytes to code that parses external input. It panics if the product panics or accepts invalid data. `cargo fuzz` searches for such bytes (`tests/fuzz/`), and the tests try a sample.
+//! Fuzz targets: each feeds arbitrary bytes to code that parses external input. It panics if the
+//! product panics or accepts invalid data. `cargo fuzz` searches for such bytes (`tests/fuzz/`),
+//! and the tests try a sample.
 
 mod corpus;
 mod files;
@@ -148,7 +150,8 @@ pub fn manifests(bytes: &[u8]) {
     assert_eq!(chunks.map(|range| range.end - range.start).sum::<u64>(), manifest.bytes());
 }
 
-/// Snapshots of the replicated state. Their digest is made to fit: else no changed byte would be decoded.
+/// Snapshots of the replicated state. Their digest is made to fit: else no changed byte would be
+/// decoded.
 pub fn snapshots(bytes: &[u8]) {
     let Some((head, body)) = bytes.split_at_checked(1 + blake3::OUT_LEN) else { return };
     if let Ok(state) =

@@ -25,7 +25,8 @@ fn niceness() -> i32 {
     rustix::process::getpriority_process(None).unwrap()
 }
 
-/// User, name, what is left of the environment, whether the scratch directory can be written, and limits.
+/// User, name, what is left of the environment, whether the scratch directory can be written, and
+/// limits.
 fn look(_: ()) -> String {
     let user = rustix::process::getuid().as_raw();
     let name = std::env::args().next().unwrap();

@@ -1,4 +1,5 @@
-//! The baselines for chunk transfer: one stream from memory, whose bytes the receiver drops, or just hashes and writes.
+//! The baselines for chunk transfer: one stream from memory, whose bytes the receiver drops, or
+//! just hashes and writes.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -99,7 +100,8 @@ async fn read_quinn(
     Ok(begun)
 }
 
-/// Threads that hash chunks, compare the hashes, and write the chunks to a file: as many as there are cores.
+/// Threads that hash chunks, compare the hashes, and write the chunks to a file: as many as there
+/// are cores.
 pub(super) struct Replica {
     chunks: SyncSender<Arrived>,
     bytes: u64,

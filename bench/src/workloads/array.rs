@@ -1,9 +1,11 @@
-//! Tasks compute the means of 64 slices of one array of `f64`: opened in place, put, and again when the workers have it. The
-//! baseline is as many threads over the same map.
+//! Tasks compute the means of 64 slices of one array of `f64`: opened in place, put, and again when
+//! the workers have it. The baseline is as many threads over the same map.
 //!
-//! Also measures the memory of executors that share the array, and many calls that carry one array in an `Arc`.
+//! Also measures the memory of executors that share the array, and many calls that carry one array
+//! in an `Arc`.
 //!
-//! What tasks take above the baseline is page faults. `MADV_POPULATE_READ` and `MAP_POPULATE` cost as much as they save.
+//! What tasks take above the baseline is page faults. `MADV_POPULATE_READ` and `MAP_POPULATE` cost
+//! as much as they save.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -156,7 +158,8 @@ fn carried(measured: &Measured, arguments: &Arguments) -> anyhow::Result<()> {
     line.print()
 }
 
-/// Measures the memory of this process and its executors, per byte of an array that all executors have read.
+/// Measures the memory of this process and its executors, per byte of an array that all executors
+/// have read.
 fn shared_memory(mib: u64) -> anyhow::Result<()> {
     #[expect(
         clippy::disallowed_methods,

@@ -1,8 +1,9 @@
-//! Sends one blob from one process to W others at once, each with its own store and address. Counts the bytes of chunks and
-//! manifests on every node's links. Measures the crates `store` and `transfer` alone.
+//! Sends one blob from one process to W others at once, each with its own store and address. Counts
+//! the bytes of chunks and manifests on every node's links. Measures the crates `store` and
+//! `transfer` alone.
 //!
-//! With `--kill`, one receiver is killed when it has a quarter. The others must end with the right bytes. `received_ratio_max`
-//! shows that they fetch nothing twice.
+//! With `--kill`, one receiver is killed when it has a quarter. The others must end with the right
+//! bytes. `received_ratio_max` shows that they fetch nothing twice.
 
 use std::time::Instant;
 

@@ -1,5 +1,5 @@
-//! Cache hits: one after the other (`cached`), and in one batch (`cached-batch`). The cache has its own directory, and is filled
-//! before the measurement.
+//! Cache hits: one after the other (`cached`), and in one batch (`cached-batch`). The cache has its
+//! own directory, and is filled before the measurement.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};

@@ -1,5 +1,5 @@
-//! A process fetches an array again after one chunk in a hundred has changed. Reports the fraction that is transferred. Measures
-//! the crates `store` and `transfer` alone.
+//! A process fetches an array again after one chunk in a hundred has changed. Reports the fraction
+//! that is transferred. Measures the crates `store` and `transfer` alone.
 
 use crate::Arguments;
 use crate::measure::Line;

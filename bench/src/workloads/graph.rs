@@ -1,4 +1,5 @@
-//! Executions that depend on each other: chains, a tree, a fan, and tasks that call and wait for others.
+//! Executions that depend on each other: chains, a tree, a fan, and tasks that call and wait for
+//! others.
 //!
 //! | `run` | what |
 //! |---|---|

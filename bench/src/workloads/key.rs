@@ -1,4 +1,5 @@
-//! The cost of a cached call's key: calls are built and not run, with a key and without. The baseline for large arguments is blake3 over the same bytes, on one thread.
+//! The cost of a cached call's key: calls are built and not run, with a key and without. The
+//! baseline for large arguments is blake3 over the same bytes, on one thread.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};

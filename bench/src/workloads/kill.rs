@@ -1,5 +1,6 @@
-//! Kills a leader or a worker in the middle of a batch of calls that sleep or do nothing. Every result must come exactly once.
-//! Measures the longest time between two results. Each repeat has a fresh cluster.
+//! Kills a leader or a worker in the middle of a batch of calls that sleep or do nothing. Every
+//! result must come exactly once. Measures the longest time between two results. Each repeat has a
+//! fresh cluster.
 
 use std::time::{Duration, Instant};
 

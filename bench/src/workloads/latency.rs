@@ -1,12 +1,15 @@
 //! The latency of one call at a time, with three baselines:
 //!
 //! * `uds`: a round trip between two processes.
-//! * `relay`: the same through another thread, as for a caller that does not run the cluster's loop itself.
-//! * `hops`, with several coordinators: the cluster's processes, connections and fsyncs, with nothing computed.
+//! * `relay`: the same through another thread, as for a caller that does not run the cluster's loop
+//!   itself.
+//! * `hops`, with several coordinators: the cluster's processes, connections and fsyncs, with
+//!   nothing computed.
 //!
-//! The profile is flat. An embedded call takes 127,000 instructions of the session's thread, with cold caches: 51,000 in the
-//! scheduler, 11,000 for segments, and 65,000 in the loops and sockets. These gained nothing: mimalloc, jemalloc, one alarm in
-//! place of a timer for each turn, and keeping idle cores from halting. Thin LTO gained 8 %, for 1.6 times the build.
+//! The profile is flat. An embedded call takes 127,000 instructions of the session's thread, with
+//! cold caches: 51,000 in the scheduler, 11,000 for segments, and 65,000 in the loops and sockets.
+//! These gained nothing: mimalloc, jemalloc, one alarm in place of a timer for each turn, and
+//! keeping idle cores from halting. Thin LTO gained 8 %, for 1.6 times the build.
 
 use std::time::{Duration, Instant};
 

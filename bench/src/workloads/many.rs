@@ -1,5 +1,6 @@
-//! A cache of many results (`cached-many`): the memory of a process that opens it, and the time of a lookup. The table is a
-//! mapped file, so its pages are resident but not anonymous: the system can reclaim them.
+//! A cache of many results (`cached-many`): the memory of a process that opens it, and the time of
+//! a lookup. The table is a mapped file, so its pages are resident but not anonymous: the system
+//! can reclaim them.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};

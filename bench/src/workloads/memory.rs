@@ -1,6 +1,7 @@
 //! Memory of a coordinator with N queued tasks and no worker.
 //!
-//! With `--children`: with N finished calls that one task has made one by one. They are kept in case that task runs again.
+//! With `--children`: with N finished calls that one task has made one by one. They are kept in
+//! case that task runs again.
 
 use std::time::{Duration, Instant};
 
@@ -80,7 +81,8 @@ fn children(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A task that makes `tasks` calls and waits for them. Returns the coordinator's growth in bytes, and the seconds taken.
+/// A task that makes `tasks` calls and waits for them. Returns the coordinator's growth in bytes,
+/// and the seconds taken.
 fn calls(coordinator: u32, tasks: u64) -> Result<(u64, f64), String> {
     let call_all = |from: u64, to: u64| {
         let calls = (from..to).map(|n| delayed(noop)(n).submit());

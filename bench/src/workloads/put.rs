@@ -1,5 +1,5 @@
-//! Puts an array into a chunk store. The limit is hashing it plus writing it to the page cache, each measured alone with as many
-//! threads as the store uses. Measures the crate `store` alone.
+//! Puts an array into a chunk store. The limit is hashing it plus writing it to the page cache,
+//! each measured alone with as many threads as the store uses. Measures the crate `store` alone.
 
 use std::fs::File;
 use std::hint::black_box;

@@ -1,5 +1,5 @@
-//! The scheduler alone: the real state and dispatcher, a log that applies at once, and workers that answer each range at once
-//! without running anything.
+//! The scheduler alone: the real state and dispatcher, a log that applies at once, and workers that
+//! answer each range at once without running anything.
 
 pub(super) mod fleet;
 mod leader;

@@ -1,4 +1,5 @@
-//! Calls that sleep a millisecond. The time beyond that of bare threads is the overhead of scheduling.
+//! Calls that sleep a millisecond. The time beyond that of bare threads is the overhead of
+//! scheduling.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! W processes each fetch a different part of one blob. Reports the bytes transferred, divided by the blob's length. Measures
-//! the crates `store` and `transfer` alone.
+//! W processes each fetch a different part of one blob. Reports the bytes transferred, divided by
+//! the blob's length. Measures the crates `store` and `transfer` alone.
 
 use std::time::Instant;
 

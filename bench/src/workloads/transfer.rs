@@ -1,4 +1,5 @@
-//! Sends one blob from one process to another, each with a store on disk. Measures the crates `store` and `transfer` alone.
+//! Sends one blob from one process to another, each with a store on disk. Measures the crates
+//! `store` and `transfer` alone.
 //!
 //! The baselines send the same bytes from memory, as one stream:
 //!
@@ -6,9 +7,9 @@
 //! * `tcp_tls`: the same over TLS and TCP.
 //! * `limit`: `quinn`, with each chunk hashed, compared, and written to a file.
 //!
-//! Over loopback, hashing and writing take a third of the time. For a network's packets, run it after
-//! `ip link set lo up mtu 1500` in `unshare -n`. These gained at most 3 %: 16 chunks in flight instead of 8, mapping instead of
-//! reading, AES-128 alone, and hashing in quarters.
+//! Over loopback, hashing and writing take a third of the time. For a network's packets, run it
+//! after `ip link set lo up mtu 1500` in `unshare -n`. These gained at most 3 %: 16 chunks in
+//! flight instead of 8, mapping instead of reading, AES-128 alone, and hashing in quarters.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Jobs for a cluster with many workers or high latency. They run on the cluster that `ALLHANDS_CLUSTER` names, such as that of `bench/wide.py`.
+//! Jobs for a cluster with many workers or high latency. They run on the cluster that
+//! `ALLHANDS_CLUSTER` names, such as that of `bench/wide.py`.
 
 use std::time::{Duration, Instant};
 

@@ -22,7 +22,8 @@ impl Server {
     }
 }
 
-/// Serves on a port of `own`, with a thread for each request. `respond` gets the request's path and its number, from 0.
+/// Serves on a port of `own`, with a thread for each request. `respond` gets the request's path and
+/// its number, from 0.
 ///
 /// # Errors
 /// The address is not this machine's.

@@ -1,5 +1,5 @@
-//! Arrays that tasks put and pass to their children, and a model of the workers' stores. A store drops an array as soon as it
-//! may.
+//! Arrays that tasks put and pass to their children, and a model of the workers' stores. A store
+//! drops an array as soon as it may.
 //!
 //! Only some seeds have arrays. They use separate random numbers, so other seeds are not affected.
 
@@ -80,7 +80,8 @@ pub(crate) fn is_of_arrays(message: &ToWorker) -> bool {
 }
 
 impl World {
-    /// Chooses the arrays that a task passes to a child batch: a new one, those that it was given, both or none.
+    /// Chooses the arrays that a task passes to a child batch: a new one, those that it was given,
+    /// both or none.
     pub(crate) fn give_arrays(
         &mut self,
         number: usize,

@@ -1,7 +1,7 @@
 //! The result cache: replicas publish results, and a leader's shell looks them up.
 //!
-//! All cached batches of an owner share a few keys, so that many tasks want the same result at once. A result is the number of
-//! the execution that computed it, as for any task.
+//! All cached batches of an owner share a few keys, so that many tasks want the same result at
+//! once. A result is the number of the execution that computed it, as for any task.
 
 use std::collections::BTreeMap;
 
@@ -148,8 +148,8 @@ impl World {
     }
 }
 
-/// The tag and bytes of a task's outcome, if other tasks may share it. Otherwise, whether the outcome
-/// concerns only that task (`its_own` of `Event::NotShared`).
+/// The tag and bytes of a task's outcome, if other tasks may share it. Otherwise, whether the
+/// outcome concerns only that task (`its_own` of `Event::NotShared`).
 fn shared(replica: &Replica, of: TaskId) -> Result<(u16, Vec<u8>), bool> {
     let ended = || {
         let progress = replica.state.batches.get(&of.batch).and_then(|batch| batch.progress());

@@ -1,6 +1,7 @@
 //! A simulated program. Its half of the protocol is real; its links and its callers are simulated.
 //!
-//! The oracle checks both the leader's messages ([`World::hear`]) and what reaches the callers ([`World::carry_out`]).
+//! The oracle checks both the leader's messages ([`World::hear`]) and what reaches the callers
+//! ([`World::carry_out`]).
 
 mod attachment;
 mod detached;
@@ -63,7 +64,8 @@ pub(crate) struct Client {
     opens: Option<Opens>,
     /// Set if it attaches to another client's job.
     attachment: Option<Attachment>,
-    /// When it leaves, after it has all outcomes. It may first check that the state has dropped them.
+    /// When it leaves, after it has all outcomes. It may first check that the state has dropped
+    /// them.
     leaves_at: Option<u64>,
     /// When a leader last heard from it.
     pub(crate) last_heard: Option<u64>,
@@ -264,7 +266,8 @@ impl World {
         self.send(id, End::Leader, Message::FromClient(message));
     }
 
-    /// Feeds events to a client's half of the protocol, and carries out its actions until none are left.
+    /// Feeds events to a client's half of the protocol, and carries out its actions until none are
+    /// left.
     fn drive(&mut self, number: usize, mut events: Vec<Event>) -> Result<(), Violation> {
         while !events.is_empty() {
             let Some(half) = &mut self.clients[number].half else { return Ok(()) };
@@ -532,7 +535,8 @@ impl World {
         }
     }
 
-    /// Checks the task counts that a leader reports for a session's batches: appends are taken whole.
+    /// Checks the task counts that a leader reports for a session's batches: appends are taken
+    /// whole.
     fn check_task_counts(
         &mut self,
         number: usize,

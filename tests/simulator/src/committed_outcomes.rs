@@ -228,7 +228,8 @@ impl Oracle {
             return Err(wrong(format!("{awaited:?} to {by}: no outcomes")));
         };
         if *first >= SEGMENT_IDS_START {
-            // No outcomes will come: the batch was stopped, is forgotten, or waits for the asking task.
+            // No outcomes will come: the batch was stopped, is forgotten, or waits for the asking
+            // task.
             let given = self::outcome(&outcome.bytes).and_then(|given| given.cause);
             let is_circle = self.truths.wild && matches!(given, Some(Cause::Cycle { .. }));
             return match is_circle || self.is_cut(awaited.task.batch) {
@@ -249,8 +250,8 @@ impl Oracle {
         Ok(Seen::Value(0))
     }
 
-    /// Checks that a starting task's dependencies have ended as it needs. The exception is the task before it in a chain, whose
-    /// outcome is `handed`.
+    /// Checks that a starting task's dependencies have ended as it needs. The exception is the task
+    /// before it in a chain, whose outcome is `handed`.
     pub(crate) fn check_start(
         &mut self,
         task: TaskId,
@@ -304,7 +305,8 @@ impl Oracle {
         })
     }
 
-    /// Checks at the end that each value follows from the committed outcomes. Returns the number of values.
+    /// Checks at the end that each value follows from the committed outcomes. Returns the number of
+    /// values.
     pub(crate) fn check_values(&self) -> Result<u64, Violation> {
         let mut values = 0;
         for (task, truth) in &self.truths.of {
@@ -316,7 +318,8 @@ impl Oracle {
                 return Err(broken("a task forwards to whom it says", what));
             }
             let (Seen::Value(value) | Seen::Err(value)) = truth.seen else { continue };
-            // In a cycle, or if a named task was gone, the task saw something other than the committed outcome.
+            // In a cycle, or if a named task was gone, the task saw something other than the
+            // committed outcome.
             let mut gone = self.truths.wild || node.names.iter().any(|named| !named.sure);
             let expected = node.value(*task, &mut |of| {
                 gone |= !self.surely(of.task);

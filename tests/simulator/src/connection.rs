@@ -1,12 +1,13 @@
 //! Connections between a leader and a worker or client, and the faults that messages suffer.
 //!
-//! A connection is one QUIC stream each way: ordered, without loss or duplicates, until it breaks. Then messages in flight may
-//! be lost, and each side notices after its own delay. The client link has to bear no more than that: requests have ids, and are
-//! repeated over the next connection.
+//! A connection is one QUIC stream each way: ordered, without loss or duplicates, until it breaks.
+//! Then messages in flight may be lost, and each side notices after its own delay. The client link
+//! has to bear no more than that: requests have ids, and are repeated over the next connection.
 //!
-//! The worker link is built to bear more, so that a mistake in a shell costs a range and not a hang. Orders and heartbeats are
-//! numbered, so here they are also lost, repeated and reordered *within* a connection. Registrations and reports are not: a
-//! registration is the first message of a connection, and a worker repeats its reports after each one.
+//! The worker link is built to bear more, so that a mistake in a shell costs a range and not a
+//! hang. Orders and heartbeats are numbered, so here they are also lost, repeated and reordered
+//! *within* a connection. Registrations and reports are not: a registration is the first message of
+//! a connection, and a worker repeats its reports after each one.
 
 use allhands_common::id::{SessionId, Term};
 use allhands_common::wire::client::{FromClient, ToClient};
@@ -47,7 +48,8 @@ pub(crate) struct Connection {
     cut: bool,
     /// When the last message in each direction arrives.
     last: [u64; 2],
-    /// When the last orders about arrays arrive. No later orders pass them, because overtaken orders count as lost.
+    /// When the last orders about arrays arrive. No later orders pass them, because overtaken
+    /// orders count as lost.
     last_of_arrays: u64,
 }
 

@@ -1,6 +1,8 @@
-//! The simulated log. Proposals are committed in order, after a delay; each replica applies them at its own pace.
+//! The simulated log. Proposals are committed in order, after a delay; each replica applies them at
+//! its own pace.
 //!
-//! When the leader changes, a prefix of the proposals in flight is committed and the rest is lost. Nobody is told which.
+//! When the leader changes, a prefix of the proposals in flight is committed and the rest is lost.
+//! Nobody is told which.
 
 use std::collections::BTreeMap;
 
@@ -135,7 +137,8 @@ impl World {
         Ok(effects)
     }
 
-    /// Checks that replicas at the same index have the same state, and that this one has exactly the segments that it names.
+    /// Checks that replicas at the same index have the same state, and that this one has exactly
+    /// the segments that it names.
     pub(crate) fn check_digest(&mut self, number: usize) -> Result<(), Violation> {
         let replica = &self.replicas[number];
         let index = replica.state.applied.0;

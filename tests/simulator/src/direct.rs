@@ -1,4 +1,5 @@
-//! Direct links between clients and workers: ordered streams that may break, or never come up. Some batches have large arguments and outcomes, so that they use the links.
+//! Direct links between clients and workers: ordered streams that may break, or never come up. Some
+//! batches have large arguments and outcomes, so that they use the links.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Simulated executors: lanes that take tasks from a cell as real ones do, buffered outcomes, and deaths.
+//! Simulated executors: lanes that take tasks from a cell as real ones do, buffered outcomes, and
+//! deaths.
 //!
-//! Lanes take the tasks of a load one by one, up to its limit. Taking tasks back lowers the limit. Outcomes are flushed at the
-//! end of the load or after 10 ms, and at once for tasks that must not run twice. When a process dies, its flushed outcomes
-//! survive, and sometimes the others too.
+//! Lanes take the tasks of a load one by one, up to its limit. Taking tasks back lowers the limit.
+//! Outcomes are flushed at the end of the load or after 10 ms, and at once for tasks that must not
+//! run twice. When a process dies, its flushed outcomes survive, and sometimes the others too.
 
 mod outcome;
 
@@ -93,7 +94,8 @@ pub(crate) enum Made {
 #[derive(Debug)]
 struct Loaded {
     load: Load,
-    /// `None` if the client has dropped them. A real executor fails its tasks; here they run, since their outcomes no longer count.
+    /// `None` if the client has dropped them. A real executor fails its tasks; here they run, since
+    /// their outcomes no longer count.
     arguments: Vec<(u32, Option<Segment>)>,
     next: u32,
     limit: u32,
@@ -263,8 +265,8 @@ impl World {
         let worker = &mut self.workers[number];
         let Some(executor) = worker.executors.get_mut(&id) else { return };
         let program = executor.spawn.program.id;
-        // At most one false start in a row per worker and program: after two, the agent would conclude that the program cannot
-        // run there.
+        // At most one false start in a row per worker and program: after two, the agent would
+        // conclude that the program cannot run there.
         if false_start && worker.doubtful.insert(program) {
             self.stats.count("fault: false starts of executors");
             return self.kill(number, id, None, Cause::Program { message: "bad luck".into() });

@@ -15,7 +15,8 @@ pub(crate) struct Climate {
     pub(crate) delay_max: u64,
     /// Longest time from proposal to commit.
     pub(crate) commit_max: u64,
-    /// Chance that a numbered message on a worker's connection is lost. Likewise `repeat` and `overtake`.
+    /// Chance that a numbered message on a worker's connection is lost. Likewise `repeat` and
+    /// `overtake`.
     pub(crate) lose: u32,
     pub(crate) repeat: u32,
     pub(crate) overtake: u32,

@@ -1,7 +1,7 @@
 //! Graphs: tasks that name, call and wait for other tasks.
 //!
-//! A task's steps are a function of the seed. Its value is a function of the seed and of the outcomes that it has seen, so the
-//! oracle can compute it too.
+//! A task's steps are a function of the seed. Its value is a function of the seed and of the
+//! outcomes that it has seen, so the oracle can compute it too.
 
 use std::rc::Rc;
 
@@ -116,7 +116,8 @@ impl Node {
         Rc::new(Self { names: names.into_iter().collect(), steps, forward, chain: 0, ..*self })
     }
 
-    /// The other tasks of the batch in which this one is called. They do nothing; the caller reads their outcomes in segments.
+    /// The other tasks of the batch in which this one is called. They do nothing; the caller reads
+    /// their outcomes in segments.
     pub(crate) fn company(&self) -> Vec<Self> {
         let others = match mix(self.seed) % 6 {
             0 if self.depth > 0 && self.chain == 0 => 1 + self.seed % 5,
@@ -129,7 +130,8 @@ impl Node {
         (1..=others).map(|number| Self { seed: mix(self.seed ^ number), ..idle.clone() }).collect()
     }
 
-    /// The first segments to await: of each child in `whom` that has company, and of some that have none.
+    /// The first segments to await: of each child in `whom` that has company, and of some that have
+    /// none.
     pub(crate) fn first_segments(&self, task: TaskId, whom: &[Whom]) -> Vec<Awaited> {
         let called = whom.iter().filter_map(|whom| match whom {
             Whom::Child(number) => Some(*number),
@@ -241,7 +243,8 @@ fn need(rng: &mut Rng) -> DependencyKind {
 pub(crate) struct Nameable {
     /// Tasks of earlier batches of the same client.
     pub(crate) earlier: Vec<TaskId>,
-    /// Tasks of later batches and of other clients. Naming one may lead to a vain wait, or to a cycle.
+    /// Tasks of later batches and of other clients. Naming one may lead to a vain wait, or to a
+    /// cycle.
     pub(crate) others: Vec<TaskId>,
     /// Per mille of dependencies that are on `others`, or on any task of the same batch.
     pub(crate) wild: u32,
@@ -270,7 +273,8 @@ pub(crate) fn nodes(rng: &mut Rng, batch: BatchId, tasks: u32, from: &Nameable) 
     (0..tasks).map(node).collect()
 }
 
-/// For some batches, turns the tasks into a chain. Uses separate random numbers, so that other batches are not affected.
+/// For some batches, turns the tasks into a chain. Uses separate random numbers, so that other
+/// batches are not affected.
 pub(crate) fn chain(batch: BatchId, nodes: &[Rc<Node>]) -> Option<Vec<Rc<Node>>> {
     let mut apart = Rng::new(batch.0.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte))));
     let links = (0..).zip(nodes).map(|(index, node)| node.link(batch, index));

@@ -1,11 +1,12 @@
 //! The simulator: runs whole clusters in virtual time, from a seed.
 //!
-//! `State` (one per replica), `Dispatcher` (one per leader), `Agent` (one per worker) and `Client` (one per program) are real.
-//! Time, the log, links, executors, tasks and callers are simulated.
+//! `State` (one per replica), `Dispatcher` (one per leader), `Agent` (one per worker) and `Client`
+//! (one per program) are real. Time, the log, links, executors, tasks and callers are simulated.
 //!
-//! A seed determines the cluster, the clients' workload and the *climate*: the rate of each fault. Faults occur in the first
-//! phase (safety). In the second phase (liveness) they stop, and all work must end without a restart. The *oracle* records what
-//! ran and what it returned. Every rule is checked at every step.
+//! A seed determines the cluster, the clients' workload and the *climate*: the rate of each fault.
+//! Faults occur in the first phase (safety). In the second phase (liveness) they stop, and all work
+//! must end without a restart. The *oracle* records what ran and what it returned. Every rule is
+//! checked at every step.
 //!
 //! Start with `world`: it has the clock, the event queue and all participants.
 
@@ -55,8 +56,8 @@ pub struct Outcome {
     pub violation: Option<Violation>,
     /// The trace as text, if `keep` was set.
     pub lines: Vec<String>,
-    /// The messages of the first client and the first worker to leaders, if `keep` was set. Likewise `snapshot`: a replica's
-    /// state.
+    /// The messages of the first client and the first worker to leaders, if `keep` was set.
+    /// Likewise `snapshot`: a replica's state.
     pub talk: Vec<u8>,
     pub snapshot: Vec<u8>,
 }

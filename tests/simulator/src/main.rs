@@ -1,5 +1,5 @@
-//! `sim --seeds A..B | --seed N [--trace]`: runs simulated clusters, each twice. Reports the broken rule, and the command that
-//! reproduces it.
+//! `sim --seeds A..B | --seed N [--trace]`: runs simulated clusters, each twice. Reports the broken
+//! rule, and the command that reproduces it.
 #![expect(clippy::print_stdout, reason = "its report is what it is for")]
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The oracle records what really ran, and checks outcomes against that.
 //!
-//! In the simulator, an *execution* is one run of a task. Each has a number, which the task returns, so an outcome identifies
-//! the run that made it.
+//! In the simulator, an *execution* is one run of a task. Each has a number, which the task
+//! returns, so an outcome identifies the run that made it.
 
 mod capacity;
 mod detached;
@@ -56,7 +56,8 @@ struct Task {
     deaths: u32,
     /// Executions that ended without a result, or would have.
     rounds: u32,
-    /// Executions that had ended or were waiting when their executor died, and whose outcome was lost.
+    /// Executions that had ended or were waiting when their executor died, and whose outcome was
+    /// lost.
     lost: u32,
 }
 
@@ -75,7 +76,8 @@ struct BatchModel {
     committed_at: u64,
     /// Tasks that are running, anywhere.
     running: u32,
-    /// Tasks that its client has cancelled. `cancelled` has the time at which each was delivered as cancelled.
+    /// Tasks that its client has cancelled. `cancelled` has the time at which each was delivered as
+    /// cancelled.
     unwanted: RangeSet,
     cancelled: BTreeMap<u32, u64>,
     /// Whether its client was told that it was stopped. Its running tasks are being ended.
@@ -174,7 +176,8 @@ impl Oracle {
         }
     }
 
-    /// Whether a task or one of its ancestors was cancelled. The children of a cancelled task end with it.
+    /// Whether a task or one of its ancestors was cancelled. The children of a cancelled task end
+    /// with it.
     fn may_be_cancelled(&self, task: TaskId) -> bool {
         let mut next = Some(task);
         while let Some(one) = next
@@ -393,7 +396,8 @@ impl Oracle {
         if let Some(key) = key {
             let computed = self.computed.entry((model.owner, key)).or_default();
             computed.push(TaskId { batch, index });
-            // A waiter takes over from a task that is cancelled or whose batch is stopped, and that task may still run.
+            // A waiter takes over from a task that is cancelled or whose batch is stopped, and that
+            // task may still run.
             let own = TaskId { batch, index };
             let counts = |by: &TaskId| {
                 self.batches
@@ -438,7 +442,8 @@ impl Oracle {
         }
     }
 
-    /// Records that a task's executor died while it ran. `timed_out` says that the task's timeout was the cause.
+    /// Records that a task's executor died while it ran. `timed_out` says that the task's timeout
+    /// was the cause.
     pub(crate) fn killed(&mut self, execution: ExecutionId, timed_out: bool) {
         let Execution { batch, index, .. } = self.executions[execution.0 as usize];
         let Some(model) = self.batches.get_mut(&batch) else { return };
@@ -448,7 +453,8 @@ impl Oracle {
         task.timeouts += u32::from(timed_out);
     }
 
-    /// Checks that each outcome of a segment is possible, given what ran. Returns how many count for `fail_after`.
+    /// Checks that each outcome of a segment is possible, given what ran. Returns how many count
+    /// for `fail_after`.
     pub(crate) fn judge(
         &mut self,
         now: u64,
@@ -534,7 +540,8 @@ impl Oracle {
                 Cause::Unplaceable { .. } => {
                     let able =
                         self.machines.iter().filter(|has| policy.resources.fits(has)).count();
-                    // While the workers that can run the task are disconnected, none seems to exist.
+                    // While the workers that can run the task are disconnected, none seems to
+                    // exist.
                     able == 0 || !calm && able < self.machines.len()
                 }
                 Cause::Abandoned => !policy.idempotent && (!calm || model.bereaved),

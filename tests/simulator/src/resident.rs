@@ -1,4 +1,5 @@
-//! Resident values: the links between workers, the leader's shell, and the rule that a value outlives one of its replicas.
+//! Resident values: the links between workers, the leader's shell, and the rule that a value
+//! outlives one of its replicas.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ use crate::fault_rates::SECOND;
 use crate::oracle::broken;
 use crate::world::{Happening, World};
 
-/// After faults have ended, a value that has lost a replica is stored within this time. A pause may last for 12 s of it.
+/// After faults have ended, a value that has lost a replica is stored within this time. A pause may
+/// last for 12 s of it.
 const STORED_WITHIN: u64 = 18 * SECOND;
 
 /// The zeros that follow the random part of the value of a task of a graph.
@@ -182,7 +184,8 @@ impl World {
         if self.is_alive(to) { self.work(number_of(to.worker), event) } else { Ok(()) }
     }
 
-    /// Whether a value may be lost with this worker, because its other replica is gone or leaves. No promise covers that.
+    /// Whether a value may be lost with this worker, because its other replica is gone or leaves.
+    /// No promise covers that.
     pub(crate) fn has_last_copy(&self, number: usize) -> bool {
         let own = self.process(number);
         let state = &self.newest().state;

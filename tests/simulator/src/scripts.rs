@@ -1,4 +1,5 @@
-//! Runs tasks of graphs in an executor. A task that waits gives up its lane. It resumes when it has the outcomes and a lane.
+//! Runs tasks of graphs in an executor. A task that waits gives up its lane. It resumes when it has
+//! the outcomes and a lane.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -73,7 +74,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks an outcome that a task is given against the committed one, unless the task no longer matters.
+    /// Checks an outcome that a task is given against the committed one, unless the task no longer
+    /// matters.
     fn see(&self, task: TaskId, node: &Node, given: &OutcomeReply) -> Result<Seen, Violation> {
         let by = format!("task {task}");
         if given.awaited.task.segment_number().is_some() {
@@ -182,7 +184,8 @@ impl World {
         self.news(number, id, ExecutorEvent::Called(child));
     }
 
-    /// Suspends the task of a lane. Flushes outcomes, and returns the unstarted rest of its load to the agent.
+    /// Suspends the task of a lane. Flushes outcomes, and returns the unstarted rest of its load to
+    /// the agent.
     fn suspend(&mut self, number: usize, id: ExecutorId, lane: usize) -> Result<(), Violation> {
         self.stats.count("tasks that waited");
         self.flush(number, id);

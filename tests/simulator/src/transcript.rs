@@ -1,5 +1,5 @@
-//! The messages of a client and a worker to a leader, as bytes for fuzzing. Each has a byte for the sender, the length of its
-//! head (`u16`, little-endian), the head, and the bulk bytes.
+//! The messages of a client and a worker to a leader, as bytes for fuzzing. Each has a byte for the
+//! sender, the length of its head (`u16`, little-endian), the head, and the bulk bytes.
 
 use allhands_common::bulk::{self, HasBulk};
 use allhands_common::codec;

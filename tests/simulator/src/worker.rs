@@ -1,4 +1,5 @@
-//! A worker's shell: a real agent, in a simulated process that may crash or pause, with its connection.
+//! A worker's shell: a real agent, in a simulated process that may crash or pause, with its
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

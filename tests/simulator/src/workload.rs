@@ -1,5 +1,5 @@
-//! The batches that clients submit, and how their tasks behave. Both are functions of the seed, so the oracle knows what to
-//! expect.
+//! The batches that clients submit, and how their tasks behave. Both are functions of the seed, so
+//! the oracle knows what to expect.
 
 use std::rc::Rc;
 
@@ -163,7 +163,8 @@ impl Plan {
         plan.appends = (0..rng.within(1..4)).map(|_| rng.skewed(1..12) as u32).collect();
         plan.nodes = graph::nodes(rng, batch, plan.tasks(), from);
         let policy = &mut plan.spec.policy;
-        // The oracle does not model these limits for tasks that are blocked or wait for dependencies.
+        // The oracle does not model these limits for tasks that are blocked or wait for
+        // dependencies.
         policy.timeout_ms = None;
         policy.queue_timeout_ms = None;
         policy.fail_after = None;
@@ -172,7 +173,8 @@ impl Plan {
         policy.n_jobs = -1;
         policy.priority = 0;
         policy.resources.custom.remove("tpu");
-        // On a draining worker, waiting tasks that must not run twice would stay until the worker is killed.
+        // On a draining worker, waiting tasks that must not run twice would stay until the worker
+        // is killed.
         policy.idempotent |= climate.has(Fault::WorkerDrain);
         // A task makes different calls in each round, and scripts do not model rounds.
         policy.recurs = None;
@@ -332,7 +334,8 @@ pub(crate) fn argument(batch: BatchId, index: u32) -> u64 {
     mix(u64::from_le_bytes(start) ^ u64::from(index))
 }
 
-/// The blobs that tasks `first..first + tasks` map, for half of the batches. No blob is transferred, but they affect placement.
+/// The blobs that tasks `first..first + tasks` map, for half of the batches. No blob is
+/// transferred, but they affect placement.
 pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<SegmentNeeds> {
     let mut rng = Rng::new(argument(batch, u32::MAX));
     if tasks == 0 || rng.chance(500) {
@@ -358,12 +361,14 @@ pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<SegmentNee
     Some(SegmentNeeds { blobs, runs })
 }
 
-/// The argument segment of tasks `first..first + tasks`, with the keys of their results if these are cached.
+/// The argument segment of tasks `first..first + tasks`, with the keys of their results if these
+/// are cached.
 pub(crate) fn arguments(batch: BatchId, plan: &Plan, first: u32, tasks: u32) -> Bytes {
     let mut builder = SegmentBuilder::new(1);
     for index in first..first + tasks {
         let bytes = argument(batch, index).to_le_bytes();
-        // Every seventh argument is longer, so that both columns of lengths and columns of ends occur.
+        // Every seventh argument is longer, so that both columns of lengths and columns of ends
+        // occur.
         let length = if index % 7 == 3 { 9 } else { 8 };
         let mut string = [0; 9];
         string[..8].copy_from_slice(&bytes);

@@ -34,8 +34,8 @@ const LIVENESS: u64 = 150 * SECOND;
 /// Salt for the random numbers of detached jobs.
 const DETACHED: u64 = 0xde7a_c4ed;
 
-/// How long the simulation goes on after the last client has left: leases expire, reports are settled, snapshots are taken and
-/// jobs are forgotten.
+/// How long the simulation goes on after the last client has left: leases expire, reports are
+/// settled, snapshots are taken and jobs are forgotten.
 const AFTERWARDS: u64 = 40 * SECOND;
 
 /// Steps after which a run counts as a livelock.
@@ -113,7 +113,8 @@ pub(crate) struct World {
     pub(crate) in_flight: VecDeque<Entry>,
     pub(crate) last_commit: u64,
     pub(crate) workers: Vec<Worker>,
-    /// Whether tasks pass arrays to their children. `lost_arrays` has those that were lost with a worker.
+    /// Whether tasks pass arrays to their children. `lost_arrays` has those that were lost with a
+    /// worker.
     pub(crate) has_arrays: bool,
     pub(crate) lost_arrays: BTreeSet<BlobId>,
     pub(crate) clients: Vec<Client>,
@@ -233,7 +234,8 @@ impl World {
         self.check_end()
     }
 
-    /// Whether all clients have left, and the detached jobs have ended. Their retention starts only then.
+    /// Whether all clients have left, and the detached jobs have ended. Their retention starts only
+    /// then.
     fn is_done(&self) -> bool {
         self.clients.iter().all(|client| client.left) && {
             let jobs = self.newest().state.jobs.values();
@@ -369,7 +371,8 @@ impl World {
         Ok(())
     }
 
-    /// The final checks: replicas agree, values are right, and nothing is left in the state, the leader or the workers.
+    /// The final checks: replicas agree, values are right, and nothing is left in the state, the
+    /// leader or the workers.
     fn check_end(&mut self) -> Result<(), Violation> {
         for replica in 0..REPLICAS {
             self.replicas[replica].frozen = false;

@@ -59,7 +59,8 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
     all
 }
 
-/// A message of each variant of `kind` whose fields may all be zero or empty. The simulator sends only two of the kinds.
+/// A message of each variant of `kind` whose fields may all be zero or empty. The simulator sends
+/// only two of the kinds.
 fn blank_messages(kind: u8) -> Vec<Vec<u8>> {
     const VARIANTS_MAX: u8 = 48;
     const FIELD_BYTES_MAX: usize = 160;

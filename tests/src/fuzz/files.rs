@@ -48,7 +48,8 @@ pub(super) fn corpus_of_state_files() -> Vec<Vec<u8>> {
     (1..=SEGMENTS).map(with).collect()
 }
 
-/// A segment is read with its own bytes or not at all. Replaying the log brings back those that are damaged.
+/// A segment is read with its own bytes or not at all. Replaying the log brings back those that are
+/// damaged.
 pub fn segment_files(bytes: &[u8]) {
     let dir = directory();
     fs::write(dir.path().join(format!("{:016x}.seg", 0)), bytes).expect("there is room");

@@ -1,4 +1,5 @@
-//! The request of a machine that joins: the only message that a coordinator takes from a peer without a certificate.
+//! The request of a machine that joins: the only message that a coordinator takes from a peer
+//! without a certificate.
 
 use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,7 +1,8 @@
 //! The files of the replicated log.
 //!
-//! No changed byte would get past a checksum. So the input is a list of records, each behind a length of two bytes, and each gets
-//! the checksum that fits. Bytes that are left over are the torn end of the file.
+//! No changed byte would get past a checksum. So the input is a list of records, each behind a
+//! length of two bytes, and each gets the checksum that fits. Bytes that are left over are the torn
+//! end of the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,5 @@
-//! Tests that this machine cannot run. Rust's harness counts a test that returns early as passed, so
-//! skips are written to a file. `tests/isolate` prints it, and the gate checks it.
+//! Tests that this machine cannot run. Rust's harness counts a test that returns early as passed,
+//! so skips are written to a file. `tests/isolate` prints it, and the gate checks it.
 
 use std::cell::RefCell;
 use std::fs::File;

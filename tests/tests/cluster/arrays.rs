@@ -1,4 +1,5 @@
-//! Shared arrays on a cluster of real processes: they travel from this program to the workers, and stay correct while processes die.
+//! Shared arrays on a cluster of real processes: they travel from this program to the workers, and
+//! stay correct while processes die.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;

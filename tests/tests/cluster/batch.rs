@@ -77,8 +77,8 @@ pub(crate) fn warm_up(dev: &Dev, cluster: &Cluster) {
     });
 }
 
-/// Runs a batch and does `something` when a quarter of its results are there. All of them must come,
-/// once, right, and without an error.
+/// Runs a batch and does `something` when a quarter of its results are there. All of them must
+/// come, once, right, and without an error.
 pub(crate) fn all_results_come(dev: &Dev, something: impl FnOnce()) -> Came {
     let cluster = connect(dev);
     warm_up(dev, &cluster);

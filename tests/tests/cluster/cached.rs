@@ -145,7 +145,8 @@ fn all_are_kept_twice(dev: &Dev, blobs: usize) {
     });
 }
 
-/// Workers keep large results and arrays for later programs, through the loss of a leader and of a worker. A result is computed again if it was cleared, or if all its holders are lost.
+/// Workers keep large results and arrays for later programs, through the loss of a leader and of a
+/// worker. A result is computed again if it was cleared, or if all its holders are lost.
 pub(crate) fn large_cached_results_are_served_by_workers() {
     let dev = cluster();
     let directory = tempfile::tempdir().unwrap();
@@ -203,8 +204,8 @@ fn sum(numbers: Shared<[u64]>) -> u64 {
     numbers.iter().copied().fold(0, u64::wrapping_add)
 }
 
-/// What the cache keeps with workers fills their stores: tasks have room for their arrays and results all the same, and
-/// what had to go is computed again.
+/// What the cache keeps with workers fills their stores: tasks have room for their arrays and
+/// results all the same, and what had to go is computed again.
 pub(crate) fn cached_results_leave_room_for_tasks() {
     let dev = cluster();
     let names = ["worker-1", "worker-2"];
@@ -251,7 +252,8 @@ pub(crate) fn cached_results_leave_room_for_tasks() {
     assert_eq!(counted(&tally), MANY + 1);
 }
 
-/// Programs without a cluster leave results in a directory, which the command reads and clears itself.
+/// Programs without a cluster leave results in a directory, which the command reads and clears
+/// itself.
 pub(crate) fn local_cache_can_be_listed_and_cleared() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = temporary.path().join("cache");
@@ -297,8 +299,8 @@ fn length(text: String) -> usize {
 /// More than coordinators keep of their log, in arguments of a megabyte.
 const BEYOND_THE_LOG: usize = 340;
 
-/// Results that were cached while a coordinator was away, for longer than the log goes back, are copied when it is there again.
-/// When it leads, nothing is computed twice.
+/// Results that were cached while a coordinator was away, for longer than the log goes back, are
+/// copied when it is there again. When it leads, nothing is computed twice.
 pub(crate) fn returning_coordinator_catches_up_on_cached_results() {
     let dev = Dev::start(&["--coordinators", "3", "--workers", "2", "--slots", "1", "--http"]);
     let number = |id: u64, name: &str| -> u64 {

@@ -1,4 +1,5 @@
-//! Jobs that outlive the program that has opened them, on a cluster of real processes of which some end meanwhile.
+//! Jobs that outlive the program that has opened them, on a cluster of real processes of which some
+//! end meanwhile.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,8 @@ fn held(gate: PathBuf) -> u64 {
     1
 }
 
-/// Opens a job in the cluster of a directory, gives it calls, and leaves: without waiting for any of them.
+/// Opens a job in the cluster of a directory, gives it calls, and leaves: without waiting for any
+/// of them.
 pub(crate) fn be_opener(directory: &str, retention_ms: &str) {
     let cluster = connect_to(directory);
     let retention = Duration::from_millis(retention_ms.parse().unwrap());
@@ -128,7 +130,8 @@ fn take(job: &mut allhands::Job) -> BTreeMap<u64, u64> {
     squares
 }
 
-/// It runs on when its program has ended and its leader is killed; another process takes its results, and then another.
+/// It runs on when its program has ended and its leader is killed; another process takes its
+/// results, and then another.
 pub(crate) fn a_job_outlives_its_program_and_its_leader() {
     let dev = cluster();
     let id = opened(&dev, Duration::from_secs(600));
@@ -221,8 +224,9 @@ fn kept_by_two(dev: &Dev) -> usize {
     blobs.iter().filter(|blob| by_two(blob)).count()
 }
 
-/// What its program has put, opened and given by value is there when its tasks run, although that program, the leader and a
-/// worker have ended; and so are their results when the other worker has ended.
+/// What its program has put, opened and given by value is there when its tasks run, although that
+/// program, the leader and a worker have ended; and so are their results when the other worker has
+/// ended.
 pub(crate) fn job_data_survives_loss_of_program_leader_and_worker() {
     let dev = cluster();
     let gate = dev.dir().join("gate");

@@ -1,4 +1,5 @@
-//! Large arguments and results of a `Parallel` travel between this program and the workers, and not through the log.
+//! Large arguments and results of a `Parallel` travel between this program and the workers, and not
+//! through the log.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,8 @@ fn next_text(n: u64, argument: String) -> Result<(String, u32), String> {
     }
 }
 
-/// Makes `calls` calls, checks their outcomes, and passes each call's number to `after`. Returns the workers that ran them.
+/// Makes `calls` calls, checks their outcomes, and passes each call's number to `after`. Returns
+/// the workers that ran them.
 fn run(cluster: &Cluster, calls: u64, mut after: impl FnMut(u64)) -> BTreeSet<u32> {
     let all = (0..calls).map(|n| delayed(next_text)(n, text(n)));
     let mut workers = BTreeSet::new();
@@ -47,7 +49,8 @@ fn run(cluster: &Cluster, calls: u64, mut after: impl FnMut(u64)) -> BTreeSet<u3
     workers
 }
 
-/// Repeats a round of calls until a whole one has bypassed the log. The first ones need not: the links are being set up.
+/// Repeats a round of calls until a whole one has bypassed the log. The first ones need not: the
+/// links are being set up.
 pub(crate) fn until_it_bypasses_the_log<T>(dev: &Dev, bytes: usize, round: impl Fn() -> T) -> T {
     let io = format!("/proc/{}/io", dev.pid("coordinator-1").as_raw_nonzero());
     let written = || {

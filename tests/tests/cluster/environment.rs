@@ -1,4 +1,5 @@
-//! The environment of a task on a real cluster, for a program that was started with its own variables and limits.
+//! The environment of a task on a real cluster, for a program that was started with its own
+//! variables and limits.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -48,8 +49,8 @@ pub(crate) fn be_reporter(directory: &str) {
     println!("gpu {:?}", cluster.submit(with_gpu).unwrap().result().unwrap());
 }
 
-/// Language, time zone, stack, logger and the variables that it sets follow the program. Other variables stay behind, and that is
-/// all that the program is told.
+/// Language, time zone, stack, logger and the variables that it sets follow the program. Other
+/// variables stay behind, and that is all that the program is told.
 pub(crate) fn tasks_inherit_locale_time_zone_stack_and_logger() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));

@@ -1,4 +1,5 @@
-//! Processes of a cluster end, or stop, in the middle of a batch. The bench `kill` measures how long results pause.
+//! Processes of a cluster end, or stop, in the middle of a batch. The bench `kill` measures how
+//! long results pause.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -11,8 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::batch::{all_results_come, cluster, connect, connect_to, executors, wait_for};
 use crate::support::{Dev, eventually, kill_9};
 
-/// A pause beyond this is no election and no lost link, however loaded the machine is: somebody was waited for
-/// who does not come back.
+/// A pause beyond this is no election and no lost link, however loaded the machine is: somebody was
+/// waited for who does not come back.
 const STALLED: Duration = Duration::from_secs(15);
 
 fn leader(dev: &Dev) -> String {
@@ -105,7 +106,8 @@ pub(crate) fn job_survives_killing_all_coordinators() {
     assert!(came.gap < STALLED, "{came}");
 }
 
-/// A call fails at its deadline if there is no leader, long before its client gives up on the cluster.
+/// A call fails at its deadline if there is no leader, long before its client gives up on the
+/// cluster.
 pub(crate) fn deadline_expires_even_if_no_coordinator_is_reachable() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let cluster = connect(&dev);
@@ -290,7 +292,8 @@ pub(crate) fn be_paused(directory: &str) {
     assert_eq!(parallel.run([delayed(waits)(directory.into())]).unwrap(), [7]);
 }
 
-/// As with Ctrl-Z and `fg`, for longer than a worker may be silent: it was its leader that did not hear.
+/// As with Ctrl-Z and `fg`, for longer than a worker may be silent: it was its leader that did not
+/// hear.
 #[expect(clippy::disallowed_methods, reason = "the program is to be away for a while")]
 pub(crate) fn embedded_cluster_survives_a_paused_program() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Tests a full disk. A file size limit simulates it: the program sees the same failed write, and the setup needs no privileges.
+//! Tests a full disk. A file size limit simulates it: the program sees the same failed write, and
+//! the setup needs no privileges.
 
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -16,7 +17,8 @@ const TASKS: u64 = 1 << 16;
 /// So short that the arguments do not bypass the coordinator.
 const ARGUMENT_BYTES: usize = 256;
 
-/// A chunk of the log is closed at 4 MiB, a file of segments at 64 MiB: which of them a limit stops.
+/// A chunk of the log is closed at 4 MiB, a file of segments at 64 MiB: which of them a limit
+/// stops.
 const STOPS_THE_LOG: u32 = 2 << 20;
 const STOPS_THE_SEGMENTS: u32 = 10 << 20;
 

@@ -1,4 +1,5 @@
-//! Executions that depend on each other, on a cluster of real processes of which some end meanwhile.
+//! Executions that depend on each other, on a cluster of real processes of which some end
+//! meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -165,7 +166,8 @@ pub(crate) fn graph_survives_leader_changes() {
     assert!(runs <= TASKS + TASKS / 100, "{runs}");
 }
 
-/// The last children of the first two parents, which go on until both are explained: one on each slot.
+/// The last children of the first two parents, which go on until both are explained: one on each
+/// slot.
 const HELD: [usize; 2] = [13, 23];
 
 fn leaf(directory: PathBuf, number: usize) -> u64 {
@@ -201,7 +203,8 @@ async fn awaits(directory: PathBuf, number: usize) -> Result<u64, Failure> {
     Ok(sum)
 }
 
-/// The parents that waited there run again, and get the children that they had: these are submitted once.
+/// The parents that waited there run again, and get the children that they had: these are submitted
+/// once.
 pub(crate) fn parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_tasks() {
     let dev = cluster();
     let cluster = connect(&dev);
@@ -229,6 +232,7 @@ pub(crate) fn parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_task
         assert_eq!(parent.ok().unwrap(), 3 * 10 * n + 6);
     }
     let runs = no_attempt_ran_twice(&directory);
-    // What ran on the worker runs again, and nothing else: at most a parent and a child a slot, and what waited.
+    // What ran on the worker runs again, and nothing else: at most a parent and a child a slot, and
+    // what waited.
     assert!((32..=32 + 16).contains(&runs), "{runs} runs");
 }

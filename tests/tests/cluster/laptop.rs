@@ -52,8 +52,8 @@ impl<'a> Project<'a> {
     }
 }
 
-/// Runs `test` with workers that give files the program's paths, and with workers that relocate them. Its second argument says
-/// whether they relocate.
+/// Runs `test` with workers that give files the program's paths, and with workers that relocate
+/// them. Its second argument says whether they relocate.
 pub(crate) fn with_both_kinds_of_workers(test: impl Fn(&Dev, bool)) {
     for (flags, paths) in [("", "same"), ("--relocate", "relocated")] {
         let Some(dev) = Reused::hidden(2, flags) else { return };

@@ -36,7 +36,8 @@ pub(crate) fn tasks_use_the_libraries_that_the_program_has_loaded() {
         let at = bytes.windows(NAMES[0].len()).position(|it| it == NAMES[0].as_bytes()).unwrap();
         bytes[at..][..NAMES[1].len()].copy_from_slice(NAMES[1].as_bytes());
         fs::write(project.directory.join("bytes"), bytes).unwrap();
-        // Another process writes it: a file that is open here cannot be run while another thread forks.
+        // Another process writes it: a file that is open here cannot be run while another thread
+        // forks.
         output(project.enter(Command::new("install")).args(["bytes", "linked"]));
         let run_with = |version: u8| {
             let library = [loaded(NAMES[0]), vec![version]].concat();

@@ -1,4 +1,5 @@
-//! On a cluster of real processes, an array that a task passes to its children lives exactly as long as one of them needs it, whichever task or process has ended meanwhile.
+//! On a cluster of real processes, an array that a task passes to its children lives exactly as
+//! long as one of them needs it, whichever task or process has ended meanwhile.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -45,7 +46,8 @@ fn sum_later(seed: u64) -> Result<Execution<u64>, Failure> {
     Ok(delayed(sum)(array).delay(LATER).submit()?)
 }
 
-/// Has what it was given added up when it has ended: by a call that it returns, and by one that nobody waits for.
+/// Has what it was given added up when it has ended: by a call that it returns, and by one that
+/// nobody waits for.
 fn have_summed(array: Shared<[u64]>, to: PathBuf) -> Result<Execution<u64>, Failure> {
     drop(delayed(tell_sum)(array.clone(), to).delay(LATER).submit()?);
     Ok(delayed(sum)(array).delay(LATER).submit()?)
@@ -74,8 +76,8 @@ fn with_small_store(coordinators: &str) -> (Dev, crate::support::Again) {
     (dev, worker)
 }
 
-/// Tasks that each have an array for others: a few at a time, as one that waits for these lets the next one begin. All
-/// arrays together are many times the store.
+/// Tasks that each have an array for others: a few at a time, as one that waits for these lets the
+/// next one begin. All arrays together are many times the store.
 fn sum_many(cluster: &Cluster, tasks: u64) {
     let parallel = Parallel::new().on(cluster).pre_dispatch(4);
     let sums = parallel.try_run((0..tasks).map(delayed(sum_in_parts))).unwrap();
@@ -88,7 +90,8 @@ pub(crate) fn argument_arrays_are_freed_when_their_calls_end() {
     sum_many(&cluster, 300);
 }
 
-/// What a task has put for a call that has not begun stays, though its leader is killed and others need the room.
+/// What a task has put for a call that has not begun stays, though its leader is killed and others
+/// need the room.
 pub(crate) fn array_for_a_pending_call_survives_its_creator_and_leader() {
     let (dev, _worker) = with_small_store("3");
     let cluster = connect(&dev);
@@ -103,8 +106,8 @@ fn text(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
-/// The program has no handle any more, the task that was given one has ended, and its worker is gone with its copy; so is
-/// the leader.
+/// The program has no handle any more, the task that was given one has ended, and its worker is
+/// gone with its copy; so is the leader.
 pub(crate) fn tasks_can_read_an_array_after_the_program_drops_its_handles() {
     for leader_dies in [false, true] {
         let dev = cluster();

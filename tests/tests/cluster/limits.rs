@@ -15,7 +15,8 @@ fn open_files_max(_: u64) -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// The worker may have as many files open as the system allows: what runs in its tasks may use `select()`.
+/// The worker may have as many files open as the system allows: what runs in its tasks may use
+/// `select()`.
 pub(crate) fn tasks_keep_the_original_open_file_limit_of_their_worker() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     kill_9(dev.pid("worker-1"));

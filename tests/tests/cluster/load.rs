@@ -10,8 +10,8 @@ use rustix::process::{Resource, Rlimit, prlimit};
 use crate::batch::connect;
 use crate::support::{Dev, eventually, kill_9};
 
-/// The memory of each process, in MiB. A coordinator caches 256 MiB of segments, and a worker holds about 64 MiB of
-/// outcomes, in buffers of up to twice their length.
+/// The memory of each process, in MiB. A coordinator caches 256 MiB of segments, and a worker holds
+/// about 64 MiB of outcomes, in buffers of up to twice their length.
 const MEMORY: [(&str, u64); 2] = [("coordinator-1", 448), ("worker-1", 256)];
 
 /// Results of a batch, of 60 kB each.

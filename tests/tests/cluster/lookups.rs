@@ -1,4 +1,5 @@
-//! A program is told of the files, variables and libraries that its tasks look for, and that only its own machine has.
+//! A program is told of the files, variables and libraries that its tasks look for, and that only
+//! its own machine has.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::fs::{self, File};

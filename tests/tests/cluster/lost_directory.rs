@@ -24,8 +24,8 @@ pub(crate) fn results(dev: &Dev, job: JobId) -> Vec<u64> {
     job.results::<u64>().map(|ended| ended.result().unwrap()).collect()
 }
 
-/// One follower was away while a job was acknowledged, the other one loses its directory, and the leader ends: the two
-/// must not agree that there was no job.
+/// One follower was away while a job was acknowledged, the other one loses its directory, and the
+/// leader ends: the two must not agree that there was no job.
 pub(crate) fn coordinator_that_lost_its_data_does_not_vote() {
     let dev = cluster();
     let leader = eventually("a leader", || dev.leader());

@@ -1,4 +1,5 @@
-//! Coordinators that come, go and are replaced while programs run, until none of the first ones is left.
+//! Coordinators that come, go and are replaced while programs run, until none of the first ones is
+//! left.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -89,7 +90,8 @@ impl<'a> Newcomers<'a> {
         self.dev.dir().join(format!("{}.log", Self::name(id)))
     }
 
-    /// Starts a coordinator, and says how it is added. Its list has an odd number: itself, and the latest others.
+    /// Starts a coordinator, and says how it is added. Its list has an odd number: itself, and the
+    /// latest others.
     pub(crate) fn start(&mut self, id: u64) -> (Again, String) {
         let at: SocketAddr = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let new = format!("{id}={at}");

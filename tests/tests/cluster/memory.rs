@@ -10,7 +10,8 @@ use allhands::prelude::*;
 use crate::batch::connect;
 use crate::support::{Dev, eventually, kill_9, output, skip};
 
-/// First word of this program when it runs heavy calls on an embedded cluster. Their number and sizes follow.
+/// First word of this program when it runs heavy calls on an embedded cluster. Their number and
+/// sizes follow.
 pub(crate) const AS_HEAVY: &str = "heavy";
 
 /// First word of this program when it runs a call whose subprocess the kernel kills.
@@ -99,8 +100,8 @@ pub(crate) fn task_runs_again_if_the_kernel_kills_its_subprocess() {
     assert_eq!(group.run(&[AS_PARENT]).trim(), "whole\n\nwhole");
 }
 
-/// Returns the output of a script, and ignores its status. The first time, a child of the script fills the memory while
-/// the worker is stopped, so that the kernel acts first.
+/// Returns the output of a script, and ignores its status. The first time, a child of the script
+/// fills the memory while the worker is stopped, so that the kernel acts first.
 fn read_script(worker: u32, mark: PathBuf) -> String {
     let script = "mkdir \"$1\" || exec echo whole; kill -STOP $0; tail /dev/zero; kill -CONT $0";
     let ended = Command::new("sh").args(["-c", script, &worker.to_string()]).arg(mark).output();

@@ -1,4 +1,5 @@
-//! How an operator inspects and ends a program's job. The output of each command has the arguments for the next.
+//! How an operator inspects and ends a program's job. The output of each command has the arguments
+//! for the next.
 
 use std::time::Duration;
 
@@ -86,7 +87,9 @@ pub(crate) fn operator_lists_and_cancels_jobs() {
     assert!(error.contains("cancelled"), "{error}");
     eventually("nothing runs", || (json(&dev, &["status"])["running"] == 0).then_some(()));
 
-    // The batch has ended, so a second cancel reports that nothing has changed, and is no error. Its client may have released it already. Its job could still get more batches, so the job can be cancelled once.
+    // The batch has ended, so a second cancel reports that nothing has changed, and is no error.
+    // Its client may have released it already. Its job could still get more batches, so the job can
+    // be cancelled once.
     let cancel = |what: &str| {
         let (code, printed, error) = run(&mut dev.ask(["cancel", what]));
         assert!(matches!(code, Some(0 | 3)), "{error}");

@@ -1,5 +1,5 @@
-//! When and how often calls run, on a cluster of real processes whose leaders end meanwhile; and groups, as an operator
-//! sees them.
+//! When and how often calls run, on a cluster of real processes whose leaders end meanwhile; and
+//! groups, as an operator sees them.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! A program reaches workers from other workers, and from the leader where nothing else can be reached.
+//! A program reaches workers from other workers, and from the leader where nothing else can be
+//! reached.
 
 use std::process::Command;
 
@@ -12,7 +13,8 @@ fn cluster() -> Dev {
     Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"])
 }
 
-/// Runs this program on two workers that are started with `flag`. Returns where each says that its chunks came from, sorted.
+/// Runs this program on two workers that are started with `flag`. Returns where each says that its
+/// chunks came from, sorted.
 fn sources(dev: &Dev, flag: [&str; 2]) -> [String; 2] {
     let workers = ["worker-1", "worker-2"].map(|name| restart(dev, name, flag));
     let cluster = connect(dev);

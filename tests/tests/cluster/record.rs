@@ -1,4 +1,5 @@
-//! What an operator sees of a graph that has run: the timeline, the graph for Graphviz, and all of it as JSON.
+//! What an operator sees of a graph that has run: the timeline, the graph for Graphviz, and all of
+//! it as JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -34,8 +35,8 @@ fn talks(until: PathBuf) -> u64 {
     3
 }
 
-/// How often a coordinator has taken the lead: also one that had it before. What tasks say, and when they ran, is the
-/// leader's own, and gone when it lays down its office.
+/// How often a coordinator has taken the lead: also one that had it before. What tasks say, and
+/// when they ran, is the leader's own, and gone when it lays down its office.
 fn leads_taken(dev: &Dev) -> usize {
     (1..=3)
         .map(|id| dev.dir().join(format!("logs/coordinator-{id}.log")))
@@ -184,7 +185,8 @@ struct Dot {
     edges: BTreeSet<(String, String, String)>,
 }
 
-/// Reads what the command writes, and nothing else: a line that is neither a node nor an edge nor known is wrong.
+/// Reads what the command writes, and nothing else: a line that is neither a node nor an edge nor
+/// known is wrong.
 fn read_dot(text: &str) -> Dot {
     let mut dot = Dot::default();
     let mut lines = text.lines();
@@ -254,7 +256,8 @@ pub(crate) fn operator_sees_the_job_timeline() {
         assert!(times.map(at).is_sorted(), "{row}");
         assert!(at("run_us") >= 50_000 * tasks(row), "{row}");
     }
-    // The sum was ready when the later of the two was committed, and what waits for a failure never ran.
+    // The sum was ready when the later of the two was committed, and what waits for a failure never
+    // ran.
     let states: BTreeSet<&str> = sums.iter().map(|row| text(&row["state"])).collect();
     assert_eq!(states, BTreeSet::from(["done", "dependency-failed"]), "{record}");
     let ready = sums.iter().find(|row| row["state"] == "done").unwrap();

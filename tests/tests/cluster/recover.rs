@@ -1,4 +1,5 @@
-//! A majority of the coordinators is lost for good, and the cluster is founded again from one that is left.
+//! A majority of the coordinators is lost for good, and the cluster is founded again from one that
+//! is left.
 
 use allhands::JobId;
 use allhands::prelude::*;

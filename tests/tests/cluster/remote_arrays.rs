@@ -1,5 +1,5 @@
-//! Arrays that tasks leave with their workers, on a cluster of real processes: this program has handles on them, gives
-//! them to other tasks, and reads them while processes end.
+//! Arrays that tasks leave with their workers, on a cluster of real processes: this program has
+//! handles on them, gives them to other tasks, and reads them while processes end.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -62,7 +62,8 @@ pub(crate) fn holders(dev: &Dev) -> Vec<Vec<String>> {
     blobs(dev).iter().map(names).collect()
 }
 
-/// They come back as handles, from processes and from threads, go on to other tasks, and are read here.
+/// They come back as handles, from processes and from threads, go on to other tasks, and are read
+/// here.
 pub(crate) fn returned_arrays_are_read_from_workers() {
     let dev = cluster();
     let cluster = connect(&dev);
@@ -92,7 +93,8 @@ pub(crate) fn returned_arrays_are_read_from_workers() {
     assert_eq!(Parallel::new().on(&cluster).map([text], lines).unwrap(), [100_000]);
 }
 
-/// Handles keep their arrays alive long after the call has ended, under any leader. Without handles, an array is deleted.
+/// Handles keep their arrays alive long after the call has ended, under any leader. Without
+/// handles, an array is deleted.
 pub(crate) fn returned_arrays_outlive_their_call_and_a_leader() {
     let dev = cluster();
     let cluster = connect(&dev);
@@ -158,8 +160,8 @@ fn squares(of: Shared<[u64]>) -> Shared<[u64]> {
     allhands::put(&squares).unwrap()
 }
 
-/// A worker is lost with all that it had: what a caller reads of it, and what a task needs, is made again, with what that
-/// was made of.
+/// A worker is lost with all that it had: what a caller reads of it, and what a task needs, is made
+/// again, with what that was made of.
 pub(crate) fn lost_arrays_are_recomputed() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let cluster = connect(&dev);
@@ -187,7 +189,8 @@ fn stamped() -> Shared<[u64]> {
     allhands::put(&vec![u64::from(std::process::id()); WORDS]).unwrap()
 }
 
-/// Where nobody has it any more and it cannot be made again, reading it is an error that says so, and not a wait.
+/// Where nobody has it any more and it cannot be made again, reading it is an error that says so,
+/// and not a wait.
 pub(crate) fn unrecoverable_array_is_an_error() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
     let cluster = connect(&dev);

@@ -1,4 +1,5 @@
-//! Large values of executions stay on workers. They are random here, so that computing one twice is detected.
+//! Large values of executions stay on workers. They are random here, so that computing one twice is
+//! detected.
 
 use std::hash::BuildHasher;
 use std::process::Command;

@@ -1,4 +1,5 @@
-//! Large results on a cluster of real processes: they stay with the workers that made them, and this program fetches them.
+//! Large results on a cluster of real processes: they stay with the workers that made them, and
+//! this program fetches them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -69,8 +70,8 @@ pub(crate) fn large_results_survive_leader_loss() {
 const SHORT: usize = 30;
 const SHORT_BYTES: usize = 900 << 10;
 
-/// One that travels in the log; or, once the file `gate` is there, one that does not, and begins with the process that
-/// has made it.
+/// One that travels in the log; or, once the file `gate` is there, one that does not, and begins
+/// with the process that has made it.
 #[expect(clippy::disallowed_methods, reason = "other processes cannot be waited for")]
 fn short_or_long(n: usize, gate: PathBuf) -> Vec<u8> {
     if n < SHORT {
@@ -86,7 +87,8 @@ fn json(dev: &Dev, words: &[&str]) -> Value {
     serde_json::from_str(&output(dev.ask(words).arg("--json"))).unwrap()
 }
 
-/// Runs a batch whose last result is large. Calls `meanwhile` with the worker that keeps that result, after all tasks have ended and before this program has fetched it.
+/// Runs a batch whose last result is large. Calls `meanwhile` with the worker that keeps that
+/// result, after all tasks have ended and before this program has fetched it.
 ///
 /// This program takes no outcome until then, so that the leader does not send the last one.
 fn with_a_result_held_back(

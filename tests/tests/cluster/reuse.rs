@@ -10,8 +10,8 @@ use crate::support::{Dev, MOUNT_NAMESPACE, can_unshare};
 /// The clusters that no test is using, each with the arguments that started it.
 static IDLE: Mutex<Vec<(String, Dev)>> = Mutex::new(Vec::new());
 
-/// A cluster that one test has to itself, and that others may use before and after it. The test must
-/// not stop or reconfigure its processes, or count its jobs.
+/// A cluster that one test has to itself, and that others may use before and after it. The test
+/// must not stop or reconfigure its processes, or count its jobs.
 pub(crate) struct Reused {
     arguments: String,
     /// `None` only during `drop`.
@@ -27,8 +27,8 @@ impl Reused {
         Self { arguments, dev: Some(dev) }
     }
 
-    /// Like [`new`](Self::new), for a test whose workers must not see the program's directory. If the
-    /// system cannot hide it, reports a skip and returns `None`.
+    /// Like [`new`](Self::new), for a test whose workers must not see the program's directory. If
+    /// the system cannot hide it, reports a skip and returns `None`.
     pub(crate) fn hidden(workers: u32, flags: &str) -> Option<Self> {
         can_unshare(MOUNT_NAMESPACE).then(|| Self::new(workers, flags))
     }

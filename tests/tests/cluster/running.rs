@@ -14,7 +14,8 @@ use crate::batch::connect;
 use crate::http::get;
 use crate::support::{Again, Dev, allhands, eventually, output, run};
 
-/// First word of this program when it runs one call without a cluster, until the file of the second word exists.
+/// First word of this program when it runs one call without a cluster, until the file of the second
+/// word exists.
 pub(crate) const AS_CHURNER: &str = "churner";
 
 /// Allocates all the time, so that signals also interrupt the allocator.

@@ -1,4 +1,5 @@
-//! The disks of coordinators or of a worker stall, as they do while something else writes gigabytes to them.
+//! The disks of coordinators or of a worker stall, as they do while something else writes gigabytes
+//! to them.
 
 use std::fs;
 use std::path::PathBuf;
@@ -39,7 +40,8 @@ impl SlowDisks {
         Self { cluster, coordinators, dev }
     }
 
-    /// Stalls the disks of these coordinators for as long as `meanwhile` takes. Calls that were made then must succeed.
+    /// Stalls the disks of these coordinators for as long as `meanwhile` takes. Calls that were
+    /// made then must succeed.
     fn stall(&self, ids: &[u64], meanwhile: impl FnOnce()) {
         let files = || ids.iter().map(|id| stall_file(&self.dev, *id));
         for file in files() {

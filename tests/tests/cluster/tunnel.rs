@@ -1,4 +1,5 @@
-//! A program in a network namespace without any network. Its `ssh` reaches `allhands tunnel` through named pipes.
+//! A program in a network namespace without any network. Its `ssh` reaches `allhands tunnel`
+//! through named pipes.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};

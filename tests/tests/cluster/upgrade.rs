@@ -63,7 +63,8 @@ fn gated(n: u64, starts: PathBuf, gate: PathBuf) -> u64 {
     n
 }
 
-/// The tasks that the worker has not started go back, and run under the next release. No task starts twice.
+/// The tasks that the worker has not started go back, and run under the next release. No task
+/// starts twice.
 pub(crate) fn a_running_task_ends_before_its_worker_is_replaced() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     let starts = dev.dir().join("starts");

@@ -27,7 +27,8 @@ pub(crate) fn rebuilt_program_is_uploaded_as_its_difference_and_only_to_the_lead
         bytes.insert(bytes.len() - (3 << 20), 0);
         let file = dev.dir().join(build);
         fs::write(file.with_extension("new"), &bytes).unwrap();
-        // A file that this process has written may still be open in a child of another test, and could not be executed.
+        // A file that this process has written may still be open in a child of another test, and
+        // could not be executed.
         output(Command::new("install").arg(file.with_extension("new")).arg(&file));
         let mut program = Command::new(file);
         program.env("ALLHANDS_CLUSTER", dev.dir()).env("ALLHANDS_CACHE", dev.dir().join("cache"));

@@ -34,11 +34,13 @@ fn with_users(flag: &str, test: impl FnOnce(&Dev)) {
     }
     let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
     output(allhands(["init"]).arg(dev.dir()).args(["--add", "worker:other"]));
-    // Where anybody may pass, as in /var/lib; the command too, since this one may be in somebody's home.
+    // Where anybody may pass, as in /var/lib; the command too, since this one may be in somebody's
+    // home.
     let place = tempfile::tempdir().unwrap();
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o711)).unwrap();
     let command = place.path().join("allhands");
-    // A process that another thread starts would inherit the open copy, which nobody could run then.
+    // A process that another thread starts would inherit the open copy, which nobody could run
+    // then.
     output(Command::new("cp").args(["-p", crate::COMMAND]).arg(&command));
     let addresses = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
     let mut worker = Command::new(command);

@@ -41,7 +41,8 @@ fn deeper(n: u32) -> u32 {
     std::hint::black_box(deeper(std::hint::black_box(n)) + 1)
 }
 
-/// Two harmless tasks, the deadly one, two more; what has ended is on its way before the next starts.
+/// Two harmless tasks, the deadly one, two more; what has ended is on its way before the next
+/// starts.
 fn deadly(how: &str) -> Calls {
     let policy = Policy { idempotent: false, ..Policy::default() };
     calls_with(["", "", how, "", ""].map(str::to_owned).map(delayed(end)), policy)

@@ -1,4 +1,5 @@
-//! Prints measurements, and asserts nothing about them. `cargo test --release -p allhands-worker --test pool -- --ignored --nocapture --test-threads=1 figures`
+//! Prints measurements, and asserts nothing about them. `cargo test --release -p allhands-worker
+//! --test pool -- --ignored --nocapture --test-threads=1 figures`
 #![expect(clippy::print_stderr, reason = "the figures are the point")]
 
 use std::io::{Read, Write};

@@ -18,7 +18,8 @@ fn every_task_runs_once_while_work_is_stolen_between_executors() {
         async |rig| {
             let executors = [rig.executor(1).await, rig.executor(2).await];
             let calls = calls((0..TASKS).map(delayed(spin)));
-            // What each attempt still has, by its number; the first executor begins with everything.
+            // What each attempt still has, by its number; the first executor begins with
+            // everything.
             let mut open = vec![TaskRange::default(), TaskRange::new(0, TASKS)];
             rig.load_part(executors[0], 1, &calls, open[1]);
             let mut working = [Some(1), None];

@@ -132,7 +132,8 @@ fn worker_resends_results_to_new_leaders_until_they_are_committed() {
         say(&link, ToWorker::Orders { term: Term(1), number: 1, orders });
         let got = outcomes(&mut link, 1000).await;
         assert!(got.iter().all(|(n, (_, bytes))| number(bytes) == 3 * u64::from(*n)));
-        // A new leader has not committed the outcomes, so they are still unacknowledged and are reported again.
+        // A new leader has not committed the outcomes, so they are still unacknowledged and are
+        // reported again.
         let held = register(&mut link, 2).await;
         assert_eq!(
             held.iter().flat_map(|held| &held.unacknowledged).map(|range| range.len()).sum::<u32>(),

@@ -4,8 +4,8 @@ use std::process::Command;
 
 use allhands_test_support::skip;
 
-/// A leader that is cut off, or hears without being heard; a bridge; a name with a new address; power that is lost
-/// everywhere; a bad network.
+/// A leader that is cut off, or hears without being heard; a bridge; a name with a new address;
+/// power that is lost everywhere; a bad network.
 const FAULTS: &str =
     "cut-leader,mute-leader,split-coordinators,move-leader,fail-coordinators,storm";
 

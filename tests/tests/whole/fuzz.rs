@@ -1,4 +1,5 @@
-//! Feeds slightly corrupted bytes to the code that parses external input. `tests/fuzz/` does the same without a time limit.
+//! Feeds slightly corrupted bytes to the code that parses external input. `tests/fuzz/` does the
+//! same without a time limit.
 
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_tests::fuzz;

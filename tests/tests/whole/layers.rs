@@ -1,4 +1,5 @@
-//! Each part of the product stays in its directory: it imports only what is below it, and only `common/os` reads `/proc`.
+//! Each part of the product stays in its directory: it imports only what is below it, and only
+//! `common/os` reads `/proc`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// The directories at the top, from the lowest layer up. Those of one layer do not import each other.
+/// The directories at the top, from the lowest layer up. Those of one layer do not import each
+/// other.
 const LAYERS: [&[&str]; 5] = [
     &["common"],
     &["coordinator", "worker"],

@@ -1,5 +1,5 @@
-//! The modules at the top of a crate import each other in one direction only: whoever reads one has to know those below it,
-//! and not all others.
+//! The modules at the top of a crate import each other in one direction only: whoever reads one has
+//! to know those below it, and not all others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;

@@ -1,9 +1,11 @@
-//! Checks that each promise in `docs/reference/promises.md` names a test, and that these tests exist.
+//! Checks that each promise in `docs/reference/promises.md` names a test, and that these tests
+//! exist.
 
 use std::fs;
 use std::path::Path;
 
-/// The column in which each code span is a file, a test of the file before it, or a fault of `chaos`.
+/// The column in which each code span is a file, a test of the file before it, or a fault of
+/// `chaos`.
 const COLUMN: &str = "Tests";
 
 /// Where the faults have their names.
@@ -41,8 +43,8 @@ fn checker_finds_mistakes_in_the_promises_page() {
     assert_eq!(check(page).1, expected);
 }
 
-/// How many promises a page has, and what is wrong with it. A test without a file is of the first file that the last
-/// line of prose with any has named.
+/// How many promises a page has, and what is wrong with it. A test without a file is of the first
+/// file that the last line of prose with any has named.
 fn check(page: &str) -> (usize, Vec<String>) {
     let mut promises = 0;
     let mut mistakes = Vec::new();
@@ -83,7 +85,8 @@ fn check_cell<'a>(cell: &'a str, mut file: &'a str) -> Vec<String> {
     mistakes
 }
 
-/// Whether a function has the attribute of a test, or is listed by a program that runs its tests itself.
+/// Whether a function has the attribute of a test, or is listed by a program that runs its tests
+/// itself.
 fn is_test(file: &str, name: &str) -> bool {
     let text = read(file);
     let Some((before, _)) = text.split_once(&format!("fn {name}(")) else { return false };

@@ -1,5 +1,6 @@
-//! A large cluster in virtual time: the real state, dispatcher and agents. Executors are simulated, and a round trip takes a
-//! millisecond. It shows what a leader would have to do, without the costs of its links, log and history.
+//! A large cluster in virtual time: the real state, dispatcher and agents. Executors are simulated,
+//! and a round trip takes a millisecond. It shows what a leader would have to do, without the costs
+//! of its links, log and history.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant as Clock};
@@ -203,7 +204,8 @@ struct Executor {
 }
 
 impl Executor {
-    /// When it next reports, and how many tasks. Like a real one, it collects the outcomes of short tasks.
+    /// When it next reports, and how many tasks. Like a real one, it collects the outcomes of short
+    /// tasks.
     fn next_report(&self) -> Option<(Instant, u32)> {
         let collected = Duration::from_millis(RANGE_MS).div_duration_f64(self.task) as u32 + 1;
         let tasks = self.loads.front()?.1.len().min(collected);

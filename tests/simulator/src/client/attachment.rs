@@ -1,4 +1,5 @@
-//! A client that attaches to another client's detached job. It asks until it gets the job, then reads a few batches at a time.
+//! A client that attaches to another client's detached job. It asks until it gets the job, then
+//! reads a few batches at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -315,7 +316,8 @@ impl World {
         }
     }
 
-    /// A client of another identity tries to read, inspect and cancel the job. None of that may have an effect.
+    /// A client of another identity tries to read, inspect and cancel the job. None of that may
+    /// have an effect.
     fn try_what_it_can(&mut self, number: usize) {
         let client = &self.clients[number];
         let (Some(id), Some(attachment)) = (client.connection, &client.attachment) else { return };

@@ -75,7 +75,8 @@ impl World {
         }
     }
 
-    /// Blobs that workers are to keep for a detached job. No worker has them; each leader must still know them from the state.
+    /// Blobs that workers are to keep for a detached job. No worker has them; each leader must
+    /// still know them from the state.
     pub(super) fn persist(&self) -> Event {
         let one = |blob| BlobRef { id: BlobId([blob; 32]), bytes: u64::from(blob) << 20 };
         let blobs = (1..4).map(|blob| PersistRequest { blob: one(blob), replicas: blob });

@@ -11,7 +11,8 @@ use crate::oracle::broken;
 use crate::world::World;
 
 impl World {
-    /// Handles the expiry of a client's session. Only a client that attaches to a job goes on, with the session `next`.
+    /// Handles the expiry of a client's session. Only a client that attaches to a job goes on, with
+    /// the session `next`.
     pub(super) fn expired(&mut self, number: usize, next: SessionId) -> Result<(), Violation> {
         self.client_is_heard(number, false);
         let client = &mut self.clients[number];

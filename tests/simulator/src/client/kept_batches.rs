@@ -1,5 +1,5 @@
-//! A client's kept batches, whose tasks name one another. The client awaits forwarded outcomes, and releases a batch when no
-//! further task will name it.
+//! A client's kept batches, whose tasks name one another. The client awaits forwarded outcomes, and
+//! releases a batch when no further task will name it.
 
 use std::rc::Rc;
 
@@ -21,7 +21,8 @@ use crate::rng::Rng;
 use crate::workload::Plan;
 use crate::world::World;
 
-/// How long a client stays before it checks for leaks. Longer than the wait for a task that is never submitted.
+/// How long a client stays before it checks for leaks. Longer than the wait for a task that is
+/// never submitted.
 const STAYS: u64 = 20 * SECOND;
 
 /// Turns some of a client's batches into graphs.
@@ -69,7 +70,8 @@ pub(super) fn forwards(
 }
 
 impl World {
-    /// Lets a client leave once it has all outcomes. A client with graphs may first check for leaks.
+    /// Lets a client leave once it has all outcomes. A client with graphs may first check for
+    /// leaks.
     pub(super) fn leave_if_done(&mut self, number: usize) -> Result<(), Violation> {
         let client = &self.clients[number];
         if client.unfinished().next().is_none()
@@ -93,7 +95,8 @@ impl World {
         Ok(())
     }
 
-    /// Releases kept batches: all of them at the end, or each as soon as no further task will name it.
+    /// Releases kept batches: all of them at the end, or each as soon as no further task will name
+    /// it.
     pub(super) fn drop_kept(&mut self, number: usize, events: &mut Vec<Event>) {
         let client = &self.clients[number];
         if !client.awaiting.is_empty() || !client.fetching.is_empty() {

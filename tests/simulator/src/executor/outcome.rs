@@ -42,7 +42,8 @@ impl Running {
         }
     }
 
-    /// Writes the task's outcome. Every kind of outcome contains the execution's number. A task of a graph adds its value.
+    /// Writes the task's outcome. Every kind of outcome contains the execution's number. A task of
+    /// a graph adds its value.
     pub(super) fn write(&self, builder: &mut SegmentBuilder, worker: WorkerId) {
         let number = self.execution.0.to_le_bytes();
         let value = match self.made {

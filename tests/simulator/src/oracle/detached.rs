@@ -1,4 +1,5 @@
-//! The oracle's record of detached jobs: their owners, attached clients, batches, retention, and what was read of them.
+//! The oracle's record of detached jobs: their owners, attached clients, batches, retention, and
+//! what was read of them.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +85,8 @@ impl Oracle {
         self.jobs.of.get(&job).is_some_and(|job| job.forgotten)
     }
 
-    /// When a job will be forgotten. `None` if it has an open batch or an attached client, or is forgotten.
+    /// When a job will be forgotten. `None` if it has an open batch or an attached client, or is
+    /// forgotten.
     pub(crate) fn forgets_at(&self, job: JobId) -> Option<ClusterTime> {
         let model = self.jobs.of.get(&job)?;
         let over = model.open == 0 && model.attached.is_none() && !model.forgotten;
@@ -199,7 +201,8 @@ impl Oracle {
         Err(broken("who does not get a job is told why", what))
     }
 
-    /// Checks after each entry that ordinary jobs end with their clients, and that detached jobs are not forgotten early.
+    /// Checks after each entry that ordinary jobs end with their clients, and that detached jobs
+    /// are not forgotten early.
     pub(super) fn settle_jobs(&mut self, now: u64, state: &State) -> Result<(), Violation> {
         for session in std::mem::take(&mut self.jobs.closed) {
             let goes_on = |job: &JobId| self.jobs.of.contains_key(job);
@@ -251,7 +254,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that each outcome segment of a batch is the same for every reader, under every leader.
+    /// Checks that each outcome segment of a batch is the same for every reader, under every
+    /// leader.
     pub(crate) fn note_read(
         &mut self,
         batch: BatchId,

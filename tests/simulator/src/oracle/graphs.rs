@@ -56,7 +56,8 @@ impl Oracle {
         model.is_some_and(|model| model.parent == Some(parent) && model.committed == 0)
     }
 
-    /// Whether the cluster never heard of a batch, because its deadline had passed before anybody led.
+    /// Whether the cluster never heard of a batch, because its deadline had passed before anybody
+    /// led.
     pub(crate) fn was_never_there(&self, batch: BatchId) -> bool {
         let model = self.batches.get(&batch);
         model.is_some_and(|model| model.cancel_asked && model.committed == 0)
@@ -79,7 +80,8 @@ impl Oracle {
         model.is_some_and(|model| model.committed == model.plan.tasks())
     }
 
-    /// Whether a task's inputs no longer matter: it has ended, or its batch was stopped or forgotten.
+    /// Whether a task's inputs no longer matter: it has ended, or its batch was stopped or
+    /// forgotten.
     pub(crate) fn is_moot(&self, task: TaskId) -> bool {
         self.truth(task).is_some()
             || self.is_cut(task.batch)

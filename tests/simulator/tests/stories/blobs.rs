@@ -119,7 +119,8 @@ fn client_that_has_a_blob_is_asked_to_connect_to_the_worker_that_needs_it() {
     assert_eq!(told(&actions), [wanted_by(1)]);
 }
 
-/// Others have a part of it, and may help. Who is not helped waits, and does not ask them until it gives up.
+/// Others have a part of it, and may help. Who is not helped waits, and does not ask them until it
+/// gives up.
 #[test]
 fn request_for_a_blob_waits_while_the_client_that_has_it_is_disconnected() {
     let mut leader = with_workers(3);

@@ -40,7 +40,8 @@ fn cancelling_one_task_requeues_the_others_that_were_assigned_with_it() {
     assert_eq!(orders(&actions), [(1, retract)]);
     let actions = leader.end(1, attempt(0), 0, range(1, 2), RangeEnd::Returned);
     assert_eq!(runs(&actions), [(1, attempt(1), range(1, 2))], "the worker knows the batch");
-    // The cancelled one still runs there, and the order to stop it is given again until it does not.
+    // The cancelled one still runs there, and the order to stop it is given again until it does
+    // not.
     let stop = (1, Order::Cancel { attempt: attempt(0) });
     assert!(orders(&actions).contains(&stop));
     let held = vec![

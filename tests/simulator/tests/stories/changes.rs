@@ -342,7 +342,8 @@ fn snapshot_in_the_oldest_format_is_still_readable() {
     const DIGEST_BYTES: usize = 32;
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
-    // There were no leases, tokens, identities, revoked names, protocol, clock or summaries: the last bytes.
+    // There were no leases, tokens, identities, revoked names, protocol, clock or summaries: the
+    // last bytes.
     let body = leader.state.to_snapshot().split_off(1 + DIGEST_BYTES);
     let (body, counts) = body.split_last_chunk().unwrap();
     assert_eq!(*counts, [0; 7]);

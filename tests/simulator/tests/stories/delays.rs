@@ -11,8 +11,8 @@ fn impatient() -> Policy {
     Policy { queue_timeout_ms: Some(500), ..Policy::default() }
 }
 
-/// A leader with one slot, which has enough to do for it; task 0 of batch 0 runs, and that of batch 1, which is
-/// impatient, takes its value.
+/// A leader with one slot, which has enough to do for it; task 0 of batch 0 runs, and that of batch
+/// 1, which is impatient, takes its value.
 fn busy() -> Leader {
     let mut leader = Leader::with_workers(1, 1);
     assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);

@@ -1,4 +1,5 @@
-//! Jobs that go on without their client: who attaches to one, what is read of it, and how long it is kept.
+//! Jobs that go on without their client: who attaches to one, what is read of it, and how long it
+//! is kept.
 
 use allhands_common::id::{JobId, RequestId, SessionId};
 use allhands_common::limit::UNREAD_BYTES_MAX;
@@ -12,8 +13,8 @@ use crate::support::*;
 const RETENTION_MS: u64 = 60_000;
 const JOB: JobId = JobId(1);
 
-/// A leader with a worker of four slots, and a job of ann's that goes on without her, of two batches: one of four
-/// tasks, and one of one.
+/// A leader with a worker of four slots, and a job of ann's that goes on without her, of two
+/// batches: one of four tasks, and one of one.
 fn detached() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
     let request = RequestId(1);

@@ -1,4 +1,5 @@
-//! Equal calls of a job share one outcome: that of the first if they are memoised, and that of the newest if they are deferred.
+//! Equal calls of a job share one outcome: that of the first if they are memoised, and that of the
+//! newest if they are deferred.
 
 use allhands_common::execution::{Awaited, DependencyKind};
 use allhands_common::failure::Cause;

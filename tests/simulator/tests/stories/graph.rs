@@ -12,7 +12,8 @@ use bytes::Bytes;
 
 use crate::support::*;
 
-/// A leader with one worker that runs task 0 of batch 0, which those of batch 1 name for what they need.
+/// A leader with one worker that runs task 0 of batch 0, which those of batch 1 name for what they
+/// need.
 fn waiting(needs: &[DependencyKind]) -> Leader {
     let mut leader = Leader::with_workers(1, 1);
     assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);

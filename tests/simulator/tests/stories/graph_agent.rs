@@ -494,7 +494,8 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     );
 }
 
-/// A worker of two slots that has this as well; it runs the tasks of batch 0, one after the other, as attempt 0.
+/// A worker of two slots that has this as well; it runs the tasks of batch 0, one after the other,
+/// as attempt 0.
 fn working_with(resources: Resources, need: &Resources) -> TestWorker {
     let mut worker = TestWorker::with(Resources { cpus: 2, ..resources });
     register(&mut worker, 1);

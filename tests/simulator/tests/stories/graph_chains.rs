@@ -1,5 +1,5 @@
-//! Tasks that each take the value of the one before them: they are given out together, and their outcomes count
-//! together.
+//! Tasks that each take the value of the one before them: they are given out together, and their
+//! outcomes count together.
 
 use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::failure::Cause;
@@ -19,7 +19,8 @@ fn links(tasks: TaskRange) -> Vec<Dependency> {
     (tasks.start.max(1)..tasks.end).map(|index| value(index, task(1, index - 1))).collect()
 }
 
-/// A leader with one worker, which knows that tasks take a microsecond, and has given it a chain of four.
+/// A leader with one worker, which knows that tasks take a microsecond, and has given it a chain of
+/// four.
 fn chained(policy: Policy) -> (Leader, AttemptId) {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);

@@ -8,7 +8,8 @@ use allhands_scheduler::{Command, Explanation, OutcomeLocation, State, TaskEnd, 
 
 use crate::support::*;
 
-/// A leader that keeps one ended call whole, and a task that has made three, all of which have ended.
+/// A leader that keeps one ended call whole, and a task that has made three, all of which have
+/// ended.
 fn with_ended_calls() -> (Leader, TaskId, [TaskId; 3]) {
     let mut leader = Leader::with_workers(1, 1);
     leader.state.set_unshrunk_max(1);

@@ -1,4 +1,5 @@
-//! Long chains of tasks that each return the execution of the next. A waiter for the first is moved to the last.
+//! Long chains of tasks that each return the execution of the next. A waiter for the first is moved
+//! to the last.
 
 use allhands_common::id::{LogIndex, WorkerId};
 use allhands_common::policy::Policy;

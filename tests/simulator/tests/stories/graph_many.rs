@@ -1,4 +1,5 @@
-//! Tasks that call many others at once, as one batch, and are told of their outcomes segment by segment.
+//! Tasks that call many others at once, as one batch, and are told of their outcomes segment by
+//! segment.
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
@@ -11,8 +12,8 @@ use allhands_scheduler::{Action, OutcomeLocation};
 
 use crate::support::*;
 
-/// The only task of kept batch 0 runs on a worker of four slots, and has called `tasks` others at once, of which each is
-/// given out by itself; with which attempts these are.
+/// The only task of kept batch 0 runs on a worker of four slots, and has called `tasks` others at
+/// once, of which each is given out by itself; with which attempts these are.
 fn with_many(tasks: u32, policy: Policy) -> (Leader, TaskId, Vec<(TaskRange, AttemptId)>) {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(0, 1, &[]);

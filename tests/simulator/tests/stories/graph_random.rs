@@ -1,4 +1,5 @@
-//! Tasks wait for each other at random while leaders change, and all of them must end. A task that would wait for itself gets an error.
+//! Tasks wait for each other at random while leaders change, and all of them must end. A task that
+//! would wait for itself gets an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,7 +95,8 @@ impl World {
     fn obey(&mut self, actions: &[Action]) {
         for (worker, run) in full_runs(actions) {
             let Run { attempt, range: TaskRange { start, end }, chained, .. } = run;
-            // None of a chain begins before the one ahead of it has ended: here a worker gives those behind back.
+            // None of a chain begins before the one ahead of it has ended: here a worker gives
+            // those behind back.
             let begins = if chained { start + 1 } else { end };
             for index in start..begins {
                 self.begun.insert(index, Begun { worker, attempt, waits: None });

@@ -1,4 +1,5 @@
-//! Each waiter for an unknown task gets the full grace period, even if another has named that task before.
+//! Each waiter for an unknown task gets the full grace period, even if another has named that task
+//! before.
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, RequestId, SessionId};
@@ -46,8 +47,8 @@ fn repeated_wait_for_an_unknown_task_does_not_extend_the_grace_period() {
     assert_eq!(gives(&actions), [(1, task(0, 0))]);
 }
 
-/// A leader that has given up the worker of a blocked task, whose dependency has gone with another program. Somebody else has
-/// named that dependency four seconds before the loss.
+/// A leader that has given up the worker of a blocked task, whose dependency has gone with another
+/// program. Somebody else has named that dependency four seconds before the loss.
 fn bereaved() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
     let session = SessionId([8; 16]);

@@ -193,7 +193,8 @@ fn tasks_of_one_batch_are_split_between_the_workers_that_have_their_data() {
     );
 }
 
-/// Worker 1 has the blob and two ranges of one task each, of which `ms` is known; worker 2 has nothing to do.
+/// Worker 1 has the blob and two ranges of one task each, of which `ms` is known; worker 2 has
+/// nothing to do.
 fn busy_holder(ms: u64) -> (Leader, Vec<(AttemptId, TaskRange)>) {
     let mut leader = Leader::with_workers(1, 1);
     have(&mut leader, 1, true);

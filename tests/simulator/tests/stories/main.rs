@@ -1,4 +1,6 @@
-//! Scenario tests of the deterministic core: given these events, expect exactly these actions. Each file has one topic. `support` has a leader whose log is applied at once (or when the test says so), and workers without a network.
+//! Scenario tests of the deterministic core: given these events, expect exactly these actions. Each
+//! file has one topic. `support` has a leader whose log is applied at once (or when the test says
+//! so), and workers without a network.
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod affinity;

@@ -79,7 +79,8 @@ impl Host {
         theirs.map(|(_, load)| (load.attempt, load.range.start)).take(1).collect()
     }
 
-    /// Executors hold so many MiB, and other programs `others`. Returns the executors that are killed.
+    /// Executors hold so many MiB, and other programs `others`. Returns the executors that are
+    /// killed.
     pub(crate) fn sample(&mut self, held: &[(u32, u64)], others: u64) -> Vec<u32> {
         let executors = held.iter().map(|&(id, mebibytes)| ExecutorSample {
             executor: ExecutorId(id),

@@ -20,7 +20,8 @@ fn reported(did: Did) -> Vec<(u32, u32)> {
     reports.flatten().map(|ended| (ended.range.start, ended.range.end)).collect()
 }
 
-/// Runs a range of six tasks, of which the fourth panics, with a heartbeat after the second. Returns the reports of each step.
+/// Runs a range of six tasks, of which the fourth panics, with a heartbeat after the second.
+/// Returns the reports of each step.
 fn reports(task_ms: u64, keeps_outcomes: bool) -> Vec<Vec<(u32, u32)>> {
     let shared = WorkerBatch {
         batch: batch(0),

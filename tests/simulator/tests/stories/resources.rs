@@ -1,4 +1,5 @@
-//! Blocked tasks keep their memory and custom resources, and the leader works out which task waits for which.
+//! Blocked tasks keep their memory and custom resources, and the leader works out which task waits
+//! for which.
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;

@@ -1,4 +1,5 @@
-//! Tasks that are run until they have a result, failures that are not tried again, and deadlines of tasks.
+//! Tasks that are run until they have a result, failures that are not tried again, and deadlines of
+//! tasks.
 
 use allhands_common::failure::Cause;
 use allhands_common::function::FunctionName;

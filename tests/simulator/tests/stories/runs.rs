@@ -170,7 +170,8 @@ fn tasks_with_large_arguments_are_sent_to_a_worker_in_several_messages() {
             dependencies: Vec::new(),
         });
     }
-    // Each task of 1 MiB goes alone, and counts as its whole segment of 3 MiB: one fits, two do not.
+    // Each task of 1 MiB goes alone, and counts as its whole segment of 3 MiB: one fits, two do
+    // not.
     let actions = leader.register(1, Resources::cpus(4), Vec::new());
     let given = messages(&actions);
     assert_eq!(given.iter().map(|(_, tasks)| tasks).sum::<u32>(), 8, "{given:?}");
@@ -206,7 +207,8 @@ fn message_size_limit_overrides_a_fixed_batch_size() {
     assert!(tasks.len() <= 41, "{tasks:?}");
 }
 
-/// A message to a worker as its shell sends it, with the bytes that are stored: it has to fit a frame.
+/// A message to a worker as its shell sends it, with the bytes that are stored: it has to fit a
+/// frame.
 fn fits(leader: &Leader, number: u64, mut orders: Vec<Order>) {
     for order in &mut orders {
         match order {

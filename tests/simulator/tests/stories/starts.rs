@@ -1,4 +1,5 @@
-//! The leader gives the slots of ranges that wait for a start to other jobs, and moves such ranges to warm workers.
+//! The leader gives the slots of ranges that wait for a start to other jobs, and moves such ranges
+//! to warm workers.
 
 use allhands_common::id::{AttemptId, JobId};
 use allhands_common::policy::Policy;
@@ -18,7 +19,8 @@ fn starting(leader: &mut Leader, worker: u64, attempts: &[AttemptId]) -> Vec<Act
     leader.worker(worker, FromWorker::Measured(all))
 }
 
-/// A leader whose one slot is filled by job 0, which has more tasks and a higher priority than job 1.
+/// A leader whose one slot is filled by job 0, which has more tasks and a higher priority than
+/// job 1.
 fn filled() -> Leader {
     let mut leader = Leader::with_workers(1, 1);
     leader.open_job(1);

@@ -19,7 +19,8 @@ const TERM: Term = Term(1);
 /// The one job of another identity.
 const OF_BOB: u32 = 99;
 
-/// An agent whose executors start when the test says so. Each job has a kind of executor of its own.
+/// An agent whose executors start when the test says so. Each job has a kind of executor of its
+/// own.
 pub(crate) struct Machine {
     agent: Agent,
     now: Instant,
@@ -237,7 +238,8 @@ fn slot_of_a_process_in_startup_is_lent_to_another_user_only_after_a_delay() {
     assert_eq!(machine.wait(2000).loaded, [2]);
 }
 
-/// The tasks of job 0 have moved to other workers, and its program has ended before its files were here.
+/// The tasks of job 0 have moved to other workers, and its program has ended before its files were
+/// here.
 #[test]
 fn failed_starts_for_a_job_that_has_left_do_not_refuse_the_next_job() {
     let mut machine = Machine::new(2);

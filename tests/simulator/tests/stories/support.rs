@@ -1,4 +1,5 @@
-//! What all stories use: a leader with its log, a worker whose executors run on command, and shorthand constructors of messages.
+//! What all stories use: a leader with its log, a worker whose executors run on command, and
+//! shorthand constructors of messages.
 
 mod builders;
 mod fleet;

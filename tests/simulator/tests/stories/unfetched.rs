@@ -1,4 +1,5 @@
-//! Results that their client has not fetched yet. Large ones stay on workers, and the others on the coordinators.
+//! Results that their client has not fetched yet. Large ones stay on workers, and the others on the
+//! coordinators.
 
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::limit::{UNFETCHED_BYTES_MAX, UNREAD_BYTES_MAX};

@@ -1,4 +1,5 @@
-//! Three coordinators and two workers, each on its own host: starting them, injecting faults, and waiting for recovery.
+//! Three coordinators and two workers, each on its own host: starting them, injecting faults, and
+//! waiting for recovery.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +35,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the cluster in a new directory. Its mounts, devices and processes end with this process's namespaces.
+    /// Starts the cluster in a new directory. Its mounts, devices and processes end with this
+    /// process's namespaces.
     pub(crate) fn start(dir: &Path, allhands: &Path) -> anyhow::Result<Self> {
         // Each host has its own mount namespace. Later mounts and unmounts must reach all of them.
         run("mount", ["--make-rshared", "/"])?;
@@ -146,7 +148,8 @@ impl Cluster {
             What::Fail => {
                 whom.iter().try_for_each(|id| ioctl::lose_disk(&self.hosts[*id].dir))?;
                 if whom.len() > 1 {
-                    // Without a majority nothing is written, so no coordinator would notice its failed disk.
+                    // Without a majority nothing is written, so no coordinator would notice its
+                    // failed disk.
                     whom.iter().try_for_each(|id| self.hosts[*id].kill())?;
                 }
             }
@@ -189,7 +192,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all coordinators and workers are healthy. Fails if a process has ended or panicked.
+    /// Waits until all coordinators and workers are healthy. Fails if a process has ended or
+    /// panicked.
     pub(crate) fn recovers(&mut self) -> anyhow::Result<()> {
         for host in &mut self.hosts {
             if host.has_ended()? {

@@ -1,8 +1,10 @@
-//! The chaos harness: injects one fault after another into a cluster of real processes. The faults are a function of a seed
-//! (`plan`). Meanwhile a program numbers its calls and checks their results (`program`).
+//! The chaos harness: injects one fault after another into a cluster of real processes. The faults
+//! are a function of a seed (`plan`). Meanwhile a program numbers its calls and checks their
+//! results (`program`).
 //!
-//! Each process has its own host, which is a network namespace. All packets pass through this process (`wire`), which drops and
-//! delays them. Everything ends with the namespaces of this process, even if it is killed.
+//! Each process has its own host, which is a network namespace. All packets pass through this
+//! process (`wire`), which drops and delays them. Everything ends with the namespaces of this
+//! process, even if it is killed.
 
 use std::path::Path;
 use std::time::Instant;
@@ -14,7 +16,8 @@ use crate::plan::Round;
 use crate::program::Program;
 use crate::wait::sleep;
 
-/// Runs a cluster in the new directory `dir`, with the programs of the directory `programs`. `say` gets a line for each event.
+/// Runs a cluster in the new directory `dir`, with the programs of the directory `programs`. `say`
+/// gets a line for each event.
 ///
 /// # Errors
 /// A result was lost, duplicated or wrong, or the cluster did not recover in time.

@@ -22,7 +22,8 @@ struct Request {
 const EXT4_IOC_SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
 const WITHOUT_FLUSHING: u32 = 2;
 
-/// Creates a TUN device. Packets sent through it are read from the file; packets written to the file arrive on it.
+/// Creates a TUN device. Packets sent through it are read from the file; packets written to the
+/// file arrive on it.
 pub(crate) fn network_device(name: &str) -> io::Result<File> {
     let file = File::options().read(true).write(true).open("/dev/net/tun")?;
     let mut request = Request { name: [0; 16], flags: IFF_TUN_NO_PI, unused: [0; 22] };
@@ -34,7 +35,8 @@ pub(crate) fn network_device(name: &str) -> io::Result<File> {
     Ok(file)
 }
 
-/// Shuts down a file system as if its disk were gone: unsynced data is lost, and all further I/O fails.
+/// Shuts down a file system as if its disk were gone: unsynced data is lost, and all further I/O
+/// fails.
 pub(crate) fn lose_disk(mounted: &Path) -> io::Result<()> {
     // SAFETY: EXT4_IOC_SHUTDOWN reads a number of 32 bits.
     let request = unsafe { Setter::<EXT4_IOC_SHUTDOWN, u32>::new(WITHOUT_FLUSHING) };

@@ -1,5 +1,5 @@
-//! `chaos --seed N [--minutes M]`: injects faults into clusters of real processes, and reports whether a program got each of its
-//! results exactly once.
+//! `chaos --seed N [--minutes M]`: injects faults into clusters of real processes, and reports
+//! whether a program got each of its results exactly once.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its report is what it is for")]
 
 use std::fs;

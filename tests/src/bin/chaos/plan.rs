@@ -88,7 +88,8 @@ const FAULTS: [(&str, What, Whom); 26] = [
 ];
 
 impl Fault {
-    /// Whether it hits one coordinator or worker, so that the program should make progress during the fault.
+    /// Whether it hits one coordinator or worker, so that the program should make progress during
+    /// the fault.
     pub(crate) const fn is_of_one(self) -> bool {
         matches!(self.whom, Whom::Leader | Whom::Follower | Whom::Worker)
     }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use allhands_test_support::{BOUND, within_bound};
 
-/// Polls the closure until it returns a value or an error. On a timeout the run fails, and says how to reproduce it.
+/// Polls the closure until it returns a value or an error. On a timeout the run fails, and says how
+/// to reproduce it.
 pub(crate) fn eventually<T>(
     mut look: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {

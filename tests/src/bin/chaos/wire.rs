@@ -1,4 +1,5 @@
-//! The network between the hosts. Each has a TUN device; this module forwards, delays or drops its packets.
+//! The network between the hosts. Each has a TUN device; this module forwards, delays or drops its
+//! packets.
 
 use std::collections::{BTreeSet, BinaryHeap};
 use std::fs::File;
@@ -43,7 +44,8 @@ pub(crate) struct Wire {
 }
 
 impl Wire {
-    /// Creates a device for each host, and starts forwarding. `Host::new` moves the device to its host.
+    /// Creates a device for each host, and starts forwarding. `Host::new` moves the device to its
+    /// host.
     pub(crate) fn new(hosts: usize) -> std::io::Result<Arc<Self>> {
         let devices = (0..hosts).map(|host| ioctl::network_device(&device(host)));
         let devices = devices.collect::<Result<_, _>>()?;

@@ -223,7 +223,8 @@ fn workers_may_evict_a_blob_that_only_the_result_cache_needs() {
     let release = FromClient::Release { blobs: vec![BLOB] };
     assert_eq!(cached(&leader.client(release)), [(1, true), (2, true)]);
 
-    // The workers need the space. A third worker might evict another result to take this one, and so on.
+    // The workers need the space. A third worker might evict another result to take this one, and
+    // so on.
     assert_eq!(cannot(&mut leader, 1), (vec![], vec![]));
     assert!(leader.dispatcher.has_all_blobs(&[BLOB]));
     assert_eq!(cannot(&mut leader, 2), (vec![], vec![]));
@@ -265,7 +266,8 @@ fn lost_replica_is_replaced_from_a_surviving_one() {
     let told = leader.live(&[2, 3], 2500);
     assert_eq!(words(&told), [(3, true)]);
     have(&mut leader, 3, true);
-    // The worker returns with the blob, and releases it because no leader repeats the order to keep it.
+    // The worker returns with the blob, and releases it because no leader repeats the order to keep
+    // it.
     assert_eq!(words(&register(&mut leader, 1, &[(BLOB, true)])), []);
     // The last ones are lost: there is nobody to ask.
     for worker in [1, 2, 3] {
@@ -396,7 +398,8 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// After any sequence of events, the workers' orders match the leader's records, those records are consistent (`Leader::step` checks that), and nothing is kept once no handle is left.
+    /// After any sequence of events, the workers' orders match the leader's records, those records
+    /// are consistent (`Leader::step` checks that), and nothing is kept once no handle is left.
     #[test]
     fn no_worker_is_asked_to_retain_a_blob_after_its_last_handle_is_dropped(steps in proptest::collection::vec(step(), 1..60)) {
         let mut leader = Leader::new();
@@ -454,7 +457,8 @@ proptest! {
         leader.attach(&[]);
         let actions = leader.client(nothing);
         let keeping = told(words(&actions));
-        // A worker that was disconnected at the release is not told again: it drops the blobs that no leader has named since.
+        // A worker that was disconnected at the release is not told again: it drops the blobs that
+        // no leader has named since.
         for worker in 1..=WORKERS {
             let actions = register(&mut leader, worker, &[]);
             prop_assert_eq!(words(&actions), []);

@@ -1,4 +1,5 @@
-//! Workers and clients join, leave, request and offer blobs in random order. The leader is checked against a model of who has which blob.
+//! Workers and clients join, leave, request and offer blobs in random order. The leader is checked
+//! against a model of who has which blob.
 
 use std::collections::{BTreeMap, BTreeSet};
 

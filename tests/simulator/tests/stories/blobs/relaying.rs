@@ -4,7 +4,8 @@ use allhands_scheduler::Requester;
 
 use super::*;
 
-/// Who is to be given the blob by way of the leader, from which workers, and how many clients are to come.
+/// Who is to be given the blob by way of the leader, from which workers, and how many clients are
+/// to come.
 fn passed(actions: &[Action]) -> Vec<(Requester, Vec<Holder>, usize)> {
     let passed = actions.iter().filter_map(|action| match action {
         Action::Relay { to, blob, from, clients } => {

@@ -1,4 +1,5 @@
-//! Tasks that have a process to themselves: those of an interpreter, and those whose threads make calls.
+//! Tasks that have a process to themselves: those of an interpreter, and those whose threads make
+//! calls.
 
 use allhands_common::options::Isolation;
 

@@ -109,8 +109,8 @@ impl Fleet {
         self.machines.values().map(|machine| machine.running.len()).sum()
     }
 
-    /// The workers forget their calls, so that the next leader finds them idle, as it does after calls that are shorter than an
-    /// election.
+    /// The workers forget their calls, so that the next leader finds them idle, as it does after
+    /// calls that are shorter than an election.
     pub(crate) fn drop_calls(&mut self) {
         for machine in self.machines.values_mut() {
             *machine = Machine::default();

@@ -109,7 +109,8 @@ impl TestWorker {
         self.step(leader.now, AgentEvent::Leader(message));
     }
 
-    /// Delivers the messages in `actions` to this worker, and its responses to the leader, until none are left. Returns the actions for other recipients.
+    /// Delivers the messages in `actions` to this worker, and its responses to the leader, until
+    /// none are left. Returns the actions for other recipients.
     pub(crate) fn settle(&mut self, leader: &mut Leader, actions: Vec<Action>) -> Vec<Action> {
         let mut queue = VecDeque::from(actions);
         let mut others = Vec::new();
