@@ -429,7 +429,7 @@ impl<'a> Serializer for Canonical<'a> {
             return Ok(());
         }
         if let Some(number) = NumberType::from_type_name(type_name::<I::Item>()) {
-            return array::from_type_name(number, iter.into_iter())?.serialize(self);
+            return array::hash_numbers(number, iter.into_iter())?.serialize(self);
         }
         let mut parts = self.begin_compound(Kind::Sequence, &[]);
         iter.into_iter().try_for_each(|element| parts.add(&element))?;

@@ -20,7 +20,7 @@ pub(super) fn write<T: Pod, S: Serializer>(
     let number = NumberType::from_type_name(std::any::type_name::<T>());
     match number {
         Some(element_type) if shared.bytes == (0..bytes) && shared.shape.len() == 1 => {
-            Array { from_type_name: element_type, bytes, blob }.serialize(serializer)
+            Array { element_type, bytes, blob }.serialize(serializer)
         }
         _ => {
             let mut parts = serializer.serialize_tuple_struct("part of a blob", 4)?;

@@ -60,7 +60,7 @@ impl Serialize for NumberType {
 /// The canonical form of an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Array {
-    pub(crate) from_type_name: NumberType,
+    pub(crate) element_type: NumberType,
     pub(crate) bytes: u64,
     pub(crate) blob: BlobId,
 }
@@ -77,7 +77,7 @@ impl Serialize for BlobIdBytes<'_> {
 impl Serialize for Array {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut parts = serializer.serialize_tuple_struct("array", 3)?;
-        parts.serialize_field(&self.from_type_name)?;
+        parts.serialize_field(&self.element_type)?;
         parts.serialize_field(&self.bytes)?;
         parts.serialize_field(&BlobIdBytes(&self.blob))?;
         parts.end()
@@ -85,13 +85,13 @@ impl Serialize for Array {
 }
 
 /// Hashes an array that is given as an iterator.
-pub(super) fn from_type_name(
+pub(super) fn hash_numbers(
     number: NumberType,
     numbers: impl Iterator<Item: Serialize>,
 ) -> Result<Array, Refused> {
     let expected = numbers.size_hint().0.saturating_mul(number.bytes);
     let manifest = manifest(&mut filler(number.bytes, numbers), expected.max(number.bytes))?;
-    Ok(Array { from_type_name: number, bytes: manifest.bytes(), blob: manifest.id() })
+    Ok(Array { element_type: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
 /// Hashes an array that is given as little-endian bytes, in place. A large one is hashed by several
@@ -117,7 +117,7 @@ pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<Array, Refu
         hash_chunks();
     });
     let manifest = Manifest::new(bytes.len() as u64, chunks).map_err(Refused::custom)?;
-    Ok(Array { from_type_name: number, bytes: manifest.bytes(), blob: manifest.id() })
+    Ok(Array { element_type: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
 /// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only
@@ -200,6 +200,6 @@ fn hash_in_parallel(fill: Fill<'_>) -> Result<Manifest, Refused> {
     Manifest::new(bytes, chunks).map_err(Refused::custom)
 }
 
-fn lock<T>(from_type_name: &Mutex<T>) -> MutexGuard<'_, T> {
-    from_type_name.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

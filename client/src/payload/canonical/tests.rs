@@ -112,10 +112,10 @@ fn wrong_size_hint_does_not_change_the_hash() {
     }
     let number = NumberType::from_type_name("u64").unwrap();
     for there in [0, 3, 200_000, 600_000u64] {
-        let honest = array::from_type_name(number, 0..there).unwrap();
+        let honest = array::hash_numbers(number, 0..there).unwrap();
         for says in [0, 3, 1_000_000] {
             assert_eq!(
-                array::from_type_name(number, Says(says, 0..there)).unwrap(),
+                array::hash_numbers(number, Says(says, 0..there)).unwrap(),
                 honest,
                 "{says} {there}"
             );
