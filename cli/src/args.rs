@@ -30,13 +30,13 @@ mod trust;
 mod units;
 
 use config_file::ConfigFile;
-pub(crate) use kubernetes::{InitKubernetes, Kubernetes, Prepare, StartPod};
-pub(crate) use launch::{Destination, HostCommand, Up, UpDir};
-pub(crate) use member::{Drain, Member, Recover, SafeToStop};
-pub(crate) use scale::{NAME_VARIABLE, Scale};
-pub(crate) use target::{Batch, Target, Tasks};
+pub(crate) use kubernetes::{InitKubernetes, KubernetesCommand, PreparePodArgs, StartPodArgs};
+pub(crate) use launch::{Destination, HostCommand, UpArgs, ClusterDirArgs};
+pub(crate) use member::{DrainArgs, MemberCommand, RecoverArgs, SafeToStopArgs};
+pub(crate) use scale::{WORKER_NAME_VARIABLE, ScaleArgs};
+pub(crate) use target::{BatchSelector, CancelTarget, TaskSelector};
 pub(crate) use trust::{
-    CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, SpotProvider, Token,
+    CreateToken, IdentityCommand, JoinArgs, JoinScriptArgs, RevokeIdentity, RevokeToken, SpotProvider, TokenCommand,
 };
 pub(crate) use units::Resource;
 
@@ -57,24 +57,24 @@ pub(crate) struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create the certificate authority and the identities (certificates and keys) of a new cluster
-    Init(Init),
+    Init(InitArgs),
     /// Run a coordinator, which schedules the cluster's tasks, until SIGTERM or Ctrl-C
-    Coordinator(Coordinator),
+    Coordinator(CoordinatorArgs),
     /// Run this machine's worker; on SIGTERM or Ctrl-C it finishes its running tasks and exits
-    Worker(Worker),
+    Worker(WorkerArgs),
     /// Run a whole cluster on this machine, as separate processes, until SIGTERM or Ctrl-C
-    Dev(Dev),
+    Dev(DevArgs),
     /// Start a cluster on machines that `ssh` reaches, or in a Slurm allocation; run it again to
     /// add hosts or restart failed ones
-    Up(Up),
+    Up(UpArgs),
     /// Stop the cluster that `allhands up` started, and remove its files from all machines
-    Down(UpDir),
+    Down(ClusterDirArgs),
     /// Autoscale: start workers with a command such as `sbatch` while tasks are queued; idle
     /// workers exit
-    Scale(Scale),
+    Scale(ScaleArgs),
     /// Create and renew the identities of a cluster that the Helm chart runs
     #[command(subcommand)]
-    Kubernetes(Kubernetes),
+    Kubernetes(KubernetesCommand),
     /// Internal: manage this host's daemons for `allhands up`
     #[command(subcommand, hide = true)]
     Host(HostCommand),
@@ -86,80 +86,80 @@ pub(crate) enum Command {
         tcp: Option<String>,
     },
     /// Show coordinators, workers and totals
-    Status(Query),
+    Status(QueryArgs),
     /// List running and finished jobs
-    #[command(mut_arg("cluster", optional))]
-    Jobs(Query),
+    #[command(mut_arg("cluster", make_optional))]
+    Jobs(QueryArgs),
     /// Show a job (one run of a program) and its batches (tasks submitted together)
-    #[command(mut_arg("cluster", optional))]
-    Job(QueryJob),
+    #[command(mut_arg("cluster", make_optional))]
+    Job(JobArgs),
     /// Print the stack traces of a job's running tasks
-    #[command(mut_arg("cluster", optional))]
-    Stack(QueryStack),
+    #[command(mut_arg("cluster", make_optional))]
+    Stack(StackArgs),
     /// Explain why a task is not running, or how it ended
-    #[command(mut_arg("cluster", optional))]
-    Explain(QueryTask),
+    #[command(mut_arg("cluster", make_optional))]
+    Explain(ExplainArgs),
     /// Print single-use login links for the coordinators' dashboards
-    #[command(mut_arg("cluster", optional))]
-    Dashboard(Query),
+    #[command(mut_arg("cluster", make_optional))]
+    Dashboard(QueryArgs),
     /// List the blobs (shared arrays and large values) that workers and programs hold
-    Blobs(Query),
+    Blobs(QueryArgs),
     /// List or remove cached results
     #[command(subcommand)]
-    Cache(Cache),
+    Cache(CacheCommand),
     /// Cancel a job, a batch, a group of tasks or a single task
-    Cancel(Cancel),
+    Cancel(CancelArgs),
     /// Create, list and revoke join tokens, which give machines and programs their identities
     #[command(subcommand)]
-    Token(Token),
+    Token(TokenCommand),
     /// List or revoke identities, the certificates with which machines and users connect
     #[command(subcommand)]
-    Identity(Identity),
+    Identity(IdentityCommand),
     /// Add, remove or replace a coordinator while the cluster runs
     #[command(subcommand)]
-    Member(Member),
+    Member(MemberCommand),
     /// Take a worker out of the cluster: it gets no new tasks, finishes its running ones and exits
-    Drain(Drain),
+    Drain(DrainArgs),
     /// Check whether coordinators and workers can be stopped now without stopping the cluster
-    SafeToStop(SafeToStop),
+    SafeToStop(SafeToStopArgs),
     /// Rebuild the cluster from one coordinator's data, after a majority is lost for good
-    Recover(Recover),
+    Recover(RecoverArgs),
     /// Use a token to get an identity for programs on this machine
-    Join(Join),
+    Join(JoinArgs),
     /// Print a cloud user-data script that makes new machines join as workers at first boot
-    JoinScript(JoinScript),
+    JoinScript(JoinScriptArgs),
     /// Print a shell completion script
     #[command(hide = true)]
     Completions { shell: Shell },
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Cache {
+pub(crate) enum CacheCommand {
     /// List each version of each cached function, with its size and the time it has saved
-    Ls(QueryCache),
+    Ls(CacheArgs),
     /// Show the cache's totals by owner and namespace
-    Stat(QueryCache),
+    Stat(CacheArgs),
     /// Remove all cached results, or only the least recently used ones until a limit is met
     ///
     /// The cache's database file does not shrink; its space is reused. To free the space, delete
     /// the cache directory while no program or coordinator uses it.
-    Clear(Clear),
+    Clear(ClearCacheArgs),
 }
 
 /// Selects a cache: a cluster's, or that of programs that run without one.
 #[derive(Debug, Args)]
-#[command(mut_arg("cluster", optional))]
-pub(crate) struct QueryCache {
+#[command(mut_arg("cluster", make_optional))]
+pub(crate) struct CacheArgs {
     /// The directory in which programs cache results when they run without a cluster [default, if
     /// no cluster is named: ALLHANDS_CACHE, else `allhands` in the user's cache directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Clear {
+pub(crate) struct ClearCacheArgs {
     /// Only results of this function, in all versions, as `allhands cache ls` names it
     #[arg(long, value_name = "NAME")]
     pub(crate) function: Option<String>,
@@ -171,13 +171,13 @@ pub(crate) struct Clear {
     #[arg(long, value_name = "N")]
     pub(crate) keep: Option<u64>,
     /// Keep this many bytes, as in `2GiB`
-    #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::parse_nonzero_bytes)]
     pub(crate) keep_bytes: Option<u64>,
     /// Remove only results that are older than this, as in `12h`
-    #[arg(long, value_name = "TIME", value_parser = units::time)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     pub(crate) older_than: Option<Duration>,
     #[command(flatten)]
-    pub(crate) of: QueryCache,
+    pub(crate) of: CacheArgs,
 }
 
 impl Command {
@@ -188,18 +188,18 @@ impl Command {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// The directory to create; it must be new or empty, unless --add is given
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5
-    #[arg(long, value_name = "N", default_value = "3", value_parser = coordinator_count)]
+    #[arg(long, value_name = "N", default_value = "3", value_parser = parse_coordinator_count)]
     pub(crate) coordinators: u32,
     /// The addresses of coordinators 1, 2, …; written to DIR/cluster for programs and commands
     #[arg(
         long,
         value_name = "HOST:PORT,…",
         value_delimiter = ',',
-        value_parser = address,
+        value_parser = parse_address,
         conflicts_with = "coordinators"
     )]
     pub(crate) at: Vec<String>,
@@ -211,7 +211,7 @@ pub(crate) struct Init {
     #[arg(long, value_name = "ROLE:NAME|issuer", conflicts_with_all = ["coordinators", "at", "workers"])]
     pub(crate) add: Vec<String>,
     /// How many days the identities are valid
-    #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = days())]
+    #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = validity_days_parser())]
     pub(crate) days: u32,
     /// Print JSON
     #[arg(long)]
@@ -219,9 +219,9 @@ pub(crate) struct Init {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Coordinator {
+pub(crate) struct CoordinatorArgs {
     /// This coordinator's number; its identity must be `coordinator-ID`
-    #[arg(long, value_name = "ID", value_parser = coordinator_id)]
+    #[arg(long, value_name = "ID", value_parser = parse_coordinator_id)]
     pub(crate) id: CoordinatorId,
     /// The identity directory, created by `allhands init`
     #[arg(long, value_name = "DIR")]
@@ -236,7 +236,7 @@ pub(crate) struct Coordinator {
     /// add this coordinator to an existing cluster, also run `allhands member add`
     #[arg(
         long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true,
-        value_parser = member
+        value_parser = parse_member
     )]
     pub(crate) members: Vec<(CoordinatorId, String)>,
     /// The UDP address at which this coordinator relays data between programs and workers that
@@ -248,27 +248,27 @@ pub(crate) struct Coordinator {
     #[arg(long)]
     pub(crate) data_lost: bool,
     /// Disk space for cached results, as in `40GiB`; the least recently used are evicted
-    #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = units::nonzero_bytes)]
+    #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = units::parse_nonzero_bytes)]
     pub(crate) cache_bytes: u64,
     /// The maximum cache space for one namespace [default: all of it]
-    #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::parse_nonzero_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
     /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process`
     /// leaves it in the page cache, which survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
     /// How long finished jobs are kept; `0` keeps none
-    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::time)]
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::parse_duration)]
     pub(crate) history: Duration,
     /// Disk space for finished jobs; the oldest are removed first
-    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = units::nonzero_bytes)]
+    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = units::parse_nonzero_bytes)]
     pub(crate) history_bytes: u64,
     /// The maximum number of connected programs; further ones are refused, and retry
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) programs_max: u32,
     /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone means loopback.
     /// On any other address the dashboard needs TLS and a login
-    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http_address)]
+    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = parse_http_address)]
     pub(crate) http: Option<SocketAddr>,
     /// Require a dashboard login even on a loopback address, so that tasks on this machine cannot
     /// read the dashboard
@@ -288,11 +288,11 @@ pub(crate) struct Coordinator {
 }
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Worker {
+pub(crate) struct WorkerArgs {
     /// All coordinators of the cluster, or a command that prints them, as in `exec:cloud-tool list`
     #[arg(
         long, visible_alias = "join", value_name = "HOST:PORT,…", required = true,
-        value_parser = addresses
+        value_parser = parse_addresses
     )]
     pub(crate) coordinators: Vec<String>,
     /// The identity directory, created by `allhands init` [default: `identity` in --dir]
@@ -310,11 +310,11 @@ pub(crate) struct Worker {
     pub(crate) data_listen: Option<SocketAddr>,
     /// The address at which others reach --data-listen, if it differs, for example behind NAT;
     /// repeatable
-    #[arg(long = "data-address", value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long = "data-address", value_name = "HOST:PORT", value_parser = parse_address)]
     pub(crate) data_addresses: Vec<String>,
     /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half
     /// of the disk space available to it]
-    #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::parse_nonzero_bytes)]
     pub(crate) store_bytes: Option<u64>,
     /// Exchange data only over the network, even with programs and workers on this machine, instead
     /// of sharing files
@@ -340,23 +340,23 @@ pub(crate) struct Worker {
     pub(crate) user: Option<User>,
     /// Instead of --user: isolate clients by running each client's tasks as a different Unix user
     /// and group, whose id comes from this range of unused ids
-    #[arg(long, value_name = "FIRST-LAST", value_parser = user_ids, conflicts_with = "user")]
+    #[arg(long, value_name = "FIRST-LAST", value_parser = parse_user_ids, conflicts_with = "user")]
     pub(crate) user_ids: Option<RangeInclusive<u32>>,
     /// How long a stopping worker keeps trying to deliver its results while no coordinator is
     /// reachable
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::time)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::parse_duration)]
     pub(crate) leave_after: Duration,
     /// Exit after this long without a task, once the worker's arrays and results have copies
     /// elsewhere [default: never]
-    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_duration)]
     pub(crate) idle_timeout: Option<Duration>,
     /// How long the worker may run. It stops taking tasks when 10 % of this time or ten minutes
     /// remain, whichever is less [default: its Slurm job's time limit, if --idle-timeout is given]
-    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_duration)]
     pub(crate) wall_time: Option<Duration>,
     /// Serve /healthz here, which succeeds once the worker has joined its cluster; a port alone
     /// means loopback
-    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http_address)]
+    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = parse_http_address)]
     pub(crate) http: Option<SocketAddr>,
     #[command(flatten)]
     _file: ConfigFile,
@@ -373,12 +373,12 @@ pub(crate) struct Tether {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// The directory for identities, data and logs; reuse a directory to restart its cluster
     #[arg(long, value_name = "DIR", default_value = "allhands-dev")]
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5 [default: 3, or as many as DIR has]
-    #[arg(long, value_name = "N", value_parser = coordinator_count)]
+    #[arg(long, value_name = "N", value_parser = parse_coordinator_count)]
     pub(crate) coordinators: Option<u32>,
     /// How many workers [default: 2, or as many as last time]
     #[arg(long, value_name = "N")]
@@ -406,12 +406,12 @@ pub(crate) struct Dev {
 
 /// The flags of every command that queries a cluster.
 #[derive(Debug, Args)]
-pub(crate) struct Query {
+pub(crate) struct QueryArgs {
     /// The cluster: its coordinators' addresses, or `exec:COMMAND` for a command that prints them,
     /// or the directory that `allhands up`, `dev`, `init` or `join` made
     #[arg(
         long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
-        value_parser = OsStringValueParser::new().try_map(cluster), required = true
+        value_parser = OsStringValueParser::new().try_map(parse_cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,
     /// The directory with the certificate and key to connect with; an admin can access all jobs, a
@@ -422,7 +422,7 @@ pub(crate) struct Query {
     pub(crate) identity: Option<PathBuf>,
     /// How long to keep trying to reach the cluster, in seconds; electing a leader takes up to 2
     /// seconds
-    #[arg(long, value_name = "SECONDS", default_value = DEFAULT_TIMEOUT, value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = DEFAULT_TIMEOUT, value_parser = parse_seconds)]
     pub(crate) patience: Duration,
     /// Print JSON
     #[arg(long)]
@@ -430,20 +430,20 @@ pub(crate) struct Query {
 }
 
 /// Makes `--cluster` optional, for commands that can also query embedded clusters.
-fn optional(cluster: clap::Arg) -> clap::Arg {
+fn make_optional(cluster: clap::Arg) -> clap::Arg {
     cluster.required(false)
 }
 
-impl Query {
+impl QueryArgs {
     /// The equivalent of `--cluster DIR`.
     pub(crate) fn for_directory(directory: &Path) -> Self {
-        let timeout = seconds(DEFAULT_TIMEOUT).unwrap_or_default();
+        let timeout = parse_seconds(DEFAULT_TIMEOUT).unwrap_or_default();
         Self { cluster: Some(directory.into()), identity: None, patience: timeout, json: false }
     }
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct QueryJob {
+pub(crate) struct JobArgs {
     /// The job's number, as `allhands jobs` lists it
     pub(crate) job: JobId,
     /// Draw a timeline of the job's tasks, also for a finished job; with --json, print the whole
@@ -468,40 +468,40 @@ pub(crate) struct QueryJob {
     #[arg(long, value_name = "N", default_value = "200", requires = "timeline")]
     pub(crate) rows: usize,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct QueryStack {
+pub(crate) struct StackArgs {
     /// The job's number, from `allhands jobs`
     pub(crate) job: JobId,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct QueryTask {
+pub(crate) struct ExplainArgs {
     /// The task, as BATCH:INDEX from the output of `allhands job`. Given BATCH:START..END, only the
     /// first task is explained
-    pub(crate) task: Tasks,
+    pub(crate) task: TaskSelector,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Cancel {
+pub(crate) struct CancelArgs {
     /// What to cancel: a job, a batch, one task, or a range of tasks. `allhands job ID --timeline`
     /// shows their ids
     #[arg(value_name = "JOB|BATCH|BATCH:INDEX|BATCH:START..END")]
-    pub(crate) target: Target,
+    pub(crate) target: CancelTarget,
     /// Cancel only the job's tasks in this group, which `allhands job` shows
     #[arg(long, value_name = "NAME")]
     pub(crate) group: Option<String>,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
-fn user_ids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
+fn parse_user_ids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
     let range = text.split_once('-').and_then(|(a, b)| Some(a.parse().ok()?..=b.parse().ok()?));
     let is_valid = |ids: &RangeInclusive<u32>| {
         !(ids.is_empty() || ids.contains(&0) || ids.contains(&u32::MAX))
@@ -559,7 +559,7 @@ impl From<DurabilityName> for Durability {
     }
 }
 
-fn coordinator_count(text: &str) -> Result<u32, &'static str> {
+fn parse_coordinator_count(text: &str) -> Result<u32, &'static str> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),
@@ -568,35 +568,35 @@ fn coordinator_count(text: &str) -> Result<u32, &'static str> {
     }
 }
 
-fn member(text: &str) -> Result<(CoordinatorId, String), String> {
+fn parse_member(text: &str) -> Result<(CoordinatorId, String), String> {
     let hint = || "expected ID=HOST:PORT, as in 1=10.0.0.1:7100".to_owned();
     let (id, at) = text.split_once('=').ok_or_else(hint)?;
-    Ok((coordinator_id(id).map_err(|why| format!("invalid ID: {why}"))?, address(at)?))
+    Ok((parse_coordinator_id(id).map_err(|why| format!("invalid ID: {why}"))?, parse_address(at)?))
 }
 
-fn http_address(text: &str) -> Result<SocketAddr, &'static str> {
+fn parse_http_address(text: &str) -> Result<SocketAddr, &'static str> {
     let port = text.parse().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     port.or_else(|_| text.parse())
         .map_err(|_| "expected PORT or IP:PORT (not a host name), as in 9100 or 10.0.0.1:9100")
 }
 
-fn address(text: &str) -> Result<String, String> {
+fn parse_address(text: &str) -> Result<String, String> {
     let text = text.trim();
     host_port::split_host_port(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
 /// Checks a list of addresses, or a command that prints one, and returns it unchanged.
-fn addresses(text: &str) -> Result<String, String> {
+fn parse_addresses(text: &str) -> Result<String, String> {
     host_port::check_list(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
 /// Parses a validity in days. An identity must not outlive its certificate authority.
-fn days() -> RangedU64ValueParser<u32> {
+fn validity_days_parser() -> RangedU64ValueParser<u32> {
     RangedU64ValueParser::new().range(1..=u64::from(AUTHORITY_DAYS))
 }
 
 /// Rejects an empty value, such as an empty environment variable.
-fn cluster(text: OsString) -> Result<OsString, &'static str> {
+fn parse_cluster(text: OsString) -> Result<OsString, &'static str> {
     let hint = "no cluster is given: set --cluster or ALLHANDS_CLUSTER to HOST:PORT,…, \
                  exec:COMMAND, or the directory that `allhands up`, `dev`, `init` or `join` made";
     if text.to_string_lossy().trim().is_empty() { Err(hint) } else { Ok(text) }
@@ -604,22 +604,22 @@ fn cluster(text: OsString) -> Result<OsString, &'static str> {
 
 /// Parses a coordinator's number. It is limited because it forms the low half of the value that
 /// orders leaders.
-fn coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
+fn parse_coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
     let id: u16 = text.parse().map_err(|_| "expected a number from 1 to 65535")?;
     if id == 0 { Err("coordinators are numbered from 1") } else { Ok(CoordinatorId(id.into())) }
 }
 
-fn seconds(text: &str) -> Result<Duration, &'static str> {
+fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     let hint = "expected a number of seconds, such as 6 or 0.5, or a time as in 1min";
-    seconds.or_else(|| units::time(text).ok()).ok_or(hint)
+    seconds.or_else(|| units::parse_duration(text).ok()).ok_or(hint)
 }
 
 /// Prints the completion script for `shell`.
-pub(crate) fn completions(shell: Shell) -> anyhow::Result<()> {
+pub(crate) fn print_completions(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "allhands", &mut script);
-    output::raw(&script)
+    output::print_raw(&script)
 }
 
 #[cfg(test)]
@@ -644,19 +644,19 @@ mod tests {
 
     #[test]
     fn port_without_a_host_parses_as_a_loopback_address() {
-        assert_eq!(http_address("9100"), Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, 9100))));
+        assert_eq!(parse_http_address("9100"), Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, 9100))));
         assert_eq!(
-            http_address("0.0.0.0:9100"),
+            parse_http_address("0.0.0.0:9100"),
             Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 9100)))
         );
-        assert!(http_address("host").is_err() && http_address("99999").is_err());
+        assert!(parse_http_address("host").is_err() && parse_http_address("99999").is_err());
     }
 
     #[test]
     fn coordinator_list_entry_needs_an_id_and_an_address() {
-        assert_eq!(member("2=host:7100"), Ok((CoordinatorId(2), "host:7100".into())));
+        assert_eq!(parse_member("2=host:7100"), Ok((CoordinatorId(2), "host:7100".into())));
         for hint in ["host:7100", "a=host:7100", "0=host:7100", "1=host", "1=host:99999"] {
-            assert!(member(hint).is_err(), "{hint}");
+            assert!(parse_member(hint).is_err(), "{hint}");
         }
     }
 }

@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use crate::args::Coordinator;
+use crate::args::CoordinatorArgs;
 use crate::directory::{self, PRIVATE_MODE};
 use crate::{http, operator, output, shutdown, systemd};
 
@@ -29,23 +29,23 @@ use crate::{http, operator, output, shutdown, systemd};
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The log entry that lists the founding members.
-const FOUNDING_INDEX: LogIndex = LogIndex(0);
+const INITIAL_MEMBERS_INDEX: LogIndex = LogIndex(0);
 
-pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
+pub(crate) fn run(command: &CoordinatorArgs) -> anyhow::Result<()> {
     command.tether.tie_to_parent()?;
-    let config = config(command)?;
+    let config = build_config(command)?;
     // Lock before opening anything: opening may truncate a file that another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
     // One thread for Raft and the core loop. A proposal passes through some twenty tasks of a few
     // microseconds each, so handing it between threads would cost more than the work. Disk I/O,
     // pages and most links have other threads.
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let shutdown = shutdown::on_signals()?;
+        let shutdown = shutdown::shutdown_signal()?;
         serve(config, command, shutdown).await
     })
 }
 
-fn config(command: &Coordinator) -> anyhow::Result<Config> {
+fn build_config(command: &CoordinatorArgs) -> anyhow::Result<Config> {
     validate_members(&command.members)?;
     let identity = Identity::load(&command.identity)
         .context("cannot load the identity (certificate and key)")?;
@@ -103,7 +103,7 @@ fn next_port(listen: SocketAddr) -> SocketAddr {
 
 async fn serve(
     config: Config,
-    command: &Coordinator,
+    command: &CoordinatorArgs,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let listener = match command.http {
@@ -129,18 +129,18 @@ async fn serve(
     };
     let announced = async {
         let address = coordinator.address();
-        output::line(format_args!("coordinator {} is ready at {address}", config.id))?;
+        output::print_line(format_args!("coordinator {} is ready at {address}", config.id))?;
         tokio::spawn(systemd::report_coordinator(coordinator.observer()));
         tokio::try_join!(announce_admission(&config, &coordinator), async {
             Ok(coordinator.admitted().await?)
         })?;
-        check_members(&config, &coordinator).await?;
+        check_members_match_log(&config, &coordinator).await?;
         announce_leader(&config, &coordinator).await?;
         std::future::pending::<anyhow::Result<()>>().await
     };
     let ended = tokio::select! {
         () = shutdown => Ok(()),
-        () = coordinator.removed() => output::line(format_args!(
+        () = coordinator.removed() => output::print_line(format_args!(
             "coordinator {} is exiting: it was removed, or the cluster was recovered from \
              another coordinator. The data in {} is obsolete",
             config.id, config.dir.display()
@@ -155,7 +155,7 @@ async fn serve(
 
 /// Prints what a coordinator that is not yet admitted is waiting for, whenever that changes.
 async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
-    let own = config.id;
+    let own_id = config.id;
     let mut admission = coordinator.admission();
     loop {
         let now = *admission.borrow_and_update();
@@ -168,25 +168,25 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
         }
         match now {
             Admission::Waiting { responding, required } if responding < required => {
-                output::line(format_args!(
-                    "coordinator {own} has an empty data directory and is waiting for all \
+                output::print_line(format_args!(
+                    "coordinator {own_id} has an empty data directory and is waiting for all \
                  coordinators to be reachable: {responding} of {required} answer so far"
                 ))?;
             }
-            Admission::Waiting { .. } => output::line(format_args!(
-                "coordinator {own} has an empty data directory and is waiting for the other \
+            Admission::Waiting { .. } => output::print_line(format_args!(
+                "coordinator {own_id} has an empty data directory and is waiting for the other \
                  coordinators to elect a leader"
             ))?,
-            Admission::NotAdded => output::line(format_args!(
-                "coordinator {own} is new to the cluster, and waits for `allhands member add {own}={}`",
+            Admission::NotAdded => output::print_line(format_args!(
+                "coordinator {own_id} is new to the cluster, and waits for `allhands member add {own_id}={}`",
                 own_address(config)
             ))?,
-            Admission::LogLost => output::line(format_args!(
-                "coordinator {own} has lost its data, and no other coordinator has a copy, so it founds no second cluster: \
+            Admission::LogLost => output::print_line(format_args!(
+                "coordinator {own_id} has lost its data, and no other coordinator has a copy, so it founds no second cluster: \
                  restore the data, or make a new cluster with new identities"
             ))?,
-            Admission::Copying => output::line(format_args!(
-                "coordinator {own} is catching up with the others, and does not vote yet"
+            Admission::Copying => output::print_line(format_args!(
+                "coordinator {own_id} is catching up with the others, and does not vote yet"
             ))?,
             Admission::Admitted => {}
         }
@@ -205,12 +205,12 @@ fn own_address(config: &Config) -> &str {
 /// Compares `--members` with the membership in the log, which is authoritative. A difference is an
 /// error only if the membership has never changed; after a change the flag may be older or newer
 /// than the log.
-async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
+async fn check_members_match_log(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let members = coordinator.members().await?;
     let member_ids: BTreeSet<_> = members.all.iter().map(|one| one.coordinator).collect();
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
-        member_ids == given || members.since.1 > FOUNDING_INDEX,
+        member_ids == given || members.since.1 > INITIAL_MEMBERS_INDEX,
         "--members has the ids [{}], but the cluster stored in {} has the ids [{}]: \
          --members cannot change an existing cluster; use `allhands member` for that",
         IdList(&given),
@@ -231,9 +231,9 @@ impl Display for IdList<'_> {
 
 /// Prints who leads, once that has settled. Until then, prints once that there is no majority.
 async fn announce_leader(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
-    let own = config.id;
+    let own_id = config.id;
     let mut leadership = coordinator.leadership();
-    let mut waits = false;
+    let mut has_announced_wait = false;
     loop {
         let Leadership { leader, am_leader } = *leadership.borrow_and_update();
         // A leader has heard from a majority. Any other state may be stale.
@@ -244,17 +244,17 @@ async fn announce_leader(config: &Config, coordinator: &Running) -> anyhow::Resu
             continue;
         }
         match leader.map(|leader| leader.id) {
-            Some(_) if am_leader => return output::line(format_args!("coordinator {own} leads")),
-            Some(leader) if leader != own => {
-                return output::line(format_args!(
-                    "coordinator {own} follows coordinator {leader}"
+            Some(_) if am_leader => return output::print_line(format_args!("coordinator {own_id} leads")),
+            Some(leader) if leader != own_id => {
+                return output::print_line(format_args!(
+                    "coordinator {own_id} follows coordinator {leader}"
                 ));
             }
-            Some(_) | None if !waits => {
-                waits = true;
+            Some(_) | None if !has_announced_wait => {
+                has_announced_wait = true;
                 let (reachable, total) = count_reachable(config, coordinator).await?;
-                output::line(format_args!(
-                    "coordinator {own} is waiting for a majority of the coordinators: {reachable} of {total} answer"
+                output::print_line(format_args!(
+                    "coordinator {own_id} is waiting for a majority of the coordinators: {reachable} of {total} answer"
                 ))?;
             }
             Some(_) | None => leadership
@@ -278,7 +278,7 @@ async fn count_reachable(config: &Config, coordinator: &Running) -> anyhow::Resu
         Ok((one.coordinator, place))
     });
     let others = others.collect::<anyhow::Result<Vec<_>>>()?;
-    Ok((1 + operator::reachable(&endpoint, others).await.len(), members.len()))
+    Ok((1 + operator::reachable_coordinators(&endpoint, others).await.len(), members.len()))
 }
 
 #[cfg(test)]

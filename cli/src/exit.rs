@@ -21,7 +21,7 @@ Exit codes:
   130  interrupted by a second Ctrl-C or SIGTERM";
 
 const FAILED: u8 = 1;
-const USAGE: u8 = 2;
+const USAGE_ERROR: u8 = 2;
 const NOT_FOUND: u8 = 3;
 const NO_LEADER: u8 = 4;
 const NOT_SAFE_TO_STOP: u8 = 5;
@@ -32,23 +32,23 @@ pub(crate) const INTERRUPTED: u8 = 130;
 /// `allhands up` has started a cluster, but not on all hosts.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the cluster runs without {failed} of its {of} hosts: fix the errors above, and pass those \
+    "the cluster runs without {failed} of its {total} hosts: fix the errors above, and pass those \
      hosts to `allhands up` again"
 )]
 pub(crate) struct SomeHostsFailed {
     pub(crate) failed: usize,
-    pub(crate) of: usize,
+    pub(crate) total: usize,
 }
 
 /// Prints a usage error, or the requested help.
-pub(crate) fn usage_error(error: &clap::Error) -> ExitCode {
+pub(crate) fn report_usage_error(error: &clap::Error) -> ExitCode {
     // A failure to print cannot be reported.
     let _ = error.print();
-    ExitCode::from(if error.use_stderr() { USAGE } else { 0 })
+    ExitCode::from(if error.use_stderr() { USAGE_ERROR } else { 0 })
 }
 
 /// Prints the error, if any, and returns the exit code.
-pub(crate) fn report(result: anyhow::Result<()>) -> ExitCode {
+pub(crate) fn report_result(result: anyhow::Result<()>) -> ExitCode {
     let Err(error) = result else {
         return ExitCode::SUCCESS;
     };

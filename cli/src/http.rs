@@ -27,7 +27,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 /// The content type that Prometheus expects.
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPEN_METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The routes that need no login.
 pub(crate) fn router(observer: Observer) -> Router {
@@ -45,8 +45,8 @@ async fn healthz(State(observer): State<Observer>) -> (StatusCode, String) {
 }
 
 async fn metrics(State(observer): State<Observer>) -> impl IntoResponse {
-    let text = Metrics::collect(&observer).await.text();
-    text.map(|text| ([(CONTENT_TYPE, OPEN_METRICS)], text))
+    let text = Metrics::collect(&observer).await.encode_text();
+    text.map(|text| ([(CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE)], text))
         .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
@@ -79,14 +79,14 @@ struct Metrics(Registry);
 impl Metrics {
     async fn collect(observer: &Observer) -> Self {
         let mut metrics = Self(Registry::with_prefix("allhands"));
-        let part = observer.raft_status();
-        metrics.unlabelled_gauge("raft_term", "Raft term of the last known leader", part.term);
-        let leads = u64::from(part.is_leader);
-        metrics.unlabelled_gauge("raft_is_leader", "Whether this coordinator is the leader", leads);
+        let raft = observer.raft_status();
+        metrics.add_unlabelled_gauge("raft_term", "Raft term of the last known leader", raft.term);
+        let leads = u64::from(raft.is_leader);
+        metrics.add_unlabelled_gauge("raft_is_leader", "Whether this coordinator is the leader", leads);
         let help = "Index of the last log entry applied on this coordinator";
-        metrics.unlabelled_gauge("raft_last_applied_index", help, part.applied);
+        metrics.add_unlabelled_gauge("raft_last_applied_index", help, raft.applied);
         let help = "Index of the last log entry removed by compaction";
-        metrics.unlabelled_gauge("raft_last_purged_index", help, part.purged);
+        metrics.add_unlabelled_gauge("raft_last_purged_index", help, raft.purged);
         // Only the leader answers these; the others reply with who leads.
         if let Some(AdminResponse::Status(status)) = observer.ask(AdminRequest::Status).await {
             metrics.add_status(&status);
@@ -99,7 +99,7 @@ impl Metrics {
         }
         if let Some(AdminResponse::Blobs(blobs)) = observer.ask(AdminRequest::Blobs).await {
             let all = blobs.blobs.len() as u64 + blobs.omitted;
-            metrics.unlabelled_gauge(
+            metrics.add_unlabelled_gauge(
                 "blobs",
                 "Shared arrays and large values held by workers or programs",
                 all,
@@ -122,46 +122,46 @@ impl Metrics {
         }
         let states =
             states.into_iter().map(|(state, count)| (vec![("state", state.into())], count));
-        self.gauge("workers", "Workers", states);
+        self.add_gauge("workers", "Workers", states);
         let refuse = status.workers.iter().filter(|worker| worker.refusal_reason.is_some()).count();
         let help = "Workers that recently failed to run a program, or that a job has excluded: `allhands status` shows why";
-        self.unlabelled_gauge("workers_refusing", help, refuse as u64);
+        self.add_unlabelled_gauge("workers_refusing", help, refuse as u64);
         let connected = status.workers.iter().filter(|worker| worker.present);
         let slots = connected.map(|worker| u64::from(worker.resources.cpus)).sum();
-        self.unlabelled_gauge("slots", "Tasks that the connected workers can run at once", slots);
+        self.add_unlabelled_gauge("slots", "Tasks that the connected workers can run at once", slots);
         let help = "Idle slots of workers that accept tasks";
-        self.unlabelled_gauge("slots_idle", help, status.idle_slots.into());
+        self.add_unlabelled_gauge("slots_idle", help, status.idle_slots.into());
         let tasks = [("waiting", status.pending), ("running", status.running)];
         let tasks = tasks.map(|(state, count)| (vec![("state", state.into())], count));
-        self.gauge("tasks", "Unfinished tasks; those assigned to a worker count as running", tasks);
+        self.add_gauge("tasks", "Unfinished tasks; those assigned to a worker count as running", tasks);
     }
 
     fn add_jobs(&mut self, Jobs { jobs, omitted }: &Jobs) {
         let all = jobs.len() as u64 + omitted;
-        self.unlabelled_gauge("jobs", "Jobs in the leader's memory, running or finished", all);
+        self.add_unlabelled_gauge("jobs", "Jobs in the leader's memory, running or finished", all);
         let failed: u64 = jobs.iter().map(|job| job.failed).sum();
         let ended: u64 = jobs.iter().map(|job| job.ended).sum();
         let tasks = [("value", ended - failed), ("failure", failed)];
         let tasks = tasks.map(|(how, count)| (vec![("with", how.into())], count));
         let help =
             format!("Finished tasks of the latest {JOBS_SHOWN_MAX} jobs in the leader's memory");
-        self.gauge("tasks_ended", &help, tasks);
+        self.add_gauge("tasks_ended", &help, tasks);
     }
 
     fn add_usage(&mut self, Usage { workers, functions }: &Usage) {
         let workers =
             || workers.iter().map(|(_, name, load)| (vec![("worker", name.as_str().into())], load));
         let help = "Processor use of a worker's tasks, in percent of one core";
-        self.gauge(
+        self.add_gauge(
             "worker_cpu_percent",
             help,
-            workers().map(|(of, load)| (of, load.cpu_percent.into())),
+            workers().map(|(labels, load)| (labels, load.cpu_percent.into())),
         );
         let help = "Private memory of the processes that run a worker's tasks";
-        self.gauge(
+        self.add_gauge(
             "worker_memory_bytes",
             help,
-            workers().map(|(of, load)| (of, load.memory_bytes)),
+            workers().map(|(labels, load)| (labels, load.memory_bytes)),
         );
         let functions = || {
             functions.iter().map(|(job, function, used)| {
@@ -172,16 +172,16 @@ impl Metrics {
             })
         };
         let help = "Processor time of a function's tasks";
-        self.counter(
+        self.add_counter(
             "function_cpu_seconds",
             help,
-            functions().map(|(of, used)| (of, used.cpu_us / 1_000_000)),
+            functions().map(|(labels, used)| (labels, used.cpu_us / 1_000_000)),
         );
         let help = "Peak private memory of a function's tasks";
-        self.gauge(
+        self.add_gauge(
             "function_peak_memory_bytes",
             help,
-            functions().map(|(of, used)| (of, used.peak_bytes)),
+            functions().map(|(labels, used)| (labels, used.peak_bytes)),
         );
     }
 
@@ -197,10 +197,10 @@ impl Metrics {
         let each = |count: fn(&CachedNamespace) -> u64| {
             spaces.iter().map(move |space| (labels(space), count(space)))
         };
-        self.gauge("cache_results", "Results in the cache", each(|space| space.results));
-        self.gauge("cache_bytes", "Size of the cached results", each(|space| space.bytes));
-        self.counter("cache_hits", "Cache hits", each(|space| space.hits));
-        self.counter("cache_misses", "Cache misses", each(|space| space.misses));
+        self.add_gauge("cache_results", "Results in the cache", each(|space| space.results));
+        self.add_gauge("cache_bytes", "Size of the cached results", each(|space| space.bytes));
+        self.add_counter("cache_hits", "Cache hits", each(|space| space.hits));
+        self.add_counter("cache_misses", "Cache misses", each(|space| space.misses));
         let saved = Family::<Labels, Counter<f64, AtomicU64>>::default();
         for space in spaces {
             let seconds = Duration::from_micros(space.saved_us).as_secs_f64();
@@ -210,14 +210,14 @@ impl Metrics {
         self.0.register("cache_saved_seconds", help, saved);
     }
 
-    fn unlabelled_gauge(&mut self, name: &str, help: &str, value: u64) {
+    fn add_unlabelled_gauge(&mut self, name: &str, help: &str, value: u64) {
         let gauge = Gauge::<i64>::default();
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         self.0.register(name, help, gauge);
     }
 
     /// Registers a gauge with one value for each set of labels.
-    fn gauge(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, u64)>) {
+    fn add_gauge(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, u64)>) {
         let family = Family::<Labels, Gauge>::default();
         for (labels, value) in values {
             family.get_or_create(&labels).set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -225,7 +225,7 @@ impl Metrics {
         self.0.register(name, help, family);
     }
 
-    fn counter(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, u64)>) {
+    fn add_counter(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, u64)>) {
         let family = Family::<Labels, Counter>::default();
         for (labels, value) in values {
             family.get_or_create(&labels).inc_by(value);
@@ -233,7 +233,7 @@ impl Metrics {
         self.0.register(name, help, family);
     }
 
-    fn text(&self) -> Result<String, fmt::Error> {
+    fn encode_text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         encode(&mut text, &self.0)?;
         Ok(text)
@@ -247,8 +247,8 @@ mod tests {
     #[test]
     fn special_characters_are_escaped_in_metric_labels() {
         let mut metrics = Metrics(Registry::default());
-        metrics.gauge("x", "X", [(vec![("owner", "a\"b\\c\nd".into())], 1)]);
-        let text = metrics.text().unwrap();
+        metrics.add_gauge("x", "X", [(vec![("owner", "a\"b\\c\nd".into())], 1)]);
+        let text = metrics.encode_text().unwrap();
         assert!(text.contains(r#"x{owner="a\"b\\c\nd"} 1"#), "{text}");
     }
 }

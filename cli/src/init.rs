@@ -16,11 +16,11 @@ use allhands_common::net::random;
 use anyhow::{Context, ensure};
 use serde::Serialize;
 
-use crate::args::Init;
+use crate::args::InitArgs;
 use crate::{directory, output};
 
-pub(crate) fn run(command: &Init) -> anyhow::Result<()> {
-    let made = if command.add.is_empty() { create(command)? } else { add(command)? };
+pub(crate) fn run(command: &InitArgs) -> anyhow::Result<()> {
+    let made = if command.add.is_empty() { create_cluster(command)? } else { add_identities(command)? };
     output::print(&made, command.json)
 }
 
@@ -49,7 +49,7 @@ fn as_word<S: serde::Serializer>(role: &Role, to: S) -> Result<S::Ok, S::Error> 
     to.serialize_str(role.as_str())
 }
 
-fn create(command: &Init) -> anyhow::Result<InitReport> {
+fn create_cluster(command: &InitArgs) -> anyhow::Result<InitReport> {
     let dir = &command.dir;
     ensure!(
         is_missing_or_empty(dir)?,
@@ -73,7 +73,7 @@ fn create(command: &Init) -> anyhow::Result<InitReport> {
         identities.push(issuer.issue(role, name)?);
     }
     Ok(InitReport {
-        cluster: issuer.cluster(),
+        cluster: issuer.cluster_id(),
         dir: dir.clone(),
         addresses: command.at.clone(),
         identities,
@@ -82,10 +82,10 @@ fn create(command: &Init) -> anyhow::Result<InitReport> {
     })
 }
 
-fn add(command: &Init) -> anyhow::Result<InitReport> {
+fn add_identities(command: &InitArgs) -> anyhow::Result<InitReport> {
     let issuer = Issuer::load(&command.dir, command.days)?;
     let mut identities = Vec::new();
-    let is_issuer = |text: &&String| *text == ISSUER;
+    let is_issuer = |text: &&String| *text == ISSUER_KEYWORD;
     let delegated =
         command.add.iter().find(is_issuer).map(|_| issuer.create_intermediate()).transpose()?;
     for text in command.add.iter().filter(|text| !is_issuer(text)) {
@@ -95,7 +95,7 @@ fn add(command: &Init) -> anyhow::Result<InitReport> {
         identities.push(issuer.issue(role.parse()?, name.to_owned())?);
     }
     Ok(InitReport {
-        cluster: issuer.cluster(),
+        cluster: issuer.cluster_id(),
         dir: command.dir.clone(),
         addresses: Vec::new(),
         identities,
@@ -105,7 +105,7 @@ fn add(command: &Init) -> anyhow::Result<InitReport> {
 }
 
 /// The `--add` value for the issuer, with which coordinators accept tokens.
-const ISSUER: &str = "issuer";
+const ISSUER_KEYWORD: &str = "issuer";
 
 /// The identities of a new cluster.
 pub(crate) fn initial_identities(coordinators: u32, workers: u32) -> Vec<(Role, String)> {
@@ -155,16 +155,16 @@ impl<'a> Issuer<'a> {
             ClusterId(random::bytes().context("cannot get random bytes from the system")?);
         let authority = Authority::create(cluster)?;
         authority.save(dir)?;
-        let issuer = Self { authority, dir, validity: validity(days) };
+        let issuer = Self { authority, dir, validity: validity_from_now(days) };
         issuer.create_intermediate()?;
         Ok(issuer)
     }
 
     pub(crate) fn load(dir: &'a Path, days: u32) -> anyhow::Result<Self> {
-        Ok(Self { authority: Authority::load(dir)?, dir, validity: validity(days) })
+        Ok(Self { authority: Authority::load(dir)?, dir, validity: validity_from_now(days) })
     }
 
-    pub(crate) fn cluster(&self) -> String {
+    pub(crate) fn cluster_id(&self) -> String {
         self.authority.cluster().to_string()
     }
 
@@ -179,7 +179,7 @@ impl<'a> Issuer<'a> {
         let files = self.authority.issue(role, &name, self.validity, path.clone())?;
         files.save().with_context(|| format!("cannot write {}", path.display()))?;
         if role == Role::Coordinator {
-            self.install_issuer(&path)?;
+            self.install_intermediate(&path)?;
         }
         Ok(IdentityView { role, name, path })
     }
@@ -198,14 +198,14 @@ impl<'a> Issuer<'a> {
         for entry in std::fs::read_dir(self.dir)? {
             let path = entry?.path();
             if Identity::load(&path).is_ok_and(|one| one.own().role == Role::Coordinator) {
-                self.install_issuer(&path)?;
+                self.install_intermediate(&path)?;
             }
         }
         Ok(())
     }
 
     /// Copies the issuer's files, if the cluster has them, into a coordinator's directory.
-    fn install_issuer(&self, coordinator: &Path) -> anyhow::Result<()> {
+    fn install_intermediate(&self, coordinator: &Path) -> anyhow::Result<()> {
         for file in issuing::FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
             let to = coordinator.join(file.file_name().unwrap_or_default());
@@ -232,19 +232,19 @@ impl<'a> Issuer<'a> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-fn validity(days: u32) -> Validity {
+fn validity_from_now(days: u32) -> Validity {
     Validity::days(SystemTime::now(), days)
 }
 
 impl InitReport {
-    fn with_role(&self, role: Role) -> impl Iterator<Item = &IdentityView> {
+    fn identities_with_role(&self, role: Role) -> impl Iterator<Item = &IdentityView> {
         self.identities.iter().filter(move |identity| identity.role == role)
     }
 
     /// HOST:PORT of each coordinator, or placeholders if none were given.
     fn addresses(&self) -> Vec<String> {
         if self.addresses.is_empty() {
-            self.with_role(Role::Coordinator)
+            self.identities_with_role(Role::Coordinator)
                 .enumerate()
                 .map(|(n, _)| format!("HOST{}:7100", n + 1))
                 .collect()
@@ -266,13 +266,13 @@ impl Display for InitReport {
             )?;
         }
         if !self.is_new {
-            return self.identities.iter().try_for_each(|one| {
+            return self.identities.iter().try_for_each(|identity| {
                 writeln!(
                     f,
                     "{}  copy it to the machine of {} {}",
-                    one.path.display(),
-                    one.role,
-                    one.name
+                    identity.path.display(),
+                    identity.role,
+                    identity.name
                 )
             });
         }
@@ -283,24 +283,24 @@ impl Display for InitReport {
         let all = addresses.join(",");
         writeln!(f, "cluster {} in {dir}\n", self.cluster)?;
         writeln!(f, "Copy each folder, as a whole, to its machine, and start there:")?;
-        for (number, (one, at)) in self.with_role(Role::Coordinator).zip(&addresses).enumerate() {
+        for (number, (identity, at)) in self.identities_with_role(Role::Coordinator).zip(&addresses).enumerate() {
             let (host, port) = at.rsplit_once(':').unwrap_or((at, "7100"));
             let any = if host.starts_with('[') { "[::]" } else { "0.0.0.0" };
-            writeln!(f, "  {}", one.path.display())?;
+            writeln!(f, "  {}", identity.path.display())?;
             writeln!(
                 f,
                 "    allhands coordinator --id {} --identity {} --listen {any}:{port} --dir DATA \
                  --members {members}",
                 number + 1,
-                one.name
+                identity.name
             )?;
         }
-        for one in self.with_role(Role::Worker) {
-            writeln!(f, "  {}", one.path.display())?;
+        for identity in self.identities_with_role(Role::Worker) {
+            writeln!(f, "  {}", identity.path.display())?;
             writeln!(
                 f,
                 "    allhands worker --coordinators {all} --identity {} --dir DATA",
-                one.name
+                identity.name
             )?;
         }
         writeln!(f, "\nFor programs, and for `allhands status` and other commands:")?;

@@ -21,7 +21,7 @@ impl Invocation {
     }
 
     /// The executable and the full argument list that run the command with `arguments`.
-    pub(crate) fn command(
+    pub(crate) fn command_line(
         &self,
         arguments: &[OsString],
     ) -> anyhow::Result<(PathBuf, Vec<OsString>)> {

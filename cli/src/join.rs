@@ -17,7 +17,7 @@ use anyhow::{Context, ensure};
 use serde::Serialize;
 use tokio::runtime::Builder;
 
-use crate::args::{Join, SpotProvider, Worker};
+use crate::args::{JoinArgs, SpotProvider, WorkerArgs};
 use crate::directory;
 use crate::init::{is_missing_or_empty, write_addresses};
 use crate::output;
@@ -35,7 +35,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the directory of a worker's identity, first obtaining it with the token if it is
 /// missing. `host` is the machine's name.
 pub(crate) fn ensure_worker_identity(
-    command: &Worker,
+    command: &WorkerArgs,
     mode: u32,
     host: &str,
 ) -> anyhow::Result<PathBuf> {
@@ -64,8 +64,8 @@ fn identity_name(host: &str) -> String {
     name.trim_matches('-').to_ascii_lowercase()
 }
 
-pub(crate) fn run(command: &Join) -> anyhow::Result<()> {
-    let Join { coordinators, token, dir, json } = command;
+pub(crate) fn run(command: &JoinArgs) -> anyhow::Result<()> {
+    let JoinArgs { coordinators, token, dir, json } = command;
     ensure!(
         is_missing_or_empty(dir)?,
         "{} is not empty, and nothing is ever overwritten: give a new directory",
@@ -132,7 +132,7 @@ fn failure_message(participle: &str, path: &Path) -> String {
 }
 
 /// The command with which another machine joins.
-pub(crate) fn command_line(role: Role, coordinators: &str, token: &JoinToken) -> String {
+pub(crate) fn join_command_line(role: Role, coordinators: &str, token: &JoinToken) -> String {
     let coordinators = output::quote(coordinators);
     match role {
         Role::Client => format!("allhands join {coordinators} --token {token} --dir ./allhands"),
@@ -144,7 +144,7 @@ pub(crate) fn command_line(role: Role, coordinators: &str, token: &JoinToken) ->
 
 /// The cloud-init script that makes a machine join as a worker at its first boot. `extra_flags` are
 /// passed to the worker.
-pub(crate) fn script(
+pub(crate) fn cloud_init_script(
     coordinators: &str,
     token: &JoinToken,
     archive: Option<&str>,
@@ -251,7 +251,7 @@ mod tests {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";
         let token: JoinToken = format!("{}.{}", "0a".repeat(16), "0b".repeat(32)).parse().unwrap();
         let script =
-            script(coordinators, &token, None, Some(SpotProvider::Aws), toml::Table::new());
+            cloud_init_script(coordinators, &token, None, Some(SpotProvider::Aws), toml::Table::new());
         let (variables, _) = script.split_once("set -eu").unwrap();
         let read = format!("{variables}\nprintf %s \"$configuration\"");
         let read = Command::new("sh").args(["-c", &read]).output().unwrap().stdout;

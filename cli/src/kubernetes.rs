@@ -8,13 +8,13 @@ mod pool;
 mod secrets;
 mod volume;
 
-use crate::args::Kubernetes;
+use crate::args::KubernetesCommand;
 
-pub(crate) fn run(command: &Kubernetes) -> anyhow::Result<()> {
+pub(crate) fn run(command: &KubernetesCommand) -> anyhow::Result<()> {
     match command {
-        Kubernetes::Init(command) => secrets::init(command),
-        Kubernetes::Renew { dir, days } => secrets::renew(dir, *days),
-        Kubernetes::Prepare(command) => volume::prepare(command),
-        Kubernetes::Start(command) => pool::start(command),
+        KubernetesCommand::Init(command) => secrets::init(command),
+        KubernetesCommand::Renew { dir, days } => secrets::renew(dir, *days),
+        KubernetesCommand::Prepare(command) => volume::prepare(command),
+        KubernetesCommand::Start(command) => pool::start(command),
     }
 }

@@ -49,17 +49,17 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         helper::executor_helper(words.into_iter().skip(2));
     }
     let invocation = Invocation::new(&words);
-    let arguments = match Arguments::read(words) {
+    let arguments = match Arguments::parse_with_config(words) {
         Ok(arguments) => arguments,
-        Err(error) => return exit::usage_error(&error),
+        Err(error) => return exit::report_usage_error(&error),
     };
     if matches!(arguments.command, Command::Worker(_) | Command::Dev(_))
         && reaper::is_init_process()
     {
-        return reaper::run().unwrap_or_else(|error| exit::report(Err(error)));
+        return reaper::run().unwrap_or_else(|error| exit::report_result(Err(error)));
     }
     log::start(arguments.log.as_deref(), arguments.command.is_daemon());
-    exit::report(match arguments.command {
+    exit::report_result(match arguments.command {
         Command::Init(command) => init::run(&command),
         Command::Coordinator(command) => coordinator::run(&command),
         Command::Worker(command) => worker::run(&command),
@@ -70,25 +70,25 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Host(command) => host::run(&command, &invocation),
         Command::Kubernetes(command) => kubernetes::run(&command),
         Command::Tunnel { tcp: None } => tunnel::run(),
-        Command::Tunnel { tcp: Some(address) } => tunnel::tcp(&address),
-        Command::Status(command) => query::status(&command),
-        Command::Jobs(command) => query::jobs(&command),
-        Command::Job(command) => query::job(&command),
-        Command::Stack(command) => query::stack(&command),
+        Command::Tunnel { tcp: Some(address) } => tunnel::forward_tcp(&address),
+        Command::Status(command) => query::show_status(&command),
+        Command::Jobs(command) => query::list_jobs(&command),
+        Command::Job(command) => query::show_job(&command),
+        Command::Stack(command) => query::show_stacks(&command),
         Command::Explain(command) => query::explain(&command),
-        Command::Dashboard(command) => query::dashboard(&command),
-        Command::Blobs(command) => query::blobs(&command),
-        Command::Cache(command) => query::cache(&command),
+        Command::Dashboard(command) => query::show_dashboard(&command),
+        Command::Blobs(command) => query::list_blobs(&command),
+        Command::Cache(command) => query::run_cache_command(&command),
         Command::Cancel(command) => query::cancel(&command),
-        Command::Token(command) => query::token(&command),
-        Command::Identity(command) => query::identity(&command),
-        Command::Member(command) => query::member(&command),
+        Command::Token(command) => query::run_token_command(&command),
+        Command::Identity(command) => query::run_identity_command(&command),
+        Command::Member(command) => query::run_member_command(&command),
         Command::Drain(command) => query::drain(&command),
         Command::SafeToStop(command) => query::safe_to_stop(&command),
         Command::Recover(command) => recover::run(&command),
         Command::Join(command) => join::run(&command),
-        Command::JoinScript(command) => query::join_script(&command),
-        Command::Completions { shell } => args::completions(shell),
+        Command::JoinScript(command) => query::print_join_script(&command),
+        Command::Completions { shell } => args::print_completions(shell),
     })
 }
 
@@ -98,5 +98,5 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
 /// The addresses or the admin identity cannot be read, no leader responds within a few seconds, or
 /// the subject of the request does not exist.
 pub fn ask(directory: &Path, request: AdminRequest) -> anyhow::Result<AdminResponse> {
-    query::ask(directory, &request)
+    query::send_request(directory, &request)
 }

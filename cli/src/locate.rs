@@ -23,13 +23,13 @@ use allhands_common::net::tunnel::Gateway;
 use allhands_server::cache::has_results;
 use anyhow::{Context, ensure};
 
-use crate::args::{Query, QueryCache};
-use crate::operator::Operator;
+use crate::args::{QueryArgs, CacheArgs};
+use crate::operator::AdminClient;
 
-impl Query {
+impl QueryArgs {
     /// Builds the client for this query, with an admin's identity or one of `role`. Must be called
     /// inside a tokio runtime.
-    pub(crate) fn operator(&self, role: Role) -> anyhow::Result<Operator> {
+    pub(crate) fn admin_client(&self, role: Role) -> anyhow::Result<AdminClient> {
         let cluster = self.cluster.as_deref().unwrap_or_default();
         let directory = Path::new(cluster);
         let in_directory = directory.is_dir();
@@ -69,13 +69,13 @@ impl Query {
         // A gateway may know names that this machine does not.
         let gateways = Gateway::load_all(&identity, |warning| tracing::warn!("{warning}"));
         let places = if gateways.is_empty() { resolve } else { parse }(&addresses)?;
-        Ok(Operator::new(identity, places, self.patience)?)
+        Ok(AdminClient::new(identity, places, self.patience)?)
     }
 }
 
-impl QueryCache {
+impl CacheArgs {
     /// The local cache directory, or `None` if a cluster's cache is meant.
-    pub(crate) fn directory(&self) -> anyhow::Result<Option<PathBuf>> {
+    pub(crate) fn local_cache_dir(&self) -> anyhow::Result<Option<PathBuf>> {
         let directory = match &self.dir {
             Some(directory) => directory.clone(),
             None if self.query.cluster.is_some() => return Ok(None),

@@ -26,7 +26,7 @@ const FALLBACK_FILTER: &str = "warn,openraft=error";
 /// meant for another program.
 pub(crate) fn start(filter: Option<&str>, daemon: bool) {
     let default_filter = if daemon { DAEMON_FILTER } else { COMMAND_FILTER };
-    let filter = parse(filter.unwrap_or_default(), default_filter, |mistake| {
+    let filter = parse_filter(filter.unwrap_or_default(), default_filter, |mistake| {
         // A failure to print cannot be reported.
         let _ = writeln!(stderr(), "warning: --log or RUST_LOG: {mistake}");
     });
@@ -41,7 +41,7 @@ pub(crate) fn start(filter: Option<&str>, daemon: bool) {
 
 /// Reads a filter so that no typo silences the log. `EnvFilter` alone takes any unknown word for a
 /// module, and then drops all that other modules log.
-fn parse(text: &str, default_filter: &str, mut warn: impl FnMut(String)) -> EnvFilter {
+fn parse_filter(text: &str, default_filter: &str, mut warn: impl FnMut(String)) -> EnvFilter {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     let mut directives = Vec::new();
     for directive in text.split(',').map(str::trim).filter(|one| !one.is_empty()) {
@@ -85,7 +85,7 @@ mod tests {
             ("quinn=inof", "info", "ignoring the invalid filter `quinn=inof`"),
         ] {
             let mut line = String::new();
-            let filter = parse(text, "info", |warning| line += &warning);
+            let filter = parse_filter(text, "info", |warning| line += &warning);
             assert_eq!(filter.to_string(), EnvFilter::new(means).to_string(), "{text}");
             assert!(line.starts_with(mistake) && line.is_empty() == mistake.is_empty(), "{line}");
         }

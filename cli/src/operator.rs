@@ -24,7 +24,7 @@ use allhands_common::wire::admin::{
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+const BUILD_VERSION: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// How long a coordinator may take to respond to a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The admin client: an endpoint, and the coordinators to which it sends requests.
 #[derive(Debug, Clone)]
-pub(crate) struct Operator {
+pub(crate) struct AdminClient {
     endpoint: Endpoint,
     coordinators: Vec<HostPort>,
     timeout: Duration,
@@ -49,8 +49,8 @@ pub(crate) struct Operator {
 /// Why an admin request has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdminError {
-    #[error("no answer from the cluster's leader{}{tried}", WaitTime(*waited))]
-    NoLeader { waited: Duration, tried: CoordinatorFailures },
+    #[error("no answer from the cluster's leader{}{failures}", WaitTime(*waited))]
+    NoLeader { waited: Duration, failures: CoordinatorFailures },
     #[error("{what}")]
     NotFound { what: String },
     #[error("{why}")]
@@ -91,7 +91,7 @@ impl fmt::Display for WaitTime {
 #[derive(Debug, thiserror::Error)]
 enum CoordinatorError {
     #[error(transparent)]
-    Down(#[from] LinkDown),
+    ConnectionDown(#[from] LinkDown),
     #[error("the coordinator did not answer in time")]
     TimedOut,
     #[error("the coordinator is not the leader{}", LeaderHint(*leader))]
@@ -118,9 +118,9 @@ impl fmt::Display for LeaderHint {
 
 impl CoordinatorError {
     /// The error with its causes, in one line that need not name the address.
-    fn text(&self) -> String {
+    fn message(&self) -> String {
         match self {
-            Self::Down(LinkDown::Connect(ConnectError::Failed { source, .. })) => {
+            Self::ConnectionDown(LinkDown::Connect(ConnectError::Failed { source, .. })) => {
                 source.to_string()
             }
             error => chain(error),
@@ -129,13 +129,13 @@ impl CoordinatorError {
 
     const fn is_retryable(&self) -> bool {
         match self {
-            Self::Down(error) => error.retry_can_help(),
+            Self::ConnectionDown(error) => error.retry_can_help(),
             Self::TimedOut | Self::NotLeader { .. } => true,
         }
     }
 }
 
-impl Operator {
+impl AdminClient {
     /// Must be called inside a tokio runtime.
     pub(crate) fn new(
         identity: Identity,
@@ -162,7 +162,7 @@ impl Operator {
         self.endpoint.identity()
     }
 
-    pub(crate) fn cluster(&self) -> ClusterId {
+    pub(crate) fn cluster_id(&self) -> ClusterId {
         self.endpoint.identity().own().cluster
     }
 
@@ -197,7 +197,7 @@ impl Operator {
     /// Whether any coordinator accepts a connection. Any identity may ask that.
     pub(crate) async fn any_reachable(&self) -> bool {
         let numbered = (1..).map(CoordinatorId).zip(self.coordinators.iter().cloned());
-        !reachable(&self.endpoint, numbered).await.is_empty()
+        !reachable_coordinators(&self.endpoint, numbered).await.is_empty()
     }
 
     /// The gateway in use, if the coordinators are unreachable over UDP.
@@ -211,7 +211,7 @@ impl Operator {
         request: &AdminRequest,
     ) -> Result<AdminResponse, AdminError> {
         let deadline = start + self.timeout;
-        let mut tried = CoordinatorFailures::default();
+        let mut failures = CoordinatorFailures::default();
         let mut places = self.coordinators.clone();
         loop {
             let mut hopeless = true;
@@ -222,7 +222,7 @@ impl Operator {
                 let place = place.clone();
                 let name = place.name().to_owned();
                 let request = request.clone();
-                pending.spawn(async move { (name, request_one(endpoint, place, request).await) });
+                pending.spawn(async move { (name, send_to_coordinator(endpoint, place, request).await) });
             }
             while let Ok(Some(Ok((name, response)))) =
                 timeout_at(deadline, pending.join_next()).await
@@ -236,18 +236,18 @@ impl Operator {
                         if matches!(error, CoordinatorError::NotLeader { leader: Some(_) }) {
                             follower = Some(name.clone());
                         }
-                        tried.0.insert(name, error.text());
+                        failures.0.insert(name, error.message());
                     }
                 }
             }
             if !pending.is_empty() {
                 for place in &places {
                     let late = || "nothing answers".into();
-                    tried.0.entry(place.name().to_owned()).or_insert_with(late);
+                    failures.0.entry(place.name().to_owned()).or_insert_with(late);
                 }
             }
             if hopeless && pending.is_empty() || Instant::now() + RETRY_DELAY >= deadline {
-                return Err(AdminError::NoLeader { waited: start.elapsed(), tried });
+                return Err(AdminError::NoLeader { waited: start.elapsed(), failures });
             }
             let follower = places.iter().find(|place| Some(place.name()) == follower.as_deref());
             if let Some(follower) = follower.cloned() {
@@ -259,7 +259,7 @@ impl Operator {
 
     /// Asks a follower for the current members, and adds those that `places` lacks.
     async fn discover_members(&self, follower: HostPort, places: &mut Vec<HostPort>) {
-        let asked = request_one(self.endpoint.clone(), follower, AdminRequest::Members).await;
+        let asked = send_to_coordinator(self.endpoint.clone(), follower, AdminRequest::Members).await;
         let Ok(AdminResponse::Members(members)) = asked else { return };
         for one in members.all {
             if places.iter().all(|place| place.name() != one.address) {
@@ -270,7 +270,7 @@ impl Operator {
 
     /// Asks the known coordinators and `others` for their views of themselves. Leaves out those
     /// that do not respond in time.
-    pub(crate) async fn own_views(
+    pub(crate) async fn node_statuses(
         &self,
         others: impl Iterator<Item = HostPort>,
         within: Duration,
@@ -294,14 +294,14 @@ impl Operator {
         let mut pending = JoinSet::new();
         for place in self.coordinators.iter().cloned().chain(others) {
             pending
-                .spawn(timeout(within, request_one(self.endpoint.clone(), place, request.clone())));
+                .spawn(timeout(within, send_to_coordinator(self.endpoint.clone(), place, request.clone())));
         }
         pending.join_all().await.into_iter().flatten().flatten().collect()
     }
 }
 
 /// Returns those of `coordinators` that accept a connection.
-pub(crate) async fn reachable(
+pub(crate) async fn reachable_coordinators(
     endpoint: &Endpoint,
     coordinators: impl IntoIterator<Item = (CoordinatorId, HostPort)>,
 ) -> BTreeSet<CoordinatorId> {
@@ -322,12 +322,12 @@ pub(crate) async fn reachable(
     probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
-async fn request_one(
+async fn send_to_coordinator(
     endpoint: Endpoint,
     address: HostPort,
     request: AdminRequest,
 ) -> Result<AdminResponse, CoordinatorError> {
-    let dialler = Dialler { endpoint, address, purpose: Purpose::Admin, build: BUILD };
+    let dialler = Dialler { endpoint, address, purpose: Purpose::Admin, build: BUILD_VERSION };
     let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
     let request = request.for_protocol(link.version());
     let (mut sender, mut receiver) = link.split();

@@ -14,11 +14,11 @@ use serde::Serialize;
 /// Prints `data` as one line of JSON, or as text. Control characters in text are escaped, because
 /// it contains names from users.
 pub(crate) fn print<T: Serialize + Display>(data: &T, json: bool) -> anyhow::Result<()> {
-    print_as(data, data, json)
+    print_json_or_text(data, data, json)
 }
 
 /// Like [`print`], but the text form is passed separately from the data.
-pub(crate) fn print_as(
+pub(crate) fn print_json_or_text(
     data: &impl Serialize,
     text: &dyn Display,
     json: bool,
@@ -37,19 +37,19 @@ pub(crate) fn print_as(
 }
 
 /// Prints one line.
-pub(crate) fn line(text: impl Display) -> anyhow::Result<()> {
+pub(crate) fn print_line(text: impl Display) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "{text}")?;
     Ok(out.flush()?)
 }
 
 /// Prints bytes unchanged, for another program to read.
-pub(crate) fn raw(text: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn print_raw(text: &[u8]) -> anyhow::Result<()> {
     Ok(io::stdout().write_all(text)?)
 }
 
 /// The terminal's width, or a default if there is no terminal.
-pub(crate) fn width() -> usize {
+pub(crate) fn terminal_width() -> usize {
     const DEFAULT_WIDTH: usize = 120;
     let asked = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
     let size = || rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| size.ws_col.into());
@@ -73,7 +73,7 @@ impl<const N: usize> Table<N> {
         Self { rows: vec![heading.map(str::to_owned)] }
     }
 
-    pub(crate) fn row(&mut self, cells: [String; N]) {
+    pub(crate) fn add_row(&mut self, cells: [String; N]) {
         self.rows.push(cells.map(|cell| printable(&cell).into_owned()));
     }
 }
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn columns_are_aligned_and_lines_end_without_blanks() {
         let mut table = Table::new(["id", "name"]);
-        table.row(["1234".into(), "ä".into()]);
+        table.add_row(["1234".into(), "ä".into()]);
         assert_eq!(table.to_string(), "id    name\n1234  ä\n");
     }
 

@@ -18,9 +18,9 @@ const DEFAULT_EPHEMERAL_START: u16 = 32_768;
 /// Keeps other `allhands dev` processes on this machine off a port. The kernel releases it when the
 /// process ends.
 #[derive(Debug)]
-pub(crate) struct Claim(#[expect(dead_code, reason = "held, never read")] UnixDatagram);
+pub(crate) struct PortClaim(#[expect(dead_code, reason = "held, never read")] UnixDatagram);
 
-impl Claim {
+impl PortClaim {
     /// Claims `port`. Returns `None` if it is already claimed.
     pub(crate) fn acquire(port: u16) -> Option<Self> {
         // An abstract name: there is no file that could be left over.
@@ -31,17 +31,17 @@ impl Claim {
 }
 
 /// `count` ports of `ip` that are free, for UDP and for TCP.
-pub(crate) fn find_free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Claim)>> {
+pub(crate) fn find_free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, PortClaim)>> {
     let end = ephemeral_start().max(LOWEST_PORT + 1_000);
     let span = end - LOWEST_PORT;
     let start =
         u16::from_le_bytes(random::bytes().context("cannot get random bytes from the system")?);
     let candidates = (0..span).map(|step| LOWEST_PORT + start.wrapping_add(step) % span);
     // The sockets stay bound until all ports are found.
-    let held: Vec<(Claim, UdpSocket, TcpListener)> = candidates
+    let held: Vec<(PortClaim, UdpSocket, TcpListener)> = candidates
         .filter_map(|port| {
             let at = (ip, port);
-            Some((Claim::acquire(port)?, UdpSocket::bind(at).ok()?, TcpListener::bind(at).ok()?))
+            Some((PortClaim::acquire(port)?, UdpSocket::bind(at).ok()?, TcpListener::bind(at).ok()?))
         })
         .take(count as usize)
         .collect();
@@ -66,10 +66,10 @@ mod tests {
     fn reserved_port_cannot_be_reserved_again_until_released() {
         let (address, claim) = find_free([127, 0, 0, 1].into(), 1).unwrap().remove(0);
         assert!(
-            Claim::acquire(address.port()).is_none(),
+            PortClaim::acquire(address.port()).is_none(),
             "nobody listens there yet, but it is taken"
         );
         drop(claim);
-        assert!(Claim::acquire(address.port()).is_some());
+        assert!(PortClaim::acquire(address.port()).is_some());
     }
 }

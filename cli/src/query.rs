@@ -12,8 +12,8 @@ use allhands_common::wire::record::Page;
 use allhands_server::cache::query_directory;
 use tokio::runtime::Builder;
 
-use crate::args::{Batch, Cache, Cancel, Clear, Query, QueryJob, QueryTask, Target, Tasks};
-use crate::operator::{AdminError, Operator};
+use crate::args::{BatchSelector, CacheCommand, CancelArgs, ClearCacheArgs, QueryArgs, JobArgs, ExplainArgs, CancelTarget, TaskSelector};
+use crate::operator::{AdminError, AdminClient};
 use crate::output;
 
 mod blobs;
@@ -35,27 +35,27 @@ mod view;
 
 use blobs::BlobsView;
 use cache::{FunctionsView, RemovedView, TotalsView};
-pub(crate) use dashboard::dashboard;
+pub(crate) use dashboard::show_dashboard;
 pub(crate) use drain::drain;
 use errors::ErrorsView;
-use graph::Graph;
-use history::{FinishedJobView, FinishedJobsView, or_history};
+use graph::DotGraph;
+use history::{FinishedJobView, FinishedJobsView, or_from_history};
 use logs::LogsView;
-pub(crate) use member::{member, safe_to_stop};
+pub(crate) use member::{run_member_command, safe_to_stop};
 use progress::Progress;
 use record::Record;
 use running::RunningTasksView;
-pub(crate) use running::stack;
-use source::Source;
+pub(crate) use running::show_stacks;
+use source::JobSource;
 use timeline::Timeline;
-pub(crate) use trust::{add_token, change_trust, expiry_after, identity, join_script, now, token};
+pub(crate) use trust::{add_token, apply_trust_change, expiry_after, run_identity_command, print_join_script, unix_now, run_token_command};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
 /// How long to wait for the other coordinators after the leader has responded.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
-    with_operator(query, async |operator| {
+pub(crate) fn show_status(query: &QueryArgs) -> anyhow::Result<()> {
+    with_admin_client(query, async |operator| {
         let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
             return Err(AdminError::Unexpected.into());
         };
@@ -63,18 +63,18 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
         // and ours incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| HostPort::new(address).ok()).collect();
-        let own = operator.own_views(places.into_iter(), FOLLOWER_TIMEOUT).await;
+        let own = operator.node_statuses(places.into_iter(), FOLLOWER_TIMEOUT).await;
         let selection = InspectRequest { workers: Some(true), ..InspectRequest::default() };
         // The status is worth printing even if the leader has been lost since.
         let details =
             operator.inspect(selection).await.ok().and_then(|inspection| inspection.workers);
-        let view = StatusView::new(operator.cluster(), status, &own, details.unwrap_or_default());
+        let view = StatusView::new(operator.cluster_id(), status, &own, details.unwrap_or_default());
         output::print(&view, query.json)
     })
 }
 
-pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
-    with_source(query, async |source| {
+pub(crate) fn list_jobs(query: &QueryArgs) -> anyhow::Result<()> {
+    with_job_source(query, async |source| {
         let AdminResponse::Jobs(jobs) = source.request(&AdminRequest::Jobs).await? else {
             return Err(AdminError::Unexpected.into());
         };
@@ -84,37 +84,37 @@ pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
     })
 }
 
-pub(crate) fn job(command: &QueryJob) -> anyhow::Result<()> {
-    let QueryJob { job, query, timeline, graph, logs, errors, rows, trace } = command;
+pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
+    let JobArgs { job, query, timeline, graph, logs, errors, rows, trace } = command;
     if let Some(file) = trace {
-        return with_source(query, async |source| history::write_trace(source, *job, file).await);
+        return with_job_source(query, async |source| history::write_trace(source, *job, file).await);
     }
     if *errors {
-        return with_source(query, async |source| {
-            output::print(&ErrorsView::new(&history::fetch_run(source, *job).await?), query.json)
+        return with_job_source(query, async |source| {
+            output::print(&ErrorsView::new(&history::fetch_job_run(source, *job).await?), query.json)
         });
     }
     if *logs {
-        return with_source(query, async |source| {
-            let view = fetch_notes(source, *job).await.map(|notes| LogsView::new(*job, notes));
+        return with_job_source(query, async |source| {
+            let view = fetch_logs_and_progress(source, *job).await.map(|notes| LogsView::new(*job, notes));
             output::print(
-                &or_history(source, *job, view, LogsView::from_history).await?,
+                &or_from_history(source, *job, view, LogsView::from_history).await?,
                 query.json,
             )
         });
     }
     if *timeline || *graph {
-        return with_source(query, async |source| {
+        return with_job_source(query, async |source| {
             let record = &fetch_record(source, *job).await?;
-            let columns = output::width();
-            let rows = *rows;
+            let max_columns = output::terminal_width();
+            let max_rows = *rows;
             match graph {
-                true => output::print_as(record, &Graph(record), query.json),
-                false => output::print_as(record, &Timeline { record, columns, rows }, query.json),
+                true => output::print_json_or_text(record, &DotGraph(record), query.json),
+                false => output::print_json_or_text(record, &Timeline { record, max_columns, max_rows }, query.json),
             }
         });
     }
-    with_source(query, async |source| match source.request(&AdminRequest::Job(*job)).await {
+    with_job_source(query, async |source| match source.request(&AdminRequest::Job(*job)).await {
         Err(error) => {
             let mut view =
                 FinishedJobView::new(&history::fallback_summary(source, *job, error).await?);
@@ -124,9 +124,9 @@ pub(crate) fn job(command: &QueryJob) -> anyhow::Result<()> {
             output::print(&view, query.json)
         }
         Ok(AdminResponse::Job(view)) => {
-            let progress = fetch_notes(source, *job).await.map(|notes| notes.progress);
+            let progress = fetch_logs_and_progress(source, *job).await.map(|notes| notes.progress);
             let mut view =
-                JobView::new(view, or_history(source, *job, progress, |_| Vec::new()).await?);
+                JobView::new(view, or_from_history(source, *job, progress, |_| Vec::new()).await?);
             view.set_progress(Progress::fetch(source, *job).await);
             view.running = RunningTasksView::fetch(source, *job).await;
             if query.json {
@@ -139,19 +139,19 @@ pub(crate) fn job(command: &QueryJob) -> anyhow::Result<()> {
 }
 
 /// The log lines and progress of a job's tasks.
-async fn fetch_notes(source: &Source<'_>, job: JobId) -> Result<NotesView, AdminError> {
+async fn fetch_logs_and_progress(source: &JobSource<'_>, job: JobId) -> Result<NotesView, AdminError> {
     match source.request(&AdminRequest::Notes(job)).await? {
         AdminResponse::Notes(notes) => Ok(notes),
         _ => Err(AdminError::Unexpected),
     }
 }
 
-async fn fetch_record(source: &Source<'_>, job: JobId) -> Result<Record, AdminError> {
-    let record = fetch_pages(source, job).await.map(|pages| Record::from_pages(job, pages));
-    or_history(source, job, record, Record::from_history).await
+async fn fetch_record(source: &JobSource<'_>, job: JobId) -> Result<Record, AdminError> {
+    let record = fetch_record_pages(source, job).await.map(|pages| Record::from_pages(job, pages));
+    or_from_history(source, job, record, Record::from_history).await
 }
 
-async fn fetch_pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AdminError> {
+async fn fetch_record_pages(source: &JobSource<'_>, job: JobId) -> Result<Vec<Page>, AdminError> {
     let mut pages = Vec::new();
     let mut next = Some(0);
     while let Some(from) = next {
@@ -166,9 +166,9 @@ async fn fetch_pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, Admin
     Ok(pages)
 }
 
-pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<()> {
-    with_source(query, async |source| {
-        let Tasks { batch, range } = *task;
+pub(crate) fn explain(ExplainArgs { task, query }: &ExplainArgs) -> anyhow::Result<()> {
+    with_job_source(query, async |source| {
+        let TaskSelector { batch, range } = *task;
         let task = TaskId {
             batch: resolve_batch(source, batch).await?,
             index: range.map_or(0, |range| range.start),
@@ -186,10 +186,10 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
 }
 
 /// Resolves a batch's id, which may be abbreviated, to the full id.
-async fn resolve_batch(source: &Source<'_>, batch: Batch) -> Result<BatchId, AdminError> {
+async fn resolve_batch(source: &JobSource<'_>, batch: BatchSelector) -> Result<BatchId, AdminError> {
     let prefix = match batch {
-        Batch::Full(batch) => return Ok(batch),
-        Batch::Prefix(prefix) => prefix,
+        BatchSelector::Full(batch) => return Ok(batch),
+        BatchSelector::Prefix(prefix) => prefix,
     };
     let AdminResponse::Batches(found) = source.request(&AdminRequest::Batches(prefix)).await?
     else {
@@ -208,23 +208,23 @@ async fn resolve_batch(source: &Source<'_>, batch: Batch) -> Result<BatchId, Adm
     Err(AdminError::NotFound { what })
 }
 
-pub(crate) fn blobs(query: &Query) -> anyhow::Result<()> {
-    with_operator(query, async |operator| match operator.request(&AdminRequest::Blobs).await? {
+pub(crate) fn list_blobs(query: &QueryArgs) -> anyhow::Result<()> {
+    with_admin_client(query, async |operator| match operator.request(&AdminRequest::Blobs).await? {
         AdminResponse::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
         _ => Err(AdminError::Unexpected.into()),
     })
 }
 
-pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
+pub(crate) fn run_cache_command(command: &CacheCommand) -> anyhow::Result<()> {
     let (request, cache) = match command {
-        Cache::Ls(of) | Cache::Stat(of) => (CacheRequest::Functions, of),
-        Cache::Clear(clear) => (clear.request()?, &clear.of),
+        CacheCommand::Ls(of) | CacheCommand::Stat(of) => (CacheRequest::Functions, of),
+        CacheCommand::Clear(clear) => (clear.request()?, &clear.of),
     };
     let query = &cache.query;
     let json = cache.query.json;
-    let response = match cache.directory()? {
+    let response = match cache.local_cache_dir()? {
         Some(directory) => query_directory(&directory, request)?,
-        None => with_operator(query, async |operator| {
+        None => with_admin_client(query, async |operator| {
             match operator.request(&AdminRequest::Cache(request)).await? {
                 AdminResponse::Cache(response) => Ok(response),
                 _ => Err(AdminError::Unexpected.into()),
@@ -232,14 +232,14 @@ pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
         })?,
     };
     match (response, command) {
-        (CacheResponse::Functions { namespaces, more_namespaces, .. }, Cache::Stat(_)) => {
+        (CacheResponse::Functions { namespaces, more_namespaces, .. }, CacheCommand::Stat(_)) => {
             output::print(&TotalsView::new(namespaces, more_namespaces), json)
         }
         (CacheResponse::Functions { functions, more, now_ms, .. }, _) => {
             output::print(&FunctionsView::new(functions, more, now_ms), json)
         }
         (CacheResponse::Evicted(gone), _) => output::print(&RemovedView { gone }, json),
-        (CacheResponse::Failed { cause }, Cache::Clear(_)) => anyhow::bail!(
+        (CacheResponse::Failed { cause }, CacheCommand::Clear(_)) => anyhow::bail!(
             "cannot remove all results from the cache: {cause}. Programs can still get the \
              remaining results; check the cache's disk, and run this command again"
         ),
@@ -250,7 +250,7 @@ pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
     }
 }
 
-impl Clear {
+impl ClearCacheArgs {
     fn request(&self) -> anyhow::Result<CacheRequest> {
         let namespace = self.namespace.clone();
         let selection = match (&self.function, namespace) {
@@ -268,15 +268,15 @@ impl Clear {
     }
 }
 
-pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result<()> {
-    if let (Target::Tasks(_), Some(_)) = (target, group) {
+pub(crate) fn cancel(CancelArgs { target, group, query }: &CancelArgs) -> anyhow::Result<()> {
+    if let (CancelTarget::Tasks(_), Some(_)) = (target, group) {
         anyhow::bail!("--group needs a job: give a job number from `allhands jobs`");
     }
-    with_source(query, async |source| {
+    with_job_source(query, async |source| {
         let request = match (*target, group) {
-            (Target::Job(job), None) => AdminRequest::CancelJob(job),
-            (Target::Job(job), Some(group)) => AdminRequest::CancelGroup(job, group.clone()),
-            (Target::Tasks(Tasks { batch, range }), _) => {
+            (CancelTarget::Job(job), None) => AdminRequest::CancelJob(job),
+            (CancelTarget::Job(job), Some(group)) => AdminRequest::CancelGroup(job, group.clone()),
+            (CancelTarget::Tasks(TaskSelector { batch, range }), _) => {
                 match (resolve_batch(source, batch).await?, range) {
                     (batch, None) => AdminRequest::CancelBatch(batch),
                     (batch, Some(one)) if one.len() == 1 => {
@@ -294,39 +294,39 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
 }
 
 /// Sends one request to the cluster that `directory` describes.
-pub(crate) fn ask(directory: &Path, request: &AdminRequest) -> anyhow::Result<AdminResponse> {
-    let query = Query::for_directory(directory);
-    with_operator(&query, async |operator| Ok(operator.request(request).await?))
+pub(crate) fn send_request(directory: &Path, request: &AdminRequest) -> anyhow::Result<AdminResponse> {
+    let query = QueryArgs::for_directory(directory);
+    with_admin_client(&query, async |operator| Ok(operator.request(request).await?))
 }
 
 /// Runs `work` with an admin's identity.
-pub(crate) fn with_operator<T>(
-    query: &Query,
-    work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
+pub(crate) fn with_admin_client<T>(
+    query: &QueryArgs,
+    work: impl AsyncFnOnce(&AdminClient) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    with_role(query, Role::Admin, work)
+    with_client_for_role(query, Role::Admin, work)
 }
 
 /// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its
 /// own jobs. If no cluster is named, `work` reads the local history of embedded clusters.
-fn with_source<T>(
-    query: &Query,
-    work: impl AsyncFnOnce(&Source<'_>) -> anyhow::Result<T>,
+fn with_job_source<T>(
+    query: &QueryArgs,
+    work: impl AsyncFnOnce(&JobSource<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if query.cluster.is_none() {
-        let source = Source::LocalHistory(source::open_local_history()?);
+        let source = JobSource::LocalHistory(source::open_local_history()?);
         return Builder::new_current_thread().enable_all().build()?.block_on(work(&source));
     }
-    with_role(query, Role::Client, async |operator| work(&Source::Cluster(operator)).await)
+    with_client_for_role(query, Role::Client, async |operator| work(&JobSource::Cluster(operator)).await)
 }
 
-fn with_role<T>(
-    query: &Query,
+fn with_client_for_role<T>(
+    query: &QueryArgs,
     role: Role,
-    work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
+    work: impl AsyncFnOnce(&AdminClient) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let operator = query.operator(role)?;
+        let operator = query.admin_client(role)?;
         let done = work(&operator).await;
         operator.close().await;
         done

@@ -14,10 +14,10 @@ use allhands_coordinator::Survivor;
 use anyhow::{Context, ensure};
 use tokio::runtime::Builder;
 
-use crate::args::Recover;
+use crate::args::RecoverArgs;
 use crate::{directory, operator, output};
 
-pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
+pub(crate) fn run(command: &RecoverArgs) -> anyhow::Result<()> {
     let from = &command.from;
     let identity_dir = &command.identity;
     let identity =
@@ -26,20 +26,20 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
     let _lock = directory::lock(from, "lock", "a coordinator")?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let survivor = Survivor::open(from, identity_dir, &identity).await?;
-        let own = survivor.id();
+        let own_id = survivor.id();
 let (term, index) = survivor.last();
         let others = survivor.others();
-        ensure!(!others.is_empty(), "coordinator {own} is already the cluster's only coordinator, so there is nothing to recover: start it");
+        ensure!(!others.is_empty(), "coordinator {own_id} is already the cluster's only coordinator, so there is nothing to recover: start it");
 
         let places: Vec<_> =
             others.iter().filter_map(|(id, at)| Some((*id, HostPort::new(at).ok()?))).collect();
         let dialled: Vec<HostPort> = places.iter().map(|(_, place)| place.clone()).collect();
         let endpoint = Endpoint::bind_to_dial(identity, &dialled)?;
-        let reachable = operator::reachable(&endpoint, places).await;
+        let reachable = operator::reachable_coordinators(&endpoint, places).await;
         ensure!(
             1 + reachable.len() < survivor.majority(),
-            "no recovery is needed: coordinator {own} forms a majority with those that can be \
-             reached ({}). Start coordinator {own} normally, and nothing is lost. If the \
+            "no recovery is needed: coordinator {own_id} forms a majority with those that can be \
+             reached ({}). Start coordinator {own_id} normally, and nothing is lost. If the \
              running coordinators have lost their data, stop them and repeat this command",
             join_ids(&reachable, " and ")
         );
@@ -67,8 +67,8 @@ let (term, index) = survivor.last();
             join_ids(&all, ",")
         );
         survivor.force_new_cluster().await?;
-        output::line(format_args!(
-            "coordinator {own} is now the only coordinator. {missing}. Start the coordinator \
+        output::print_line(format_args!(
+            "coordinator {own_id} is now the only coordinator. {missing}. Start the coordinator \
              normally, then add others with new numbers using `allhands member add`"
         ))
     })

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::{exit, systemd};
 
 /// Completes at the first signal. Must be called inside a tokio runtime.
-pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
+pub(crate) fn shutdown_signal() -> io::Result<impl Future<Output = ()> + Send> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut urgent = signal(SignalKind::from_raw(Signal::URG.as_raw()))?;

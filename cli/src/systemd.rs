@@ -23,16 +23,16 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub(crate) async fn report_coordinator(observer: Observer) {
     let poll = || async {
         let health = observer.health().await;
-        let part = observer.raft_status();
-        let status = match (health, part.leader) {
+        let raft = observer.raft_status();
+        let status = match (health, raft.leader) {
             (Err(why), _) => format!("waits: {why}"),
-            (Ok(()), _) if part.is_leader => "leads".to_owned(),
+            (Ok(()), _) if raft.is_leader => "leads".to_owned(),
             (Ok(()), Some(leader)) => format!("follows coordinator {leader}"),
             (Ok(()), None) => "waiting for a leader".to_owned(),
         };
         observer.is_responsive().await.then_some((true, status))
     };
-    report(poll).await;
+    report_periodically(poll).await;
 }
 
 /// Reports a worker's state, queried through `requests`, until it ends. It is ready once it has
@@ -42,7 +42,7 @@ pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerS
         let status = worker_status(&requests).await?;
         Some((status.has_joined, status.to_string()))
     };
-    report(poll).await;
+    report_periodically(poll).await;
 }
 
 /// Asks a worker's loop for its state. `None` if it has ended.
@@ -56,7 +56,7 @@ pub(crate) async fn worker_status(
 
 /// Calls `poll` regularly for readiness and a status text, and reports them, until it returns
 /// `None`.
-async fn report<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L) {
+async fn report_periodically<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }

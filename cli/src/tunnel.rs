@@ -35,7 +35,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
 }
 
 /// Connects the standard streams to a TCP port, for the dashboard.
-pub(crate) fn tcp(address: &str) -> anyhow::Result<()> {
+pub(crate) fn forward_tcp(address: &str) -> anyhow::Result<()> {
     let mut from =
         TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
     from.set_nodelay(true)?;

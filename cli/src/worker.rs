@@ -43,19 +43,19 @@ use anyhow::{Context, ensure};
 use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::args::{User, Worker};
+use crate::args::{User, WorkerArgs};
 use crate::directory::{self, PRIVATE_MODE, TRAVERSABLE_MODE};
 use crate::launch::slurm;
 use crate::{join, shutdown, systemd};
 
 /// Passes this executable's path to executors, which look for Python next to it. An executor of
 /// another user cannot read the path from `/proc`.
-const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
+const EXECUTABLE_PATH_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 
 /// The worker drains for the last tenth of its wall time, but at most for this long.
-const DRAIN_MAX: Duration = Duration::from_secs(600);
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(600);
 
-pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
+pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
     command.tether.tie_to_parent()?;
     // Raise the limit on open files, because every blob that a task maps needs one.
     open_files::raise_limit(u64::MAX);
@@ -64,20 +64,20 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         "cannot use --user-ids: only root may change users; start the worker as root, or leave the flag out"
     );
     if let Some(ids) = &command.user_ids {
-        preflight::check_ids("--user-ids", [ids.clone(), ids.clone()])?;
+        preflight::check_user_ids("--user-ids", [ids.clone(), ids.clone()])?;
     } else if let Some((user, group)) = command.user.as_ref().map(uid_and_gid).transpose()? {
-        preflight::check_ids("--user", [user..=user, group..=group])?;
+        preflight::check_user_ids("--user", [user..=user, group..=group])?;
     }
     // Check this before the join token is used up.
-    preflight::check_programs(&command.dir.join("programs"))?;
+    preflight::check_exec_allowed(&command.dir.join("programs"))?;
     let scratch = Directory::for_sockets()?;
-    if changes_user(command) {
+    if runs_tasks_as_other_user(command) {
         scratch
             .allow_traversal()
             .context("cannot open the scratch directory to the users of tasks")?;
     }
     // An executor that runs as another user must reach its program and its socket.
-    let mode = if changes_user(command) { TRAVERSABLE_MODE } else { PRIVATE_MODE };
+    let mode = if runs_tasks_as_other_user(command) { TRAVERSABLE_MODE } else { PRIVATE_MODE };
     let identity_dir = join::ensure_worker_identity(command, mode, &host_name())?;
     let identity =
         Identity::load(&identity_dir).context("cannot load the identity (certificate and key)")?;
@@ -90,7 +90,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     directory::create(&command.dir.join("programs"), mode)?;
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
     let places = host_port::parse(&command.coordinators.join(","))?;
-    let work_time = work_time(command);
+    let work_time = time_until_drain(command);
     // Make the path absolute, because executors have other working directories.
     let mut command = command.clone();
     command.dir = command.dir.canonicalize()?;
@@ -99,7 +99,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     let transfer_handle = transfer_runtime.handle().clone();
     // The worker's loop uses one thread, and leaves the other cores to executors.
     local::run(async move {
-        let signalled = shutdown::on_signals()?;
+        let signalled = shutdown::shutdown_signal()?;
         let mut shutdown = pin!(async {
             tokio::select! {
                 () = signalled => {}
@@ -125,7 +125,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             health::start(address, status_sender.clone()).await?;
         }
         tokio::spawn(systemd::report_worker(status_sender));
-        let config = config(&command, scratch.path(), blobs, plane, status_requests)?;
+        let config = build_config(&command, scratch.path(), blobs, plane, status_requests)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
         tokio::spawn(renewal::keep_renewed(identity.clone(), places.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &places)?;
@@ -135,14 +135,14 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
 }
 
 /// For how long the worker takes tasks, if it has a wall time.
-fn work_time(command: &Worker) -> Option<Duration> {
+fn time_until_drain(command: &WorkerArgs) -> Option<Duration> {
     let all =
         command.wall_time.or_else(|| command.idle_timeout.and_then(|_| slurm::time_left()))?;
-    Some(all.saturating_sub((all / 10).min(DRAIN_MAX)))
+    Some(all.saturating_sub((all / 10).min(DRAIN_TIME_MAX)))
 }
 
-fn config(
-    command: &Worker,
+fn build_config(
+    command: &WorkerArgs,
     scratch: &Path,
     blobs: Blobs,
     plane: DataPlane,
@@ -150,36 +150,36 @@ fn config(
 ) -> anyhow::Result<Config> {
     let boot = BootId(random::bytes().context("cannot get random bytes from the system")?);
     let agent = AgentConfig {
-        worker: worker_id(&command.dir.join("worker-id"))?,
+        worker: load_or_create_worker_id(&command.dir.join("worker-id"))?,
         boot,
         name: command.name.clone().unwrap_or_else(host_name),
-        resources: resources(command),
+        resources: worker_resources(command),
         platform: platform::of_this_machine(),
     };
-    let mut stored = DaemonLaunch {
+    let mut daemon_launch = DaemonLaunch {
         paths: PathMode::Relocated("it was started with --relocate".into()),
         programs: command.dir.join("programs"),
-        helper: helper_executable(changes_user(command))?,
-        users: users(command)?,
+        helper: helper_executable(runs_tasks_as_other_user(command))?,
+        users: task_users(command)?,
         variables: std::env::current_exe()
-            .map(|path| (COMMAND_VARIABLE.into(), path.into()))
+            .map(|path| (EXECUTABLE_PATH_VARIABLE.into(), path.into()))
             .into_iter()
             .collect(),
     };
     // Remove the workspaces that a killed worker may have left behind.
-    _ = fs::remove_dir_all(stored.workspaces());
+    _ = fs::remove_dir_all(daemon_launch.workspaces());
     if !command.relocate {
-        stored.paths = stored.probe();
+        daemon_launch.paths = daemon_launch.probe();
     }
-    if let PathMode::Relocated(why) = &stored.paths {
+    if let PathMode::Relocated(why) = &daemon_launch.paths {
         tracing::info!("the files of programs get other paths on this worker, because {why}");
     }
-    if !changes_user(command) && rustix::process::geteuid().is_root() {
+    if !runs_tasks_as_other_user(command) && rustix::process::geteuid().is_root() {
         tracing::warn!("tasks run as root: use --user NAME to run them as another user");
     }
     let output = output::to_log()
         .context("cannot start the thread that logs the output of task processes")?;
-    let launch = Launch::Daemon(stored);
+    let launch = Launch::Daemon(daemon_launch);
     let scratch = scratch.join("x");
     Ok(Config {
         agent,
@@ -204,11 +204,11 @@ fn helper_executable(as_other_user: bool) -> anyhow::Result<PathBuf> {
     }
 }
 
-const fn changes_user(command: &Worker) -> bool {
+const fn runs_tasks_as_other_user(command: &WorkerArgs) -> bool {
     command.user.is_some() || command.user_ids.is_some()
 }
 
-fn users(command: &Worker) -> anyhow::Result<Users> {
+fn task_users(command: &WorkerArgs) -> anyhow::Result<Users> {
     let Some(range) = command.user_ids.clone() else {
         return Ok(Users::Single(command.user.as_ref().map(uid_and_gid).transpose()?));
     };
@@ -233,9 +233,9 @@ fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
     Ok((account.uid(), account.primary_group_id()))
 }
 
-fn resources(command: &Worker) -> Resources {
+fn worker_resources(command: &WorkerArgs) -> Resources {
     let slots = command.slots.unwrap_or_else(machine::cores);
-    let allocated = slurm::unannounced_memory_bytes(machine::cores());
+    let allocated = slurm::memory_limit_from_scontrol(machine::cores());
     let memory_bytes = machine::memory_bytes().min(allocated.unwrap_or(u64::MAX));
     let whole = Resources::cpus(slots).memory(memory_bytes);
     command.resources.iter().fold(whole, |all, one| one.apply_to(all))
@@ -246,7 +246,7 @@ fn host_name() -> String {
 }
 
 /// Reads the id of this directory's worker, or creates it.
-fn worker_id(file: &Path) -> anyhow::Result<WorkerId> {
+fn load_or_create_worker_id(file: &Path) -> anyhow::Result<WorkerId> {
     match fs::read_to_string(file) {
         Ok(text) => text.trim().parse().with_context(|| format!("{} is damaged", file.display())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {

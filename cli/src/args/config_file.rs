@@ -15,7 +15,7 @@ use toml::{Table, Value};
 use super::Arguments;
 
 /// The commands that take a file.
-const DAEMONS: [&str; 2] = ["coordinator", "worker"];
+const DAEMON_COMMANDS: [&str; 2] = ["coordinator", "worker"];
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConfigFile {
@@ -35,7 +35,7 @@ struct Flag {
 
 impl Arguments {
     /// Parses the command line, together with the file that `--config` names.
-    pub(crate) fn read(mut words: Vec<OsString>) -> Result<Self, Error> {
+    pub(crate) fn parse_with_config(mut words: Vec<OsString>) -> Result<Self, Error> {
         words.extend(flags_from_file(&words)?);
         Self::try_parse_from(words)
     }
@@ -49,13 +49,13 @@ fn flags_from_file(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     let Some((daemon, typed)) = matches.and_then(|mut matches| matches.remove_subcommand()) else {
         return Ok(Vec::new());
     };
-    if !DAEMONS.contains(&daemon.as_str()) {
+    if !DAEMON_COMMANDS.contains(&daemon.as_str()) {
         return Ok(Vec::new());
     }
     let Some(path) = ConfigFile::from_arg_matches(&typed)?.config else {
         return Ok(Vec::new());
     };
-    let flags = read(&path).map_err(|why| file_error(&path, ErrorKind::Io, &why))?;
+    let flags = read_flags(&path).map_err(|why| file_error(&path, ErrorKind::Io, &why))?;
     let words = [OsString::from("allhands"), daemon.clone().into(), "--config=-".into()];
     let words = words.into_iter().chain(flags.iter().map(|flag| flag.argument.clone()));
     command.try_get_matches_from_mut(words).map_err(|mut error| {
@@ -76,7 +76,7 @@ fn lenient_command() -> Command {
     let lenient =
         |daemon: Command| daemon.disable_help_flag(true).mut_args(|flag| flag.required(false));
     let all = Arguments::command();
-    let mut command = DAEMONS.iter().fold(all, |all, daemon| all.mut_subcommand(daemon, lenient));
+    let mut command = DAEMON_COMMANDS.iter().fold(all, |all, daemon| all.mut_subcommand(daemon, lenient));
     command.build();
     command
 }
@@ -90,7 +90,7 @@ fn explicit_flags(daemon: Option<&Command>, typed: &ArgMatches) -> BTreeSet<Stri
     flags.filter_map(|flag| flag.get_long().map(str::to_owned)).collect()
 }
 
-fn read(path: &Path) -> Result<Vec<Flag>, String> {
+fn read_flags(path: &Path) -> Result<Vec<Flag>, String> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| format!("cannot read the configuration file: {error}"))?;
     let table: Table = text.parse().map_err(|error| format!("invalid TOML: {error}"))?;
@@ -101,10 +101,10 @@ fn read(path: &Path) -> Result<Vec<Flag>, String> {
         };
         values.into_iter().map(move |value| (name.clone(), value))
     });
-    values.map(|(name, value)| flag(name, &value)).collect()
+    values.map(|(name, value)| flag_from_toml(name, &value)).collect()
 }
 
-fn flag(name: String, value: &Value) -> Result<Flag, String> {
+fn flag_from_toml(name: String, value: &Value) -> Result<Flag, String> {
     let text = match value {
         Value::Boolean(is_on) => {
             return Ok(Flag { argument: format!("--{name}").into(), is_off: !is_on, name });
@@ -127,7 +127,7 @@ fn file_error(path: &Path, kind: ErrorKind, why: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Command, Resource, Worker};
+    use super::super::{Command, Resource, WorkerArgs};
     use super::*;
 
     const NEEDED: &str = "coordinators = ['a:1', 'b:1']\nidentity = '/id'\ndir = '/data'\n";
@@ -137,11 +137,11 @@ mod tests {
         std::fs::write(there.path(), file).unwrap();
         let path = there.path().to_str().unwrap();
         let words = [&["allhands", "worker", "--config", path], typed].concat();
-        let read = Arguments::read(words.iter().map(OsString::from).collect());
+        let read = Arguments::parse_with_config(words.iter().map(OsString::from).collect());
         read.map_err(|error| error.to_string().replace(path, "FILE"))
     }
 
-    fn worker(file: &str, typed: &[&str]) -> Worker {
+    fn worker(file: &str, typed: &[&str]) -> WorkerArgs {
         match read(&format!("{NEEDED}{file}"), typed).unwrap().command {
             Command::Worker(worker) => worker,
             other => panic!("{other:?}"),

@@ -7,14 +7,14 @@ use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::trust::is_valid_name;
 use clap::{Args, Subcommand};
 
-use super::{NAME_VARIABLE, coordinator_count, days, units};
+use super::{WORKER_NAME_VARIABLE, parse_coordinator_count, validity_days_parser, units};
 
 /// The longest name of a Helm release. Pod names start with the names of the release and the pool,
 /// and must be valid identity names.
-const RELEASE_BYTES_MAX: usize = 20;
+const RELEASE_NAME_BYTES_MAX: usize = 20;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Kubernetes {
+pub(crate) enum KubernetesCommand {
     /// Create a cluster's directory on this machine, and its Secrets with `kubectl`; run it again
     /// to restore the Secrets
     Init(InitKubernetes),
@@ -24,15 +24,15 @@ pub(crate) enum Kubernetes {
         /// The directory that `allhands kubernetes init` made
         dir: PathBuf,
         /// How many days the identities are valid
-        #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = days())]
+        #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = validity_days_parser())]
         days: u32,
     },
     /// Internal: prepare a coordinator's pod
     #[command(hide = true)]
-    Prepare(Prepare),
+    Prepare(PreparePodArgs),
     /// Internal: start a worker's pod for `allhands scale`
     #[command(hide = true)]
-    Start(StartPod),
+    Start(StartPodArgs),
 }
 
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ pub(crate) struct InitKubernetes {
     /// The directory to create, for use as ALLHANDS_CLUSTER
     pub(crate) dir: PathBuf,
     /// The name that you give to `helm install` [default: allhands]
-    #[arg(long, value_name = "NAME", value_parser = release)]
+    #[arg(long, value_name = "NAME", value_parser = parse_release_name)]
     pub(crate) release: Option<String>,
     /// The namespace, which must exist [default: that of the context]
     #[arg(long, short, value_name = "NAME")]
@@ -49,15 +49,15 @@ pub(crate) struct InitKubernetes {
     #[arg(long, value_name = "NAME")]
     pub(crate) context: Option<String>,
     /// How many coordinators: 1, 3 or 5 [default: 3]
-    #[arg(long, value_name = "N", value_parser = coordinator_count)]
+    #[arg(long, value_name = "N", value_parser = parse_coordinator_count)]
     pub(crate) coordinators: Option<u32>,
     /// How many days the identities are valid
-    #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = days())]
+    #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = validity_days_parser())]
     pub(crate) days: u32,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Prepare {
+pub(crate) struct PreparePodArgs {
     /// The coordinator's mounted Secret
     #[arg(long)]
     pub(crate) secret: PathBuf,
@@ -73,24 +73,24 @@ pub(crate) struct Prepare {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct StartPod {
+pub(crate) struct StartPodArgs {
     /// The name of the pool's PodTemplate
     pub(crate) template: String,
     /// The worker's name
-    #[arg(long, env = NAME_VARIABLE)]
+    #[arg(long, env = WORKER_NAME_VARIABLE)]
     pub(crate) name: String,
     /// As given to `allhands scale`
-    #[arg(long, value_parser = units::nonzero_time)]
+    #[arg(long, value_parser = units::parse_nonzero_duration)]
     pub(crate) start_timeout: Duration,
 }
 
-fn release(text: &str) -> Result<String, String> {
-    let fits = text.len() <= RELEASE_BYTES_MAX
+fn parse_release_name(text: &str) -> Result<String, String> {
+    let fits = text.len() <= RELEASE_NAME_BYTES_MAX
         && text.starts_with(char::is_alphabetic)
         && !text.ends_with('-');
     let wrong = || {
         format!(
-            "expected up to {RELEASE_BYTES_MAX} lower-case letters, digits and inner hyphens, starting with a letter"
+            "expected up to {RELEASE_NAME_BYTES_MAX} lower-case letters, digits and inner hyphens, starting with a letter"
         )
     };
     (is_valid_name(text) && fits).then(|| text.to_owned()).ok_or_else(wrong)

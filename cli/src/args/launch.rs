@@ -7,26 +7,26 @@ use std::time::Duration;
 use allhands_common::net::host_port;
 use clap::{Args, Subcommand};
 
-use super::{coordinator_count, units};
+use super::{parse_coordinator_count, units};
 
 #[derive(Debug, Args)]
-pub(crate) struct Up {
+pub(crate) struct UpArgs {
     /// The hosts, as `ssh` destinations. Add =ADDRESS if the other hosts must reach one at a
     /// different address [default: the nodes of this Slurm allocation, and the cluster's known
     /// hosts]
     #[arg(value_name = "HOST[=ADDRESS]")]
     pub(crate) hosts: Vec<Destination>,
     #[command(flatten)]
-    pub(crate) of: UpDir,
+    pub(crate) of: ClusterDirArgs,
     /// How many of the first hosts are also coordinators: 1, 3 or 5 [default: 1]
-    #[arg(long, value_name = "N", value_parser = coordinator_count)]
+    #[arg(long, value_name = "N", value_parser = parse_coordinator_count)]
     pub(crate) coordinators: Option<u32>,
     /// Run no worker on the coordinators' hosts, for example on a login node
     #[arg(long)]
     pub(crate) dedicated: bool,
     /// Stop the cluster and remove its files after this long without a job [default: 1h, or as last
     /// time]
-    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_duration)]
     pub(crate) idle_timeout: Option<Duration>,
     /// The directory for the cluster's files on new hosts [default: the home directory, or /var/tmp
     /// if that is a network mount; under Slurm TMPDIR]
@@ -47,7 +47,7 @@ pub(crate) struct Up {
 
 /// Selects a cluster of `allhands up`.
 #[derive(Debug, Args)]
-pub(crate) struct UpDir {
+pub(crate) struct ClusterDirArgs {
     /// The cluster's directory on this machine [default: $ALLHANDS_CLUSTER if `allhands up` made
     /// that directory, else ~/.allhands-up (under Slurm, ~/.allhands-up-JOB)]
     #[arg(long, value_name = "DIR")]
@@ -67,8 +67,8 @@ impl FromStr for Destination {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (name, address) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
-        let is_odd = |letter: char| letter.is_whitespace() || letter.is_control() || letter == ',';
-        if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_odd) {
+        let is_forbidden = |letter: char| letter.is_whitespace() || letter.is_control() || letter == ',';
+        if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_forbidden) {
             return Err("expected HOST or USER@HOST; give each host as a separate argument");
         }
         if address

@@ -7,72 +7,72 @@ use clap::{Arg, Command, CommandFactory as _};
 use super::Arguments;
 use crate::exit;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/commands.md");
+const PAGE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/commands.md");
 
 #[test]
 fn manual_has_every_command_and_flag() {
-    let page = page();
+    let page = render_page();
     if std::env::var_os("UPDATE_MANUAL").is_some() {
-        fs::write(PAGE, &page).unwrap();
+        fs::write(PAGE_PATH, &page).unwrap();
     }
-    assert!(fs::read_to_string(PAGE).unwrap() == page, "{PAGE} is outdated: run `just commands`");
+    assert!(fs::read_to_string(PAGE_PATH).unwrap() == page, "{PAGE_PATH} is outdated: run `just commands`");
 }
 
-fn page() -> String {
+fn render_page() -> String {
     let mut root = Arguments::command().disable_help_subcommand(true);
     root.build();
-    let index = visible(&root).map(|command| {
+    let index = visible_subcommands(&root).map(|command| {
         let name = command.get_name();
         let about = command.get_about().unwrap();
         format!("| [`{name}`](#allhands-{name}) | {about} |")
     });
     // Most commands have these, so they are described once.
-    let common: Vec<_> = arguments(root.find_subcommand("status").unwrap()).map(row).collect();
+    let common: Vec<_> = visible_arguments(root.find_subcommand("status").unwrap()).map(argument_row).collect();
     let mut blocks = vec![
         "# Commands".to_owned(),
         "<!-- Generated from cli/src/args.rs by `just commands`. -->".to_owned(),
         "`allhands COMMAND --help` prints the same descriptions.".to_owned(),
-        table("Command", &index.collect::<Vec<_>>()),
+        markdown_table("Command", &index.collect::<Vec<_>>()),
         format!("```text\n{}\n```", exit::CODES_HELP),
         "## Common flags".to_owned(),
-        table("Argument", &common),
+        markdown_table("Argument", &common),
     ];
-    for command in visible(&root) {
-        describe(command, "##", &common, &mut blocks);
+    for command in visible_subcommands(&root) {
+        describe_command(command, "##", &common, &mut blocks);
     }
     blocks.join("\n\n") + "\n"
 }
 
-fn describe(command: &Command, heading: &str, common: &[String], blocks: &mut Vec<String>) {
+fn describe_command(command: &Command, heading: &str, common: &[String], blocks: &mut Vec<String>) {
     blocks.push(format!("{heading} `{}`", command.get_bin_name().unwrap()));
     blocks
         .extend(command.get_long_about().or_else(|| command.get_about()).map(ToString::to_string));
     if command.has_subcommands() {
-        for inner in visible(command) {
-            describe(inner, "###", common, blocks);
+        for inner in visible_subcommands(command) {
+            describe_command(inner, "###", common, blocks);
         }
         return;
     }
     blocks.push(format!("```text\n{}\n```", command.clone().render_usage()));
     let (shared, own): (Vec<_>, Vec<_>) =
-        arguments(command).partition(|argument| common.contains(&row(argument)));
+        visible_arguments(command).partition(|argument| common.contains(&argument_row(argument)));
     if !own.is_empty() {
-        blocks.push(table("Argument", &own.into_iter().map(row).collect::<Vec<_>>()));
+        blocks.push(markdown_table("Argument", &own.into_iter().map(argument_row).collect::<Vec<_>>()));
     }
     let shared: Vec<_> = shared.into_iter().filter_map(Arg::get_long).collect();
     blocks.push(format!("[Common flags](#common-flags): `--{}`.", shared.join("`, `--")));
 }
 
-fn visible(command: &Command) -> impl Iterator<Item = &Command> {
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|inner| !inner.is_hide_set())
 }
 
-fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
+fn visible_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
     let is_listed = |argument: &&Arg| !argument.is_hide_set() && argument.get_id() != "help";
     command.get_arguments().filter(is_listed)
 }
 
-fn row(argument: &Arg) -> String {
+fn argument_row(argument: &Arg) -> String {
     let help = argument.get_long_help().or_else(|| argument.get_help());
     let mut words = Vec::from_iter(help.map(ToString::to_string));
     if argument.get_action().takes_values() {
@@ -89,6 +89,6 @@ fn row(argument: &Arg) -> String {
     format!("| `{}` | {} |", cell(argument.to_string()), cell(words.join(" ")))
 }
 
-fn table(subject: &str, rows: &[String]) -> String {
+fn markdown_table(subject: &str, rows: &[String]) -> String {
     format!("| {subject} | Meaning |\n|---|---|\n{}", rows.join("\n"))
 }

@@ -5,35 +5,35 @@ use std::time::Duration;
 use allhands_common::trust::is_valid_name;
 use clap::Args;
 
-use super::{Query, Resource, SpotProvider, units};
+use super::{QueryArgs, Resource, SpotProvider, units};
 
 /// The longest name of a pool. Its workers' names are nine bytes longer, and must be valid identity
 /// names.
-const POOL_BYTES_MAX: usize = 50;
+const POOL_NAME_BYTES_MAX: usize = 50;
 
 /// The variable that passes the worker's name to the start command. Any worker that joins under
 /// that name counts as started.
-pub(crate) const NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
+pub(crate) const WORKER_NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
 
 #[derive(Debug, Args)]
-pub(crate) struct Scale {
+pub(crate) struct ScaleArgs {
     /// The maximum number of workers in this pool, counting those that are starting
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max: u32,
     /// The name of this pool of workers, used as the prefix of their names. --max applies to each
     /// pool separately
-    #[arg(long, value_name = "NAME", default_value = "scale", value_parser = pool)]
+    #[arg(long, value_name = "NAME", default_value = "scale", value_parser = parse_pool_name)]
     pub(crate) pool: String,
     /// A worker exits after this long without a task
-    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = units::nonzero_time)]
+    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = units::parse_nonzero_duration)]
     pub(crate) idle_timeout: Duration,
     /// Each worker's time limit; it stops taking tasks shortly before [default: the limit of its
     /// Slurm job]
-    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_duration)]
     pub(crate) wall_time: Option<Duration>,
     /// How long to wait for a new worker to join, including its time in a batch queue [default: 1h;
     /// with --cloud 10min]
-    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_duration)]
     start_timeout: Option<Duration>,
     /// How many tasks each worker runs at once [default: its number of cores; to learn that number,
     /// the pool starts with a single worker]
@@ -59,7 +59,7 @@ pub(crate) struct Scale {
     #[arg(long, value_enum, value_name = "CLOUD", requires = "cloud")]
     pub(crate) spot: Option<SpotProvider>,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
     /// The command that starts one worker, such as `sbatch`. It receives the worker's start script
     /// on standard input; {script} in its arguments is replaced with the script's path, and
     /// ALLHANDS_WORKER_NAME is set to the worker's name
@@ -67,18 +67,18 @@ pub(crate) struct Scale {
     pub(crate) command: Vec<String>,
 }
 
-impl Scale {
+impl ScaleArgs {
     pub(crate) fn start_timeout(&self) -> Duration {
         let usual = Duration::from_mins(if self.cloud { 10 } else { 60 });
         self.start_timeout.unwrap_or(usual)
     }
 }
 
-fn pool(text: &str) -> Result<String, String> {
-    match is_valid_name(text) && text.len() <= POOL_BYTES_MAX {
+fn parse_pool_name(text: &str) -> Result<String, String> {
+    match is_valid_name(text) && text.len() <= POOL_NAME_BYTES_MAX {
         true => Ok(text.to_owned()),
         false => Err(format!(
-            "expected 1 to {POOL_BYTES_MAX} lower-case letters, digits and hyphens, not starting \
+            "expected 1 to {POOL_NAME_BYTES_MAX} lower-case letters, digits and hyphens, not starting \
              with a hyphen"
         )),
     }

@@ -10,14 +10,14 @@ use allhands_common::role::Role;
 use allhands_common::trust::{JOINABLE_ROLES, is_valid_name};
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Query, addresses, units};
+use super::{QueryArgs, parse_addresses, units};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Token {
+pub(crate) enum TokenCommand {
     /// Create a token, and print the command to run on the other machine
     Create(CreateToken),
     /// List tokens, including those that are used up or expired
-    Ls(Query),
+    Ls(QueryArgs),
     /// Revoke a token; nodes that have joined with it stay
     Revoke(RevokeToken),
 }
@@ -25,14 +25,14 @@ pub(crate) enum Token {
 #[derive(Debug, Args)]
 pub(crate) struct CreateToken {
     /// The role that the token grants: `worker`, or `client` for running programs
-    #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = token_role)]
+    #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = parse_token_role)]
     pub(crate) role: Role,
     /// The name of the new identity; a client's jobs and cached results belong to this name
     /// [default: a worker takes its host name]
-    #[arg(long, value_name = "NAME", value_parser = name, required_if_eq("role", "client"))]
+    #[arg(long, value_name = "NAME", value_parser = parse_identity_name, required_if_eq("role", "client"))]
     pub(crate) name: Option<String>,
     /// How long the token is valid, as in `24h`
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = units::time)]
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = units::parse_duration)]
     pub(crate) ttl: Duration,
     /// How many times the token can be used, for example by the machines of an autoscaling group
     #[arg(
@@ -47,16 +47,16 @@ pub(crate) struct CreateToken {
     )]
     pub(crate) days: u32,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct JoinScript {
+pub(crate) struct JoinScriptArgs {
     /// How many machines may join with the script
     #[arg(long, value_name = "N", default_value = "1000", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) uses: u32,
     /// How long machines may join with the script, as in `30d`
-    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::time)]
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::parse_duration)]
     pub(crate) ttl: Duration,
     /// The URL of the release archive (built by `just dist`), for machines whose image lacks
     /// allhands
@@ -67,7 +67,7 @@ pub(crate) struct JoinScript {
     #[arg(long, value_enum, value_name = "CLOUD")]
     pub(crate) spot: Option<SpotProvider>,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 /// Clouds whose spot termination notice the join script can poll.
@@ -82,13 +82,13 @@ pub(crate) struct RevokeToken {
     /// The token's id, as `allhands token ls` lists it
     pub(crate) id: TokenId,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Identity {
+pub(crate) enum IdentityCommand {
     /// List identities that are connected, have joined with a token, or are revoked
-    Ls(Query),
+    Ls(QueryArgs),
     /// Close an identity's connections, end its programs' sessions, and refuse all certificates of
     /// that name from now on
     Revoke(RevokeIdentity),
@@ -98,16 +98,16 @@ pub(crate) enum Identity {
 pub(crate) struct RevokeIdentity {
     /// The identity's name, as `allhands identity ls` lists it, or that of a directory that
     /// `allhands init` made
-    #[arg(value_parser = name)]
+    #[arg(value_parser = parse_identity_name)]
     pub(crate) name: String,
     #[command(flatten)]
-    pub(crate) query: Query,
+    pub(crate) query: QueryArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Join {
+pub(crate) struct JoinArgs {
     /// The coordinators' addresses
-    #[arg(value_name = "HOST:PORT,…", value_parser = addresses)]
+    #[arg(value_name = "HOST:PORT,…", value_parser = parse_addresses)]
     pub(crate) coordinators: String,
     /// A token from `allhands token create --role client`
     #[arg(long, value_name = "TOKEN")]
@@ -120,7 +120,7 @@ pub(crate) struct Join {
     pub(crate) json: bool,
 }
 
-fn token_role(text: &str) -> Result<Role, String> {
+fn parse_token_role(text: &str) -> Result<Role, String> {
     let role: Role = text.parse().map_err(|_| "expected worker or client".to_owned())?;
     let elsewhere = || {
         format!("a token cannot grant the role {role}: use `allhands init DIR --add {role}:NAME`")
@@ -128,7 +128,7 @@ fn token_role(text: &str) -> Result<Role, String> {
     if JOINABLE_ROLES.contains(&role) { Ok(role) } else { Err(elsewhere()) }
 }
 
-fn name(text: &str) -> Result<String, &'static str> {
+fn parse_identity_name(text: &str) -> Result<String, &'static str> {
     let wrong =
         "expected 1 to 63 lower-case letters, digits and hyphens, not starting with a hyphen";
     if is_valid_name(text) { Ok(text.to_owned()) } else { Err(wrong) }

@@ -37,7 +37,7 @@ impl FromStr for Resource {
         let given = match name {
             "" => return Err(hint),
             "cpus" | "slots" => return Err("use --slots to set how many tasks run at once"),
-            "memory" => bytes(amount).map(Self::Memory),
+            "memory" => parse_bytes(amount).map(Self::Memory),
             name => amount.parse().ok().map(|count| Self::Counted(name.into(), count)),
         };
         match given.ok_or(hint)? {
@@ -52,19 +52,19 @@ impl FromStr for Resource {
 }
 
 /// Parses a size above zero, as for `--store-bytes`.
-pub(super) fn nonzero_bytes(text: &str) -> Result<u64, &'static str> {
+pub(super) fn parse_nonzero_bytes(text: &str) -> Result<u64, &'static str> {
     let hint = "expected a size above 0, as in 40GiB (40 * 2^30) or 40GB (40 * 10^9)";
-    bytes(text).filter(|bytes| *bytes > 0).ok_or(hint)
+    parse_bytes(text).filter(|bytes| *bytes > 0).ok_or(hint)
 }
 
 /// A time as in `30s`, `1.5h`, `7d`.
-pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     // Flags are parsed several times, and before the log starts.
-    static WARNING: Once = Once::new();
+    static MONTHS_WARNING: Once = Once::new();
     let time = humantime::parse_duration(text)
         .map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")?;
     if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
-        WARNING.call_once(|| {
+        MONTHS_WARNING.call_once(|| {
             output::notice(format_args!(
                 "warning: the M in `{text}` means months: write `min` for minutes, or `months`"
             ));
@@ -74,12 +74,12 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// A time of at least a second.
-pub(super) fn nonzero_time(text: &str) -> Result<Duration, &'static str> {
-    Some(time(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a duration of at least 1s")
+pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, &'static str> {
+    Some(parse_duration(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a duration of at least 1s")
 }
 
 /// Parses a size. `ByteSize` saturates on overflow, so `u64::MAX` is rejected.
-fn bytes(text: &str) -> Option<u64> {
+fn parse_bytes(text: &str) -> Option<u64> {
     text.parse::<ByteSize>().ok().map(|size| size.0).filter(|bytes| *bytes < u64::MAX)
 }
 
@@ -89,20 +89,20 @@ mod tests {
 
     #[test]
     fn sizes_parse_in_common_notations() {
-        assert_eq!((nonzero_bytes("40GiB"), nonzero_bytes("40 GiB")), (Ok(40 << 30), Ok(40 << 30)));
+        assert_eq!((parse_nonzero_bytes("40GiB"), parse_nonzero_bytes("40 GiB")), (Ok(40 << 30), Ok(40 << 30)));
         assert_eq!(
-            (nonzero_bytes("40GB"), nonzero_bytes("40G")),
+            (parse_nonzero_bytes("40GB"), parse_nonzero_bytes("40G")),
             (Ok(40_000_000_000), Ok(40_000_000_000))
         );
-        assert!(["", "0", "GiB", "99999999999TiB"].map(nonzero_bytes).iter().all(Result::is_err));
+        assert!(["", "0", "GiB", "99999999999TiB"].map(parse_nonzero_bytes).iter().all(Result::is_err));
     }
 
     #[test]
     fn duration_requires_a_unit() {
-        assert_eq!(time("12h"), Ok(Duration::from_secs(12 * 3600)));
-        assert_eq!(time("1.5h"), Ok(Duration::from_secs(5400)));
-        assert_eq!((time("15m"), time("1w")), (time("15min"), time("7d")));
-        assert!(["12", "h", "-1s", "99999999999999999999d"].map(time).iter().all(Result::is_err));
+        assert_eq!(parse_duration("12h"), Ok(Duration::from_secs(12 * 3600)));
+        assert_eq!(parse_duration("1.5h"), Ok(Duration::from_secs(5400)));
+        assert_eq!((parse_duration("15m"), parse_duration("1w")), (parse_duration("15min"), parse_duration("7d")));
+        assert!(["12", "h", "-1s", "99999999999999999999d"].map(parse_duration).iter().all(Result::is_err));
     }
 
     #[test]

@@ -22,8 +22,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 /// The path prefixes of the API groups.
-pub(super) const CORE: &str = "api/v1";
-pub(super) const BATCH: &str = "apis/batch/v1";
+pub(super) const CORE_API: &str = "api/v1";
+pub(super) const BATCH_API: &str = "apis/batch/v1";
 
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

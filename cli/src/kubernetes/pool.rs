@@ -6,21 +6,21 @@ use std::time::Duration;
 use axum::http::Method;
 use serde_json::{Value, json};
 
-use super::api::{self, BATCH, CORE};
-use crate::args::StartPod;
+use super::api::{self, BATCH_API, CORE_API};
+use crate::args::StartPodArgs;
 
 /// The label with the name of a Job's template.
 const TEMPLATE_LABEL: &str = "allhands/template";
 
 /// How long the log of a worker that has ended can be read.
-const FINISHED_TTL_SECONDS: u32 = 900;
+const FINISHED_JOB_TTL_SECONDS: u32 = 900;
 
-pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> anyhow::Result<()> {
+pub(super) fn start(StartPodArgs { template, name, start_timeout }: &StartPodArgs) -> anyhow::Result<()> {
     // Delete overdue Jobs, which `scale` no longer counts. If they were scheduled after all, the
     // pool would exceed its maximum.
     let jobs = api::call(
         &Method::GET,
-        BATCH,
+        BATCH_API,
         &format!("jobs?labelSelector={TEMPLATE_LABEL}%3D{template}"),
         None,
     )?;
@@ -31,19 +31,19 @@ pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> an
         .filter_map(|job| overdue_job_name(job, *start_timeout))
     {
         let pods = format!("pods?labelSelector=batch.kubernetes.io/job-name%3D{late}");
-        if !has_started(&api::call(&Method::GET, CORE, &pods, None)?) {
+        if !has_started(&api::call(&Method::GET, CORE_API, &pods, None)?) {
             let job = format!("jobs/{late}?propagationPolicy=Background");
-            api::call(&Method::DELETE, BATCH, &job, None)?;
+            api::call(&Method::DELETE, BATCH_API, &job, None)?;
         }
     }
-    let pod = api::call(&Method::GET, CORE, &format!("podtemplates/{template}"), None)?;
+    let pod = api::call(&Method::GET, CORE_API, &format!("podtemplates/{template}"), None)?;
     // With this owner, `helm uninstall` removes the Job.
     let owner = json!({"apiVersion": "v1", "kind": "PodTemplate", "name": template, "uid": pod["metadata"]["uid"]});
     let job = json!({
         "metadata": {"name": name, "labels": {TEMPLATE_LABEL: template}, "ownerReferences": [owner]},
-        "spec": {"template": pod["template"], "backoffLimit": 0, "ttlSecondsAfterFinished": FINISHED_TTL_SECONDS},
+        "spec": {"template": pod["template"], "backoffLimit": 0, "ttlSecondsAfterFinished": FINISHED_JOB_TTL_SECONDS},
     });
-    api::call(&Method::POST, BATCH, "jobs", Some(job)).map(drop)
+    api::call(&Method::POST, BATCH_API, "jobs", Some(job)).map(drop)
 }
 
 /// The name of a Job that is older than `timeout`, and neither ready nor ended.

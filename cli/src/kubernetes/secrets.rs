@@ -33,10 +33,10 @@ use crate::output::{self, quote};
 
 const RELEASE_FILE: &str = "kubernetes.json";
 const WORKER_TOKEN_FILE: &str = "worker-token";
-const STORED_MARKER_FILE: &str = "secrets-stored";
+const SECRETS_STORED_MARKER: &str = "secrets-stored";
 
 /// The coordinators' port in the chart.
-const PORT: u16 = 7100;
+const COORDINATOR_PORT: u16 = 7100;
 
 /// An installation of the chart.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -66,9 +66,9 @@ pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
             dir.join(RELEASE_FILE).display(),
             saved.flags_that_differ(&release).join(" and ")
         ),
-        None => create(&release, dir, command.days)?,
+        None => create_cluster_dir(&release, dir, command.days)?,
     }
-    let cluster = Issuer::load(dir, command.days)?.cluster();
+    let cluster = Issuer::load(dir, command.days)?.cluster_id();
     release.check_secrets_writable(&cluster)?;
     release.store_secrets(dir, &cluster)?;
     let Release { name, context, namespace, coordinators } = release;
@@ -79,33 +79,33 @@ pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
         dir.display(),
         quote(&context),
     ));
-    output::line(output::export_command(&dir.canonicalize()?))
+    output::print_line(output::export_command(&dir.canonicalize()?))
 }
 
 pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
     let release = Release::load(dir)?;
     let issuer = Issuer::load(dir, days)?;
-    release.check_secrets_writable(&issuer.cluster())?;
+    release.check_secrets_writable(&issuer.cluster_id())?;
     for (role, name) in init::initial_identities(release.coordinators, 0) {
         issuer.reissue(role, &name)?;
     }
-    release.store_secrets(dir, &issuer.cluster())?;
+    release.store_secrets(dir, &issuer.cluster_id())?;
     let coordinators =
-        format!("--selector={},app.kubernetes.io/component=coordinator", release.selector());
+        format!("--selector={},app.kubernetes.io/component=coordinator", release.label_selector());
     // With a selector, `kubectl` succeeds even if the chart is not installed.
     release.kubectl(&["rollout", "restart", "statefulset", &coordinators], "")?;
-    output::line(format_args!(
+    output::print_line(format_args!(
         "the certificates are valid for {days} days; the coordinators restart one at a time"
     ))
 }
 
-fn create(release: &Release, dir: &Path, days: u32) -> anyhow::Result<()> {
+fn create_cluster_dir(release: &Release, dir: &Path, days: u32) -> anyhow::Result<()> {
     release.check_secrets_writable("new")?;
     directory::create(dir, PRIVATE_MODE)?;
     Issuer::create(dir, days)?.issue_missing(init::initial_identities(release.coordinators, 0))?;
     let Release { name, context, namespace, coordinators } = release;
     let addresses =
-        (1..=*coordinators).map(|n| format!("{name}-coordinator-{n}.{namespace}.svc:{PORT}"));
+        (1..=*coordinators).map(|n| format!("{name}-coordinator-{n}.{namespace}.svc:{COORDINATOR_PORT}"));
     init::write_addresses(dir, &addresses.collect::<Vec<_>>())?;
     let gateways = [1, 2].map(|n| {
         let command = format!(
@@ -169,21 +169,21 @@ impl Release {
         })
     }
 
-    fn selector(&self) -> String {
+    fn label_selector(&self) -> String {
         format!("app.kubernetes.io/name=allhands,app.kubernetes.io/instance={}", self.name)
     }
 
     /// Checks that Secrets can be written, and that none of another cluster would be overwritten.
     fn check_secrets_writable(&self, cluster: &str) -> anyhow::Result<()> {
         let Self { name, namespace, .. } = self;
-        let selector = self.selector();
+        let selector = self.label_selector();
         let others = format!("--selector={selector},allhands/cluster!={cluster}");
         ensure!(
             self.kubectl(&["get", "secrets", "--output=name", &others], "")?.trim().is_empty(),
             "the namespace {namespace} has the Secrets of another cluster named {name}: choose another --release, or remove that \
              cluster with `kubectl delete secrets,pvc --namespace {namespace} --selector {selector}`"
         );
-        let trial = self.secret("volumes", cluster, BTreeMap::new()).to_string();
+        let trial = self.secret_manifest("volumes", cluster, BTreeMap::new()).to_string();
         self.kubectl(&["apply", "--server-side", "--dry-run=server", "--filename=-"], &trial)
             .map(drop)
     }
@@ -198,13 +198,13 @@ impl Release {
         }
         let token = String::from_utf8_lossy(&read(&file)?).trim().parse::<JoinToken>();
         let token = token.with_context(|| format!("{} is damaged", file.display()))?;
-        if dir.join(STORED_MARKER_FILE).exists() {
-            self.restore_volumes(cluster)?;
+        if dir.join(SECRETS_STORED_MARKER).exists() {
+            self.restore_volume_record(cluster)?;
         }
         let worker = [("worker.toml".into(), format!("token = \"{token}\"\n").into())];
         let mut secrets = vec![
-            self.secret("volumes", cluster, BTreeMap::new()),
-            self.secret("worker", cluster, worker.into()),
+            self.secret_manifest("volumes", cluster, BTreeMap::new()),
+            self.secret_manifest("worker", cluster, worker.into()),
         ];
         for (role, name) in init::initial_identities(self.coordinators, 0) {
             let mut files = BTreeMap::from([match role {
@@ -218,24 +218,24 @@ impl Release {
                 let file = file?;
                 files.insert(file.file_name().to_string_lossy().into_owned(), read(&file.path())?);
             }
-            secrets.push(self.secret(&name, cluster, files));
+            secrets.push(self.secret_manifest(&name, cluster, files));
         }
         // Server-side apply keeps `kubectl` from copying the keys into an annotation.
         let secrets: String = secrets.iter().map(|secret| format!("{secret}\n")).collect();
         self.kubectl(&["apply", "--server-side", "--force-conflicts", "--filename=-"], &secrets)?;
-        directory::write_private(&dir.join(STORED_MARKER_FILE), b"")
+        directory::write_private(&dir.join(SECRETS_STORED_MARKER), b"")
     }
 
     /// If the [record of first volumes](volume) is lost, replaces it with one in which no volume is
     /// the first.
-    fn restore_volumes(&self, cluster: &str) -> anyhow::Result<()> {
+    fn restore_volume_record(&self, cluster: &str) -> anyhow::Result<()> {
         let name = format!("secret/{}-volumes", self.name);
         if !self.kubectl(&["get", &name, "--ignore-not-found", "--output=name"], "")?.is_empty() {
             return Ok(());
         }
-        let mut record = self.secret("volumes", cluster, BTreeMap::new());
+        let mut record = self.secret_manifest("volumes", cluster, BTreeMap::new());
         record["metadata"]["annotations"] = (1..=self.coordinators)
-            .map(|n| (volume::annotation(&init::coordinator_name(n)), "lost"))
+            .map(|n| (volume::annotation_key(&init::coordinator_name(n)), "lost"))
             .collect();
         // Use `create`: after an `apply`, the next `apply` would remove the annotations.
         self.kubectl(&["create", "--filename=-"], &record.to_string())?;
@@ -246,7 +246,7 @@ impl Release {
         Ok(())
     }
 
-    fn secret(&self, part: &str, cluster: &str, files: BTreeMap<String, Vec<u8>>) -> Value {
+    fn secret_manifest(&self, part: &str, cluster: &str, files: BTreeMap<String, Vec<u8>>) -> Value {
         let labels = json!({"app.kubernetes.io/name": "allhands", "app.kubernetes.io/instance": self.name, "allhands/cluster": cluster});
         let metadata = json!({"name": format!("{}-{part}", self.name), "labels": labels});
         let data: Value =

@@ -12,17 +12,17 @@ use anyhow::Context as _;
 use axum::http::Method;
 use serde_json::json;
 
-use super::api::{self, CORE};
-use crate::args::Prepare;
+use super::api::{self, CORE_API};
+use crate::args::PreparePodArgs;
 use crate::directory::{self, PRIVATE_MODE};
 
 /// The annotation of that Secret which names a coordinator's first volume.
-pub(super) fn annotation(coordinator: &str) -> String {
+pub(super) fn annotation_key(coordinator: &str) -> String {
     format!("allhands/{coordinator}")
 }
 
-pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> anyhow::Result<()> {
-    let own = Identity::load(secret).context(
+pub(super) fn prepare(PreparePodArgs { secret, identity, dir, volumes }: &PreparePodArgs) -> anyhow::Result<()> {
+    let own_identity = Identity::load(secret).context(
         "cannot use this coordinator's Secret, which `allhands kubernetes renew` replaces",
     )?;
     // Copy the read-only Secret, because the coordinator writes to its identity directory.
@@ -32,16 +32,16 @@ pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> a
     }
     directory::create(dir, PRIVATE_MODE)?;
     let record = format!("secrets/{volumes}");
-    let key = annotation(&own.own().name);
+    let key = annotation_key(&own_identity.own().name);
     guard_founding(dir, identity, |incarnation| {
         // Only this pod writes this key.
         if let Some(first) =
-            api::call(&Method::GET, CORE, &record, None)?["metadata"]["annotations"][&key].as_str()
+            api::call(&Method::GET, CORE_API, &record, None)?["metadata"]["annotations"][&key].as_str()
         {
             return Ok(first.to_owned());
         }
         let patch = json!({"metadata": {"annotations": {key: incarnation}}});
-        api::call(&Method::PATCH, CORE, &record, Some(patch))?;
+        api::call(&Method::PATCH, CORE_API, &record, Some(patch))?;
         Ok(incarnation.to_owned())
     })
 }

@@ -16,10 +16,10 @@ use anyhow::{Context, bail, ensure};
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
-use crate::args::Dev;
+use crate::args::DevArgs;
 use crate::invocation::Invocation;
 use crate::launch::supervisor::Supervisor;
-use crate::operator::Operator;
+use crate::operator::AdminClient;
 use crate::{output, shutdown};
 
 mod dev_dir;
@@ -34,10 +34,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs on the main thread only, because children are killed when the thread that started them
 /// ends.
-pub(crate) fn run(command: &Dev, invocation: &Invocation) -> anyhow::Result<()> {
+pub(crate) fn run(command: &DevArgs, invocation: &Invocation) -> anyhow::Result<()> {
     command.tether.tie_to_parent()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let shutdown = shutdown::on_signals()?;
+        let shutdown = shutdown::shutdown_signal()?;
         let dev_dir = DevDir::open(command)?;
         let mut supervisor = Supervisor::new(invocation.clone())?;
         let served = serve(&dev_dir, &mut supervisor, shutdown).await;
@@ -64,13 +64,13 @@ async fn serve(
     for process in supervisor.processes() {
         output::notice(process);
     }
-    for n in dev_dir.url_lines() {
-        output::notice(n);
+    for line in dev_dir.url_lines() {
+        output::notice(line);
     }
     output::notice(format_args!(
         "ready: coordinator {leader} leads. In another terminal, for programs and for `allhands status`:"
     ));
-    output::line(output::export_command(dev_dir.dir()))?;
+    output::print_line(output::export_command(dev_dir.dir()))?;
     loop {
         tokio::select! {
             () = &mut shutdown => return Ok(()),
@@ -85,12 +85,12 @@ async fn wait_until_ready(
 ) -> anyhow::Result<CoordinatorId> {
     let identity = Identity::load(&dev_dir.dir().join(ADMIN_IDENTITY))
         .context("cannot load the identity (certificate and key)")?;
-    let coordinators = host_port::resolve(&dev_dir.addresses().join(","))?;
-    let operator = Operator::new(identity, coordinators, READY_TIMEOUT)?;
+    let coordinators = host_port::resolve(&dev_dir.coordinator_addresses().join(","))?;
+    let operator = AdminClient::new(identity, coordinators, READY_TIMEOUT)?;
     let names: BTreeSet<String> = dev_dir.worker_names().collect();
     let leader = tokio::select! {
         up = wait_for_workers(&operator, &names) => {
-            up.with_context(|| format!("the cluster is not ready; see {}", dev_dir.logs().display()))?
+            up.with_context(|| format!("the cluster is not ready; see {}", dev_dir.logs_dir().display()))?
         }
         ended = supervisor.next_exit() => bail!("{ended}\n{}", ended.log_tail()),
     };
@@ -100,7 +100,7 @@ async fn wait_until_ready(
 
 /// Waits for a leader that knows all `workers`.
 async fn wait_for_workers(
-    operator: &Operator,
+    operator: &AdminClient,
     workers: &BTreeSet<String>,
 ) -> anyhow::Result<CoordinatorId> {
     let deadline = Instant::now() + READY_TIMEOUT;

@@ -30,7 +30,7 @@ use crate::directory::{self, PRIVATE_MODE};
 use crate::invocation::Invocation;
 use crate::launch::scale;
 use crate::launch::supervisor::Role;
-use crate::operator::Operator;
+use crate::operator::AdminClient;
 use crate::{output, ports};
 
 mod idle;
@@ -40,7 +40,7 @@ mod supervision;
 
 /// The prefix of each line that a host sends to `allhands up`. Other lines are output of the login
 /// shell.
-pub(crate) const LINE_PREFIX: &str = "allhands: ";
+pub(crate) const RESPONSE_LINE_PREFIX: &str = "allhands: ";
 
 const PLAN_FILE: &str = "plan.json";
 const FAILURE_FILE: &str = "trouble";
@@ -91,14 +91,14 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
         HostCommand::Answer { dir, address } => {
             serve_requests(dir, address.clone()).inspect_err(|error| {
                 // Nobody may be listening any more.
-                _ = output::line(format_args!("\n{LINE_PREFIX}failed {error:#}"));
+                _ = output::print_line(format_args!("\n{RESPONSE_LINE_PREFIX}failed {error:#}"));
             })
         }
         HostCommand::Keep { dir } => supervision::run(dir, invocation),
         HostCommand::End { dir } => {
             if supervision::is_running(dir) {
                 // If this fails, pools and their workers end when they find no leader.
-                _ = dismiss_pools(dir);
+                _ = shut_down_pools(dir);
             }
             supervision::stop(dir, Signal::TERM)
         }
@@ -107,9 +107,9 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
 
 /// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the
 /// identity for that.
-fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
+fn shut_down_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        operator(dir, &read_plan(dir)?, ADMIN_IDENTITY)?
+        admin_client(dir, &read_plan(dir)?, ADMIN_IDENTITY)?
             .request(&AdminRequest::DismissWorkers)
             .await?;
         // Give the pools time to notice, which they do at their next poll.
@@ -119,9 +119,9 @@ fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Creates a client for the coordinators that uses the identity `name`.
-fn operator(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<Operator> {
+fn admin_client(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<AdminClient> {
     let identity = Identity::load(&dir.join(STATE_DIR).join(name))?;
-    Ok(Operator::new(identity, host_port::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
+    Ok(AdminClient::new(identity, host_port::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
 }
 
 /// The address to listen on, for a host that is reached at `address`.
@@ -150,7 +150,7 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
     let plan: Plan = serde_json::from_str(&line?)?;
     if before.as_ref() != Some(&plan) {
         supervision::stop(dir, supervision::HANDOVER_SIGNAL)?;
-        install(dir, &plan, before.is_some_and(|before| before.cluster != plan.cluster))?;
+        install_plan(dir, &plan, before.is_some_and(|before| before.cluster != plan.cluster))?;
     }
     // The file exists only after a failure.
     _ = fs::remove_file(dir.join(FAILURE_FILE));
@@ -171,18 +171,18 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
 
 fn send_response(response: &impl Serialize) -> anyhow::Result<()> {
     // Start a new line, because a login banner may not end with one.
-    output::line(format_args!("\n{LINE_PREFIX}ok {}", serde_json::to_string(response)?))
+    output::print_line(format_args!("\n{RESPONSE_LINE_PREFIX}ok {}", serde_json::to_string(response)?))
 }
 
 fn read_plan(dir: &Path) -> anyhow::Result<Plan> {
     Ok(serde_json::from_slice(&fs::read(dir.join(PLAN_FILE))?)?)
 }
 
-fn install(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()> {
+fn install_plan(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()> {
     let state = dir.join(STATE_DIR);
     let write = || {
         if is_other_cluster {
-            supervision::remove(&state)?;
+            supervision::force_remove_dir(&state)?;
         }
         for (path, bytes) in &plan.files {
             let path = state.join(path);

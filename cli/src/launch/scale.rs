@@ -22,18 +22,18 @@ use humantime::format_duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-use crate::args::{NAME_VARIABLE, Resource, Scale};
-use crate::operator::{AdminError, Operator};
+use crate::args::{WORKER_NAME_VARIABLE, Resource, ScaleArgs};
+use crate::operator::{AdminError, AdminClient};
 use crate::output::{notice, quote};
-use crate::query::{add_token, change_trust, expiry_after, now, with_operator};
+use crate::query::{add_token, apply_trust_change, expiry_after, unix_now, with_admin_client};
 use crate::{directory, join, shutdown};
 
 mod census;
 
-use census::{Census, SUFFIX_DIGITS};
+use census::{PoolCensus, SUFFIX_DIGITS};
 
 /// Stands for the script's path in the command.
-const PLACEHOLDER: &str = "{script}";
+const SCRIPT_PLACEHOLDER: &str = "{script}";
 
 /// The interval between two polls of the cluster. Tasks count as demand only if they are waiting at
 /// two consecutive polls.
@@ -49,18 +49,18 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 /// renew them.
 const IDENTITY_DAYS: u32 = 2;
 
-pub(crate) fn run(command: &Scale) -> anyhow::Result<()> {
-    let scripts =
+pub(crate) fn run(command: &ScaleArgs) -> anyhow::Result<()> {
+    let scripts_dir =
         Directory::temporary().context("cannot make a directory for the workers' start scripts")?;
-    with_operator(&command.query, async |operator| {
-        let shutdown = shutdown::on_signals()?;
+    with_admin_client(&command.query, async |operator| {
+        let shutdown = shutdown::shutdown_signal()?;
         let pool = Pool {
             command,
             operator,
-            scripts,
-            running: BTreeMap::new(),
-            worker_size: (u32::MAX, u64::MAX),
-            demand: Demand::default(),
+            scripts_dir,
+            start_commands: BTreeMap::new(),
+            worker_capacity: (u32::MAX, u64::MAX),
+            last_demand: Demand::default(),
             paused_until: Instant::now(),
             backoff: BACKOFF_BOUNDS.0,
         };
@@ -72,17 +72,17 @@ pub(crate) fn run(command: &Scale) -> anyhow::Result<()> {
 }
 
 struct Pool<'a> {
-    command: &'a Scale,
-    operator: &'a Operator,
-    scripts: Directory,
+    command: &'a ScaleArgs,
+    operator: &'a AdminClient,
+    scripts_dir: Directory,
     /// Commands that have not ended, by the name of their worker, with its token until it has
     /// joined.
-    running: BTreeMap<String, (Child, Option<TokenId>)>,
+    start_commands: BTreeMap<String, (Child, Option<TokenId>)>,
     /// The slots and the memory of a worker. Both count as unlimited until a worker has joined, so
     /// that only one is started at first.
-    worker_size: (u32, u64),
+    worker_capacity: (u32, u64),
     /// The demand at the last poll.
-    demand: Demand,
+    last_demand: Demand,
     paused_until: Instant,
     /// How long to pause after the next failed start.
     backoff: Duration,
@@ -90,11 +90,11 @@ struct Pool<'a> {
 
 impl Pool<'_> {
     async fn serve(mut self) -> anyhow::Result<()> {
-        let Scale { pool, max, .. } = self.command;
+        let ScaleArgs { pool, max, .. } = self.command;
         let workers = if self.command.max == 1 { "worker" } else { "workers" };
         notice(format_args!(
             "pool {pool} has {} of at most {max} {workers}",
-            self.census().await?.size()
+            self.take_census().await?.size()
         ));
         let mut leaderless_since = None;
         loop {
@@ -125,26 +125,26 @@ impl Pool<'_> {
         }
     }
 
-    async fn census(&self) -> anyhow::Result<Census> {
+    async fn take_census(&self) -> anyhow::Result<PoolCensus> {
         let tokens = self.operator.request(&AdminRequest::Tokens).await?;
         let (AdminResponse::Tokens(tokens), AdminResponse::Status(status)) =
             (tokens, self.operator.request(&AdminRequest::Status).await?)
         else {
             return Err(AdminError::Unexpected.into());
         };
-        Ok(Census::take(&self.command.pool, self.command.idle_timeout, tokens, &status, now()))
+        Ok(PoolCensus::take(&self.command.pool, self.command.idle_timeout, tokens, &status, unix_now()))
     }
 
     async fn poll(&mut self) -> anyhow::Result<ControlFlow<()>> {
-        let census = self.census().await?;
-        for (id, name) in &census.joined {
-            self.finish_start(*id, name).await?;
+        let census = self.take_census().await?;
+        for (id, name) in &census.joined_starts {
+            self.revoke_start_token(*id, name).await?;
             notice(format_args!("{name} has joined"));
             self.backoff = BACKOFF_BOUNDS.0;
         }
-        for (id, name, was_used) in &census.expired {
-            self.finish_start(*id, name).await?;
-            if let Some((command, _)) = self.running.get_mut(name) {
+        for (id, name, was_used) in &census.expired_starts {
+            self.revoke_start_token(*id, name).await?;
+            if let Some((command, _)) = self.start_commands.get_mut(name) {
                 // The command hangs, or is still queued although its worker can no longer join. The
                 // signal fails if it has just exited.
                 _ = kill_process(Pid::from_child(command), Signal::TERM);
@@ -162,9 +162,9 @@ impl Pool<'_> {
                 ),
             );
         }
-        self.reap().await?;
-        self.worker_size = census.largest.unwrap_or(self.worker_size);
-        let offer = self.offer();
+        self.reap_start_commands().await?;
+        self.worker_capacity = census.largest_capacity.unwrap_or(self.worker_capacity);
+        let offer = self.worker_resources();
         let selection = InspectRequest {
             pool_resources: Some(offer.clone()),
             pool_arch: self.command.arch.clone(),
@@ -175,8 +175,8 @@ impl Pool<'_> {
             return Ok(ControlFlow::Break(()));
         }
         let demand = inspection.demand.ok_or(AdminError::Unexpected)?;
-        let before = std::mem::replace(&mut self.demand, demand);
-        let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
+        let before = std::mem::replace(&mut self.last_demand, demand);
+        let unmet = self.last_demand.unmet.as_ref().filter(|_| before.unmet.is_none());
         if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {
             let (need, has) = match what == "memory" {
                 true => (
@@ -191,44 +191,44 @@ impl Pool<'_> {
             ));
         }
         // One command at a time, so that one failure stops the rest.
-        let is_free = self.running.values().all(|(_, token)| token.is_none());
+        let is_free = self.start_commands.values().all(|(_, token)| token.is_none());
         let may_start = is_free && Instant::now() >= self.paused_until;
-        let wanted = before.workers.min(self.demand.workers);
-        if may_start && census.needs_another(wanted, self.command.max.into()) {
-            self.start(self.demand.tasks).await?;
+        let wanted = before.workers.min(self.last_demand.workers);
+        if may_start && census.needs_another_worker(wanted, self.command.max.into()) {
+            self.start_worker(self.last_demand.tasks).await?;
         }
         Ok(ControlFlow::Continue(()))
     }
 
     /// The resources that each worker of the pool offers.
-    fn offer(&self) -> Resources {
-        let found = Resources::cpus(self.command.slots.unwrap_or(self.worker_size.0))
-            .memory(self.worker_size.1);
+    fn worker_resources(&self) -> Resources {
+        let found = Resources::cpus(self.command.slots.unwrap_or(self.worker_capacity.0))
+            .memory(self.worker_capacity.1);
         let given = self.command.resources.iter().filter_map(|text| text.parse::<Resource>().ok());
         given.fold(found, |all, one| one.apply_to(all))
     }
 
     /// Removes the token of a pending start, so that it can no longer be used and no longer counts
     /// towards the pool's size.
-    async fn finish_start(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
-        if let Err(error) = change_trust(self.operator, TrustChange::RemoveToken { id }).await
+    async fn revoke_start_token(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
+        if let Err(error) = apply_trust_change(self.operator, TrustChange::RemoveToken { id }).await
             && !matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))
         {
             return Err(error);
         }
-        if let Some((_, token)) = self.running.get_mut(name) {
+        if let Some((_, token)) = self.start_commands.get_mut(name) {
             *token = None;
         }
         Ok(())
     }
 
-    async fn reap(&mut self) -> anyhow::Result<()> {
-        let ended = self.running.iter_mut().filter_map(|(name, (child, token))| {
+    async fn reap_start_commands(&mut self) -> anyhow::Result<()> {
+        let ended = self.start_commands.iter_mut().filter_map(|(name, (child, token))| {
             Some((name.clone(), child.try_wait().ok()??, *token))
         });
         for (name, status, token) in ended.collect::<Vec<_>>() {
             if let Some(id) = token.filter(|_| !status.success()) {
-                self.finish_start(id, &name).await?;
+                self.revoke_start_token(id, &name).await?;
                 self.back_off(
                     &name,
                     &format!(
@@ -237,7 +237,7 @@ impl Pool<'_> {
                     ),
                 );
             }
-            self.running.remove(&name);
+            self.start_commands.remove(&name);
             // The directory is removed at the end anyway.
             _ = fs::remove_file(self.script_path(&name));
         }
@@ -253,8 +253,8 @@ impl Pool<'_> {
         self.backoff = (2 * self.backoff).min(BACKOFF_BOUNDS.1);
     }
 
-    async fn start(&mut self, waiting: u64) -> anyhow::Result<()> {
-        let Scale { pool, max, .. } = self.command;
+    async fn start_worker(&mut self, waiting: u64) -> anyhow::Result<()> {
+        let ScaleArgs { pool, max, .. } = self.command;
         let name = format!("{pool}-{:0SUFFIX_DIGITS$x}", u32::from_le_bytes(random::bytes()?));
         let role = Role::Worker;
         let expires_at = expiry_after(self.command.start_timeout());
@@ -262,18 +262,18 @@ impl Pool<'_> {
         let token = Token { role, name: Some(name.clone()), uses: 1, expires_at, validity_days };
         let token = add_token(self.operator, token).await?;
         // Another process may be serving the same pool.
-        let size = self.census().await?.size();
+        let size = self.take_census().await?.size();
         if size > u64::from(*max) {
-            return self.finish_start(token.id(), &name).await;
+            return self.revoke_start_token(token.id(), &name).await;
         }
         notice(format_args!(
             "starting worker {name}, which brings the pool to {size} of at most {max} workers; \
              waiting tasks: {waiting}"
         ));
-        match self.spawn(&name, &token) {
-            Ok(child) => _ = self.running.insert(name, (child, Some(token.id()))),
+        match self.spawn_start_command(&name, &token) {
+            Ok(child) => _ = self.start_commands.insert(name, (child, Some(token.id()))),
             Err(error) => {
-                self.finish_start(token.id(), &name).await?;
+                self.revoke_start_token(token.id(), &name).await?;
                 return Err(error);
             }
         }
@@ -281,24 +281,24 @@ impl Pool<'_> {
     }
 
     fn script_path(&self, name: &str) -> PathBuf {
-        self.scripts.path().join(name)
+        self.scripts_dir.path().join(name)
     }
 
-    fn spawn(&self, name: &str, token: &JoinToken) -> anyhow::Result<Child> {
+    fn spawn_start_command(&self, name: &str, token: &JoinToken) -> anyhow::Result<Child> {
         let path = self.script_path(name);
         let words = &self.command.command;
-        directory::write_private(&path, self.script(name, token)?.as_bytes())?;
+        directory::write_private(&path, self.start_script(name, token)?.as_bytes())?;
         let arguments =
-            words[1..].iter().map(|word| word.replace(PLACEHOLDER, &path.to_string_lossy()));
+            words[1..].iter().map(|word| word.replace(SCRIPT_PLACEHOLDER, &path.to_string_lossy()));
         let mut command = Command::new(&words[0]);
-        command.args(arguments).env(NAME_VARIABLE, name).stdin(File::open(&path)?).stdout(stderr());
+        command.args(arguments).env(WORKER_NAME_VARIABLE, name).stdin(File::open(&path)?).stdout(stderr());
         command.spawn().map_err(|error| {
             anyhow!("cannot run `{}`: {error}; correct the command after `--`", words[0])
         })
     }
 
-    fn script(&self, name: &str, token: &JoinToken) -> anyhow::Result<String> {
-        let Scale { idle_timeout, wall_time, slots, resources, cloud, archive, spot, .. } =
+    fn start_script(&self, name: &str, token: &JoinToken) -> anyhow::Result<String> {
+        let ScaleArgs { idle_timeout, wall_time, slots, resources, cloud, archive, spot, .. } =
             self.command;
         let time = |time: &Duration| toml::Value::from(format_duration(*time).to_string());
         let flags = [
@@ -312,7 +312,7 @@ impl Pool<'_> {
         let coordinators = self.operator.addresses();
         let mut flags = toml::Table::from_iter(flags);
         if *cloud {
-            let script = join::script(&coordinators, token, archive.as_deref(), *spot, flags);
+            let script = join::cloud_init_script(&coordinators, token, archive.as_deref(), *spot, flags);
             return Ok(script.replacen('\n', concat!("\n", include_str!("scale/cloud.sh")), 1));
         }
         flags.insert("coordinators".into(), coordinators.into());

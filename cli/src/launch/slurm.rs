@@ -27,7 +27,7 @@ pub(crate) fn nodes(job: &str) -> anyhow::Result<Vec<(String, u32)>> {
             "Slurm job {job} is heterogeneous, and only its first component gets workers; ask for all their nodes in that one"
         );
     }
-    let allocations = details(job).and_then(|shown| node_allocations(&shown)).unwrap_or_else(|error| {
+    let allocations = job_details(job).and_then(|shown| node_allocations(&shown)).unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET,
             "cannot read which GPUs Slurm job {job} has: {error}; if it has any, ask for them with --gpus-per-node"
         );
@@ -75,10 +75,10 @@ fn parse_duration(text: &str) -> Option<Duration> {
 
 /// The job's memory limit on this node, if no environment variable states it, as under a bare
 /// `srun --mem`.
-pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
+pub(crate) fn memory_limit_from_scontrol(cores: u32) -> Option<u64> {
     let announced = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"].map(std::env::var_os);
     let job = current_job().filter(|_| announced.iter().all(Option::is_none))?;
-    let read = details(&job).and_then(|shown| {
+    let read = job_details(&job).and_then(|shown| {
         let node = std::env::var("SLURMD_NODENAME").unwrap_or_default();
         let own = node_allocations(&shown)?.get(&node).map(|allocation| allocation.memory_bytes);
         // If Slurm does not allocate memory, fall back to the amount that the job requested.
@@ -93,7 +93,7 @@ pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
 }
 
 /// What `scontrol` shows of `job`, without the other tasks of its array and the other components.
-fn details(job: &str) -> anyhow::Result<String> {
+fn job_details(job: &str) -> anyhow::Result<String> {
     let shown = format!("\n{}", run_command(&["scontrol", "--details", "show", "job", job])?);
     let own = shown.split("\nJobId=").find(|one| one.split(' ').next() == Some(job));
     Ok(own.context("`scontrol` does not show it")?.to_owned())

@@ -48,17 +48,17 @@ impl Role {
 
 /// The description of a process to start.
 #[derive(Debug)]
-pub(crate) struct Daemon {
+pub(crate) struct DaemonSpec {
     pub(crate) role: Role,
     pub(crate) name: String,
     pub(crate) arguments: Vec<OsString>,
-    pub(crate) log: PathBuf,
+    pub(crate) log_path: PathBuf,
 }
 
 /// A started process.
 #[derive(Debug)]
 pub(crate) struct RunningDaemon {
-    daemon: Daemon,
+    daemon: DaemonSpec,
     executable: PathBuf,
     command_arguments: Vec<OsString>,
     child: Child,
@@ -89,13 +89,13 @@ impl Supervisor {
         self.processes.iter().any(|one| Pid::from_child(&one.child) == process)
     }
 
-    pub(crate) fn start(&mut self, daemon: Daemon) -> anyhow::Result<()> {
-        let (executable, command_arguments) = self.invocation.command(&daemon.arguments)?;
-        let unusable = || format!("cannot write {}", daemon.log.display());
+    pub(crate) fn start(&mut self, daemon: DaemonSpec) -> anyhow::Result<()> {
+        let (executable, command_arguments) = self.invocation.command_line(&daemon.arguments)?;
+        let unusable = || format!("cannot write {}", daemon.log_path.display());
         let mut log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(&daemon.log)
+            .open(&daemon.log_path)
             .with_context(unusable)?;
         writeln!(log, "$ {}", shell_line(&executable, &command_arguments))
             .with_context(unusable)?;
@@ -122,7 +122,7 @@ impl Supervisor {
     }
 
     /// Waits until one of the processes exits.
-    pub(crate) async fn next_exit(&mut self) -> Exited {
+    pub(crate) async fn next_exit(&mut self) -> ExitedDaemon {
         loop {
             if let Some(ended) = self.take_exited() {
                 return ended;
@@ -131,20 +131,20 @@ impl Supervisor {
         }
     }
 
-    fn take_exited(&mut self) -> Option<Exited> {
+    fn take_exited(&mut self) -> Option<ExitedDaemon> {
         let (place, status) =
             self.processes.iter_mut().enumerate().find_map(|(place, process)| {
                 Some((place, process.child.try_wait().ok().flatten()?))
             })?;
-        Some(Exited { process: self.processes.swap_remove(place), status })
+        Some(ExitedDaemon { process: self.processes.swap_remove(place), status })
     }
 
     /// Stops all processes, workers first, and waits for them.
     pub(crate) async fn stop_all(&mut self) {
         for role in [Role::Worker, Role::Coordinator] {
-            self.signal(role, Signal::TERM);
+            self.signal_all(role, Signal::TERM);
             if timeout(GRACE_PERIOD, self.wait_for_exit(role)).await.is_err() {
-                self.signal(role, Signal::KILL);
+                self.signal_all(role, Signal::KILL);
                 self.wait_for_exit(role).await;
             }
         }
@@ -156,7 +156,7 @@ impl Supervisor {
         }
     }
 
-    fn signal(&self, role: Role, signal: Signal) {
+    fn signal_all(&self, role: Role, signal: Signal) {
         for process in self.processes.iter().filter(|process| process.daemon.role == role) {
             // This fails if the process has just exited. It is not reaped yet, so its pid cannot
             // have been reused.
@@ -164,13 +164,13 @@ impl Supervisor {
         }
     }
 
-    pub(crate) fn view(&self) -> ProcessesView<'_> {
+    pub(crate) fn process_list(&self) -> ProcessesView<'_> {
         let processes = self.processes.iter().map(|process| ProcessView {
             role: process.daemon.role,
             name: &process.daemon.name,
             pid: process.child.id(),
             command: process.command(),
-            log: &process.daemon.log,
+            log: &process.daemon.log_path,
         });
         ProcessesView { pid: std::process::id(), processes: processes.collect() }
     }
@@ -203,20 +203,20 @@ impl RunningDaemon {
 
 impl fmt::Display for RunningDaemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}  pid {}  {}", self.daemon.name, self.child.id(), self.daemon.log.display())
+        write!(f, "{}  pid {}  {}", self.daemon.name, self.child.id(), self.daemon.log_path.display())
     }
 }
 
 /// A process that has exited.
 #[derive(Debug)]
-pub(crate) struct Exited {
+pub(crate) struct ExitedDaemon {
     process: RunningDaemon,
     status: ExitStatus,
 }
 
-impl Exited {
+impl ExitedDaemon {
     /// The daemon's error in one line, if it exited with a failure code.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub(crate) fn failure_message(&self) -> Option<String> {
         self.status.code().filter(|code| *code != 0)?;
         let log = self.log_tail();
         let last = log.rsplit_once("error: ").or_else(|| log.rsplit_once('\n'));
@@ -224,14 +224,14 @@ impl Exited {
         Some(format!("the host's {} has failed: {}", self.process.daemon.name, words.join(" ")))
     }
 
-    pub(crate) fn into_daemon(self) -> Daemon {
+    pub(crate) fn into_daemon(self) -> DaemonSpec {
         self.process.daemon
     }
 
     /// The end of this run's log.
     pub(crate) fn log_tail(&self) -> String {
         let read = || {
-            let mut log = std::fs::File::open(&self.process.daemon.log)?;
+            let mut log = std::fs::File::open(&self.process.daemon.log_path)?;
             let end = log.seek(SeekFrom::End(0))?;
             let from = self.process.log_offset.max(end.saturating_sub(LOG_TAIL_BYTES));
             log.seek(SeekFrom::Start(from))?;
@@ -243,7 +243,7 @@ impl Exited {
     }
 }
 
-impl fmt::Display for Exited {
+impl fmt::Display for ExitedDaemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let daemon = &self.process.daemon;
         let pid = self.process.child.id();
@@ -252,7 +252,7 @@ impl fmt::Display for Exited {
             "{} (pid {pid}) has ended: {}; its log is {}; to start it again: {}",
             daemon.name,
             self.status,
-            daemon.log.display(),
+            daemon.log_path.display(),
             shell_line(&self.process.executable, &self.process.command_arguments)
         )
     }

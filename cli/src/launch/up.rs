@@ -12,7 +12,7 @@ use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context, anyhow, bail, ensure};
 
 use self::builds::Builds;
-use crate::args::{Arguments, Destination, Up, UpDir};
+use crate::args::{Arguments, Destination, UpArgs, ClusterDirArgs};
 use crate::exit::SomeHostsFailed;
 use crate::launch::host::{HostInfo, Report};
 use crate::launch::slurm;
@@ -29,7 +29,7 @@ use login::Login;
 
 /// The maximum number of concurrent logins. With ten or more, the `sshd` of a jump host refuses
 /// some.
-const LOGINS_MAX: usize = 8;
+const CONCURRENT_LOGINS_MAX: usize = 8;
 
 /// Disk space that a host needs besides the command, for the log and a first program.
 const FREE_DISK_BYTES_MIN: usize = 128 << 20;
@@ -40,24 +40,24 @@ struct ConnectedHost {
     host: Host,
     info: HostInfo,
     /// The hash of the executable that is installed on the host.
-    hash: String,
+    executable_hash: String,
     login: Login,
 }
 
-pub(crate) fn up(command: &Up) -> anyhow::Result<()> {
+pub(crate) fn up(command: &UpArgs) -> anyhow::Result<()> {
     try_up(command).inspect_err(|error| {
         if !error.is::<SomeHostsFailed>() && !stdout().is_terminal() {
             // Print a failing command. Otherwise `eval "$(allhands up)"` would succeed, and the
             // script would go on without a cluster.
-            _ = output::line("false");
+            _ = output::print_line("false");
         }
     })
 }
 
-fn try_up(command: &Up) -> anyhow::Result<()> {
+fn try_up(command: &UpArgs) -> anyhow::Result<()> {
     check_worker_flags(&command.worker_flags)?;
     let mut cluster_dir = ClusterDir::open(&command.of.path()?)?;
-    let started = start(command, &mut cluster_dir);
+    let started = start_cluster(command, &mut cluster_dir);
     if cluster_dir.saved.hosts.is_empty() {
         cluster_dir.remove()?;
     }
@@ -68,13 +68,13 @@ fn try_up(command: &Up) -> anyhow::Result<()> {
 fn check_worker_flags(worker_flags: &[String]) -> anyhow::Result<()> {
     let own = "allhands worker --coordinators=a:1 --identity=i --dir=d --name=n --leave-after=1s";
     let words = own.split(' ').chain(worker_flags.iter().map(String::as_str));
-    let Err(error) = Arguments::read(words.map(Into::into).collect()) else { return Ok(()) };
+    let Err(error) = Arguments::parse_with_config(words.map(Into::into).collect()) else { return Ok(()) };
     let error = error.to_string();
     let cause = error.lines().next().unwrap_or_default().trim_start_matches("error: ");
     bail!("cannot pass the flags after `--` to workers: {cause}")
 }
 
-fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
+fn start_cluster(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     if command.archives.is_empty() {
         // A saved archive may be gone, as after `cargo clean`. Only the hosts that need it should
         // fail.
@@ -83,7 +83,7 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
         cluster_dir.saved.archives =
             command.archives.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
     }
-    let builds = builds::read(&cluster_dir.saved.archives)?;
+    let builds = builds::load_builds(&cluster_dir.saved.archives)?;
     cluster_dir.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
     let last_saved_number = cluster_dir.saved.numbers;
     let named = add_hosts(command, cluster_dir)?;
@@ -104,7 +104,7 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     let wanted = wanted?;
     write_gateways(cluster_dir, &connected)?;
 
-    let plans = connected.iter().map(|one| cluster_dir.plan(&one.host, &one.info, &one.hash));
+    let plans = connected.iter().map(|one| cluster_dir.build_plan(&one.host, &one.info, &one.executable_hash));
     let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
     let started = map_concurrently(connected.iter_mut().zip(plans).collect(), |(one, plan)| {
         let started = one.login.request::<Report>(&plan);
@@ -113,20 +113,20 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
             .is_ok()
             .then_some(one)
     });
-    let joined = ready::wait(cluster_dir, started.into_iter().flatten().collect())?;
+    let joined = ready::wait_for_hosts(cluster_dir, started.into_iter().flatten().collect())?;
     map_concurrently(connected, drop);
     output::notice(format_args!(
         "ready. The cluster stops at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
         humantime::format_duration(cluster_dir.saved.idle_timeout)
     ));
-    output::line(output::export_command(&cluster_dir.dir))?;
-    ensure!(joined == wanted, SomeHostsFailed { failed: wanted - joined, of: wanted });
+    output::print_line(output::export_command(&cluster_dir.dir))?;
+    ensure!(joined == wanted, SomeHostsFailed { failed: wanted - joined, total: wanted });
     Ok(())
 }
 
 /// Adds the hosts of the command line or of the allocation to the known ones. Returns their
 /// numbers.
-fn add_hosts(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
+fn add_hosts(command: &UpArgs, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
     let job = slurm::current_job().filter(|_| command.hosts.is_empty());
     let nodes = job.as_deref().map(slurm::nodes).transpose()?.unwrap_or_default();
     let nodes = nodes.into_iter().map(|(name, gpus)| (Destination { name, address: None }, gpus));
@@ -162,7 +162,7 @@ fn connect(
 ) -> anyhow::Result<ConnectedHost> {
     let table = builds
         .iter()
-        .map(|(machine, build)| format!("{machine} {} {} ", build.hash, build.bytes.len()));
+        .map(|(machine, build)| format!("{machine} {} {} ", build.executable_hash, build.executable.len()));
     let variables = [
         ("builds", &*table.collect::<String>()),
         ("version", env!("CARGO_PKG_VERSION")),
@@ -171,14 +171,14 @@ fn connect(
     ];
     let script = include_str!("up/up.sh");
     let mut login =
-        Login::run(host, &cluster_dir.saved.id, &cluster_dir.logs(), &variables, script)?;
+        Login::run(host, &cluster_dir.saved.id, &cluster_dir.logs_dir(), &variables, script)?;
     let build = builds
         .get(&login.receive::<String>(&[])?)
         .context("the host names an unknown processor")?;
     Ok(ConnectedHost {
         host: host.clone(),
-        info: login.receive(&build.bytes)?,
-        hash: build.hash.clone(),
+        info: login.receive(&build.executable)?,
+        executable_hash: build.executable_hash.clone(),
         login,
     })
 }
@@ -187,7 +187,7 @@ fn connect(
 /// with numbers above `last_saved_number` are new. Returns how many hosts should be up, including
 /// those that have failed.
 fn decide_membership(
-    command: &Up,
+    command: &UpArgs,
     cluster_dir: &mut ClusterDir,
     connected: &mut Vec<ConnectedHost>,
     named: &[u32],
@@ -212,7 +212,7 @@ fn decide_membership(
         connected.sort_by_key(|one| named.iter().position(|number| *number == one.host.number));
     }
     let wanted = saved.hosts.len();
-    drop_aliases(connected, last_saved_number);
+    drop_duplicate_hosts(connected, last_saved_number);
     saved.hosts.retain_mut(|host| {
         let found = connected.iter().find(|one| one.host.number == host.number);
         if let Some(base) = found.and_then(|one| one.info.dir.parent()) {
@@ -222,7 +222,7 @@ fn decide_membership(
     });
     let asked = command.coordinators.map(|asked| asked as usize);
     if exists && asked.is_none_or(|asked| asked == had) {
-        check_addresses(command, cluster_dir)?;
+        check_addresses_unchanged(command, cluster_dir)?;
         return Ok(wanted);
     }
     let count = asked.unwrap_or_else(|| if named.is_empty() { had.max(1) } else { 1 });
@@ -252,9 +252,9 @@ fn decide_membership(
 
 /// Rejects new hosts that are aliases of another host. Otherwise the machine's cores would count
 /// twice, and its coordinators would fail together.
-fn drop_aliases(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
+fn drop_duplicate_hosts(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
     let is_known = |one: &ConnectedHost| one.host.number <= last_saved_number;
-    let named = |one: &ConnectedHost| (one.login.machine.clone(), one.host.name.clone());
+    let named = |one: &ConnectedHost| (one.login.machine_id.clone(), one.host.name.clone());
     let mut names: BTreeMap<_, _> =
         connected.iter().filter(|one| is_known(one)).map(named).collect();
     connected.retain(|one| {
@@ -270,7 +270,7 @@ fn drop_aliases(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
 }
 
 /// Refuses to move a coordinator: the log and all hosts have its address.
-fn check_addresses(command: &Up, cluster_dir: &ClusterDir) -> anyhow::Result<()> {
+fn check_addresses_unchanged(command: &UpArgs, cluster_dir: &ClusterDir) -> anyhow::Result<()> {
     for Destination { name, address } in &command.hosts {
         let host = cluster_dir.saved.hosts.iter().find(|host| host.name == *name);
         let Some((_, at)) = host.and_then(|host| cluster_dir.coordinator_on(host)) else {
@@ -302,7 +302,7 @@ fn write_gateways(cluster_dir: &ClusterDir, connected: &[ConnectedHost]) -> anyh
     }
 }
 
-pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
+pub(crate) fn down(command: &ClusterDirArgs) -> anyhow::Result<()> {
     let dir = command.path()?;
     if !ClusterDir::exists_at(&dir) {
         output::notice(format_args!(
@@ -315,7 +315,7 @@ pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     let left = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
         let end = || {
             let script = include_str!("up/down.sh");
-            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs(), &[], script)?
+            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs_dir(), &[], script)?
                 .receive::<()>(&[])
         };
         let is_gone = host.job.as_deref().is_some_and(slurm::has_ended);
@@ -347,7 +347,7 @@ fn map_concurrently<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync)
     let queue = Mutex::new(all.into_iter().zip(&mut results));
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
     std::thread::scope(|scope| {
-        for _ in 0..LOGINS_MAX {
+        for _ in 0..CONCURRENT_LOGINS_MAX {
             scope.spawn(|| {
                 for (one, result) in std::iter::from_fn(next) {
                     *result = Some(work(one));

@@ -65,7 +65,7 @@ impl BlobView {
         }
     }
 
-    fn workers(&self) -> String {
+    fn format_workers(&self) -> String {
         let name = |one: &HolderView| match one.whole {
             true => one.name.clone(),
             false => format!("{} (part)", one.name),
@@ -95,14 +95,14 @@ impl Display for BlobsView {
             "workers",
         ]);
         for blob in &self.blobs {
-            table.row([
+            table.add_row([
                 blob.blob.clone(),
                 ByteSize(blob.bytes).to_string(),
                 blob.handles.to_string(),
                 blob.kept_by.to_string(),
                 blob.wanted_by.to_string(),
                 join_names(blob.clients.clone(), blob.clients_count),
-                blob.workers(),
+                blob.format_workers(),
             ]);
         }
         write!(f, "{table}")?;

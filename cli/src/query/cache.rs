@@ -73,7 +73,7 @@ impl Display for FunctionsView {
             "last used (s ago)",
         ]);
         for function in &self.functions {
-            table.row([
+            table.add_row([
                 function.function.clone(),
                 function.version.clone(),
                 function.namespace.clone(),
@@ -140,7 +140,7 @@ impl Display for TotalsView {
             "time saved (s)",
         ]);
         for total in &self.namespaces {
-            table.row([
+            table.add_row([
                 total.owner.clone(),
                 total.namespace.clone(),
                 total.functions.to_string(),

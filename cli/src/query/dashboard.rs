@@ -17,9 +17,9 @@ use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use tokio::runtime::Builder;
 
-use super::{source, with_role};
-use crate::args::Query;
-use crate::operator::Operator;
+use super::{source, with_client_for_role};
+use crate::args::QueryArgs;
+use crate::operator::AdminClient;
 use crate::output;
 
 /// How long the other coordinators may take once one has answered.
@@ -31,11 +31,11 @@ struct LinksView {
     links: BTreeMap<u64, String>,
 }
 
-pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
+pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
     if query.cluster.is_none() {
         return serve_local_history(query.json);
     }
-    let (view, route) = with_role(query, Role::Client, async |operator| {
+    let (view, route) = with_client_for_role(query, Role::Client, async |operator| {
         let request = AdminRequest::Dashboard { login: true };
         let first = operator.request(&request).await?;
         let all =
@@ -57,7 +57,7 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
         let show =
             |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json);
         return match &gateway.host {
-            Some(host) => forward(link, host, |options| Gateway::ssh(host, options), show),
+            Some(host) => forward_over_ssh(link, host, |options| Gateway::ssh(host, options), show),
             None => forward_by_command(link, &gateway, show),
         };
     }
@@ -84,7 +84,7 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
 /// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the
 /// cluster.
 async fn forwarding_route(
-    operator: &Operator,
+    operator: &AdminClient,
     view: &LinksView,
 ) -> anyhow::Result<Option<(u64, Gateway)>> {
     let (Some(gateway), Some((id, link))) =
@@ -114,14 +114,14 @@ async fn forwarding_route(
 
 /// Shows the link with a local address, and serves that through `ssh` to `host` until this process
 /// is ended.
-fn forward(
+fn forward_over_ssh(
     link: &str,
     host: &str,
     ssh: impl FnOnce(&[&str]) -> Command,
     mut show: impl FnMut(String) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    const READY: &str = "allhands-forwards";
-    let remote = address_in(link)?;
+    const READY_MARKER: &str = "allhands-forwards";
+    let remote = link_address(link)?;
     let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let ports = format!("{local}:{remote}");
     let login = format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs());
@@ -133,7 +133,7 @@ fn forward(
     // Both outputs share one pipe, so that an error about the port arrives before the ready marker.
     let (reader, writer) = std::io::pipe()?;
     // `cat` exits when its input closes, which happens when this process exits.
-    ssh.arg(format!("echo {READY}; cat"))
+    ssh.arg(format!("echo {READY_MARKER}; cat"))
         .stdin(Stdio::piped())
         .stderr(writer.try_clone()?)
         .stdout(writer);
@@ -146,11 +146,11 @@ fn forward(
             !line.ends_with(&refused),
             "cannot forward the dashboard: another process has just taken {local}; run this again"
         );
-        if !line.ends_with(READY) {
+        if !line.ends_with(READY_MARKER) {
             output::notice(output::printable(line));
             continue;
         }
-        announce(&format!("ssh {host}"));
+        print_login_hint(&format!("ssh {host}"));
         show(link.replacen(remote, &local.to_string(), 1))?;
     }
     bail!("cannot forward the dashboard: `ssh {host}` has ended ({}); run this again", ssh.wait()?)
@@ -162,9 +162,9 @@ fn forward_by_command(
     gateway: &Gateway,
     show: impl FnOnce(String) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let remote = address_in(link)?;
+    let remote = link_address(link)?;
     let local = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    announce(&gateway.name());
+    print_login_hint(&gateway.name());
     show(link.replacen(remote, &local.local_addr()?.to_string(), 1))?;
     loop {
         let connection = OwnedFd::from(local.accept()?.0);
@@ -175,13 +175,13 @@ fn forward_by_command(
     }
 }
 
-fn address_in(link: &str) -> anyhow::Result<&str> {
+fn link_address(link: &str) -> anyhow::Result<&str> {
     link.split('/')
         .nth(2)
         .context("the dashboard's login link has no address: this is a bug in allhands")
 }
 
-fn announce(gateway: &str) {
+fn print_login_hint(gateway: &str) {
     output::notice(format_args!(
         "Open this login link. It works once, within five minutes, and goes through `{gateway}` until Ctrl-C:"
     ));
@@ -212,7 +212,7 @@ mod tests {
                 ssh
             };
             let mut shown = Vec::new();
-            let error = forward("http://far:1/", "a", ssh, |link| {
+            let error = forward_over_ssh("http://far:1/", "a", ssh, |link| {
                 shown.push(link);
                 Ok(())
             });

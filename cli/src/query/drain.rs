@@ -7,8 +7,8 @@ use anyhow::bail;
 use tokio::time::{Instant, sleep};
 
 use super::view::DoneView;
-use super::with_operator;
-use crate::args::Drain;
+use super::with_admin_client;
+use crate::args::DrainArgs;
 use crate::operator::AdminError;
 use crate::output;
 
@@ -18,8 +18,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> {
-    with_operator(query, async |operator| {
+pub(crate) fn drain(DrainArgs { worker, now, query }: &DrainArgs) -> anyhow::Result<()> {
+    with_admin_client(query, async |operator| {
         let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
             return Err(AdminError::Unexpected.into());
         };

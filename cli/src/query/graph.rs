@@ -12,23 +12,23 @@ use super::record::Record;
 
 /// Displays a job's record in the DOT language.
 #[derive(Debug)]
-pub(crate) struct Graph<'a>(pub(crate) &'a Record);
+pub(crate) struct DotGraph<'a>(pub(crate) &'a Record);
 
 /// A range of tasks that were always in the same attempts.
 struct Node<'a> {
     /// The tasks' last attempt, which determines their state.
-    span: &'a Span,
-    tasks: u32,
-    tries: u32,
+    last_span: &'a Span,
+    task_count: u32,
+    attempt_count: u32,
 }
 
 /// Nodes by their first task.
 type Nodes<'a> = BTreeMap<TaskId, Node<'a>>;
 
-impl Display for Graph<'_> {
+impl Display for DotGraph<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let run = &self.0.run;
-        let nodes = nodes(self.0);
+        let nodes = build_nodes(self.0);
         let mut arrows = BTreeSet::new();
         for Edge { from, to, tasks, relation, is_handle } in edges(run) {
             let style = match relation {
@@ -45,11 +45,11 @@ impl Display for Graph<'_> {
         writeln!(f, "digraph \"job {}\" {{", run.summary.job)?;
         writeln!(f, "  rankdir=LR;")?;
         writeln!(f, "  node [shape=box, style=filled];")?;
-        for (id, Node { span, tasks, tries }) in &nodes {
-            let function = run.function_path(span).replace('\\', "\\\\").replace('"', "\\\"");
-            let many = if *tasks > 1 { format!(" ×{tasks}") } else { String::new() };
-            let again = if *tries > 1 { format!(", {tries} attempts") } else { String::new() };
-            let state = State::of(&span.stretch);
+        for (id, Node { last_span, task_count, attempt_count }) in &nodes {
+            let function = run.function_path(last_span).replace('\\', "\\\\").replace('"', "\\\"");
+            let many = if *task_count > 1 { format!(" ×{task_count}") } else { String::new() };
+            let again = if *attempt_count > 1 { format!(", {attempt_count} attempts") } else { String::new() };
+            let state = State::of(&last_span.stretch);
             let label = format!("{function}{many}\\n{}{again}", state.text());
             writeln!(f, "  \"{id}\" [label=\"{label}\", fillcolor={}];", color(state))?;
         }
@@ -63,19 +63,19 @@ impl Display for Graph<'_> {
 
 /// Splits a record into nodes. Each attempt may have grouped tasks differently, so ranges are cut
 /// at every border.
-fn nodes(record: &Record) -> Nodes<'_> {
+fn build_nodes(record: &Record) -> Nodes<'_> {
     let ends = |Span { stretch, .. }: &Span| {
         [stretch.range.start, stretch.range.end].map(|index| TaskId { batch: stretch.batch, index })
     };
     let borders: BTreeSet<TaskId> = record.run.spans.iter().flat_map(ends).collect();
     let mut nodes = Nodes::new();
-    for span in record.rows() {
-        let [start, end] = ends(span);
+    for last_span in record.ordered_spans() {
+        let [start, end] = ends(last_span);
         let inner = borders.range(start..=end);
         for (start, end) in inner.clone().zip(inner.skip(1)) {
-            let tries = nodes.get(start).map_or(0, |node| node.tries);
-            let tries = tries + u32::from(span.stretch.attempt.is_some());
-            nodes.insert(*start, Node { span, tasks: end.index - start.index, tries });
+            let tries = nodes.get(start).map_or(0, |node| node.attempt_count);
+            let attempt_count = tries + u32::from(last_span.stretch.attempt.is_some());
+            nodes.insert(*start, Node { last_span, task_count: end.index - start.index, attempt_count });
         }
     }
     nodes
@@ -84,7 +84,7 @@ fn nodes(record: &Record) -> Nodes<'_> {
 /// The name of the node that a task is in.
 fn node_id(nodes: &Nodes<'_>, task: TaskId) -> TaskId {
     let before = nodes.range(TaskId { index: 0, ..task }..=task).next_back();
-    before.filter(|(id, node)| task.index - id.index < node.tasks).map_or(task, |(id, _)| *id)
+    before.filter(|(id, node)| task.index - id.index < node.task_count).map_or(task, |(id, _)| *id)
 }
 
 const fn color(state: State) -> &'static str {
@@ -100,12 +100,12 @@ const fn color(state: State) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use super::super::timeline::tests::{PARENT, record};
+    use super::super::timeline::tests::{PARENT, sample_record};
     use super::*;
 
     #[test]
     fn graph_output_has_tasks_as_nodes_and_dependencies_as_edges() {
-        let text = Graph(&record()).to_string();
+        let text = DotGraph(&sample_record()).to_string();
         let b = "bb".repeat(16);
         let c = "cc".repeat(16);
         for line in [

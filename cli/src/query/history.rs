@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::errors::ErrorView;
 use super::record::Record;
-use super::source::Source;
+use super::source::JobSource;
 use crate::operator::AdminError;
 use crate::output::{self, Table, hanging_indent, printable};
 
@@ -26,8 +26,8 @@ const ROWS_MAX: usize = 20;
 /// Returns `from_leader`, or applies `convert` to the job's history instead. The history is used if
 /// the leader does not know the job, or if the job is finished and its last leader saw only part of
 /// it.
-pub(super) async fn or_history<T>(
-    source: &Source<'_>,
+pub(super) async fn or_from_history<T>(
+    source: &JobSource<'_>,
     job: JobId,
     from_leader: Result<T, AdminError>,
     convert: fn(Run) -> T,
@@ -45,18 +45,18 @@ pub(super) async fn or_history<T>(
     Ok(convert(Run::in_cluster_time(job, details)))
 }
 
-async fn details_if_leader_changed(source: &Source<'_>, job: JobId) -> Option<Vec<Details>> {
-    fetch_excerpt(source, job, u64::MAX).await.ok()?.summary?;
+async fn details_if_leader_changed(source: &JobSource<'_>, job: JobId) -> Option<Vec<Details>> {
+    fetch_history_page(source, job, u64::MAX).await.ok()?.summary?;
     let details = fetch_details(source, job).await.ok()?;
     details.array_windows().any(|[one, next]| one.term != next.term).then_some(details)
 }
 
 /// All that the history has of a job.
-async fn fetch_details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AdminError> {
+async fn fetch_details(source: &JobSource<'_>, job: JobId) -> Result<Vec<Details>, AdminError> {
     let mut details = Vec::new();
     let mut next = Some(0);
     while let Some(from) = next {
-        let excerpt = fetch_excerpt(source, job, from).await?;
+        let excerpt = fetch_history_page(source, job, from).await?;
         details.extend(excerpt.details);
         next = excerpt.next;
     }
@@ -72,20 +72,20 @@ async fn fetch_details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, 
 /// The summary from the history, if `error` says that the leader does not know the job. Otherwise
 /// returns `error`.
 pub(super) async fn fallback_summary(
-    source: &Source<'_>,
+    source: &JobSource<'_>,
     job: JobId,
     error: AdminError,
 ) -> Result<Summary, AdminError> {
     match error {
         AdminError::NotFound { .. } => {
-            fetch_excerpt(source, job, u64::MAX).await?.summary.ok_or(error)
+            fetch_history_page(source, job, u64::MAX).await?.summary.ok_or(error)
         }
         error => Err(error),
     }
 }
 
 /// All that is known of a job, whether it runs or is over.
-pub(super) async fn fetch_run(source: &Source<'_>, job: JobId) -> Result<Run, AdminError> {
+pub(super) async fn fetch_job_run(source: &JobSource<'_>, job: JobId) -> Result<Run, AdminError> {
     let (summary, live) = match source.request(&AdminRequest::LiveJob(job)).await {
         Ok(AdminResponse::LiveJob(live)) => (live.summary.clone(), Some(*live)),
         Ok(_) => return Err(AdminError::Unexpected),
@@ -95,18 +95,18 @@ pub(super) async fn fetch_run(source: &Source<'_>, job: JobId) -> Result<Run, Ad
 }
 
 pub(super) async fn write_trace(
-    source: &Source<'_>,
+    source: &JobSource<'_>,
     job: JobId,
     file: &Path,
 ) -> anyhow::Result<()> {
-    let run = fetch_run(source, job).await?;
+    let run = fetch_job_run(source, job).await?;
     let path = file.display();
     std::fs::write(file, trace::trace(&run)).with_context(|| format!("cannot write {path}"))?;
     output::notice(format_args!("wrote {path}: open it at https://ui.perfetto.dev"));
     Ok(())
 }
 
-async fn fetch_excerpt(source: &Source<'_>, job: JobId, from: u64) -> Result<Excerpt, AdminError> {
+async fn fetch_history_page(source: &JobSource<'_>, job: JobId, from: u64) -> Result<Excerpt, AdminError> {
     match source.request(&AdminRequest::History { job, from }).await? {
         AdminResponse::History(excerpt) => Ok(*excerpt),
         _ => Err(AdminError::Unexpected),
@@ -161,7 +161,7 @@ struct FinishedJobDetails {
 impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its
     /// history.
-    pub(super) async fn fetch(source: &Source<'_>) -> Self {
+    pub(super) async fn fetch(source: &JobSource<'_>) -> Self {
         let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::FinishedJobs).await
         else {
             output::notice("finished jobs are not listed: the job history is not available");
@@ -231,7 +231,7 @@ impl Display for FinishedJobsView {
             let [id, tasks, failed] =
                 [job.job, job.counts.tasks, job.counts.failed].map(|number| number.to_string());
             let [name, owner, started] = [&job.name, &job.owner, &job.started].map(String::clone);
-            table.row([
+            table.add_row([
                 id,
                 name,
                 owner,

@@ -12,9 +12,9 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::view::DoneView;
-use super::with_operator;
-use crate::args::{Member, Query, SafeToStop};
-use crate::operator::{AdminError, Operator};
+use super::with_admin_client;
+use crate::args::{MemberCommand, QueryArgs, SafeToStopArgs};
+use crate::operator::{AdminError, AdminClient};
 use crate::output::{self, notice};
 
 /// The polling interval.
@@ -29,58 +29,58 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from
 /// anyone yet.
-const RETRY_FOR: Duration = Duration::from_secs(2);
+const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A coordinator counts as absent if the leader has not heard from it for this long.
-const SILENCE_MS_MAX: u64 = 1000;
+const HEARTBEAT_AGE_MS_MAX: u64 = 1000;
 /// A coordinator counts as absent if it lags by more than this many log entries.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
-pub(crate) fn member(command: &Member) -> anyhow::Result<()> {
+pub(crate) fn run_member_command(command: &MemberCommand) -> anyhow::Result<()> {
     let (add, remove, query) = match command {
-        Member::Add { new, query } => (Some(new), None, query),
-        Member::Remove { old, query } => (None, Some(*old), query),
-        Member::Replace { old, new, query } => (Some(new), Some(*old), query),
+        MemberCommand::Add { new, query } => (Some(new), None, query),
+        MemberCommand::Remove { old, query } => (None, Some(*old), query),
+        MemberCommand::Replace { old, new, query } => (Some(new), Some(*old), query),
     };
     ensure!(
         add.is_none_or(|(id, _)| Some(*id) != remove),
         "coordinator numbers are never reused: give the new coordinator another number, and a \
          matching identity"
     );
-    change(MemberChange { add: add.cloned(), remove }, query)
+    change_members(MemberChange { add: add.cloned(), remove }, query)
 }
 
 /// Repeats the request, whichever coordinator leads, until the change is complete.
-fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
-    with_operator(query, async |operator| {
+fn change_members(change: MemberChange, query: &QueryArgs) -> anyhow::Result<()> {
+    with_admin_client(query, async |operator| {
         let request = AdminRequest::ChangeMembers(change);
-        let mut last = String::new();
-        let mut awaited = false;
-        let mut since = Instant::now();
+        let mut last_message = String::new();
+        let mut was_waiting_for_node = false;
+        let mut last_progress_at = Instant::now();
         let mut last_printed: Option<Instant> = None;
         loop {
-            let (now, awaits) = match operator.request(&request).await? {
+            let (message, is_waiting_for_node) = match operator.request(&request).await? {
                 AdminResponse::Done(done) => return output::print(&DoneView { done }, query.json),
                 AdminResponse::InProgress(now) => (now, false),
                 AdminResponse::WaitingForNode(whom) => (whom, true),
                 _ => return Err(AdminError::Unexpected.into()),
             };
             // The reason why a coordinator does not answer may vary; that is not progress.
-            if awaits != awaited || !awaits && now != last {
-                since = Instant::now();
+            if is_waiting_for_node != was_waiting_for_node || !is_waiting_for_node && message != last_message {
+                last_progress_at = Instant::now();
             }
-            let timeout = if awaits { query.patience } else { STALL_TIMEOUT };
+            let timeout = if is_waiting_for_node { query.patience } else { STALL_TIMEOUT };
             ensure!(
-                since.elapsed() < timeout,
-                "{now}. The change of coordinators is not finished: repeat the command to \
+                last_progress_at.elapsed() < timeout,
+                "{message}. The change of coordinators is not finished: repeat the command to \
                  continue"
             );
-            if now != last && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_INTERVAL) {
-                notice(&now);
+            if message != last_message && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_INTERVAL) {
+                notice(&message);
                 last_printed = Some(Instant::now());
             }
-            last = now;
-            awaited = awaits;
+            last_message = message;
+            was_waiting_for_node = is_waiting_for_node;
             sleep(POLL_INTERVAL).await;
         }
     })
@@ -99,9 +99,9 @@ impl Display for SafeToStopView {
     }
 }
 
-pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::Result<()> {
-    with_operator(query, async |operator| {
-        let until = Instant::now() + RETRY_FOR;
+pub(crate) fn safe_to_stop(SafeToStopArgs { names, query }: &SafeToStopArgs) -> anyhow::Result<()> {
+    with_admin_client(query, async |operator| {
+        let until = Instant::now() + SAFE_TO_STOP_TIMEOUT;
         let verdict = loop {
             let (status, members) = fetch_status_and_members(operator).await?;
             match check_safe_to_stop(&status, &members, names) {
@@ -123,7 +123,7 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
     })
 }
 
-async fn fetch_status_and_members(operator: &Operator) -> Result<(Status, Members), AdminError> {
+async fn fetch_status_and_members(operator: &AdminClient) -> Result<(Status, Members), AdminError> {
     match (
         operator.request(&AdminRequest::Status).await?,
         operator.request(&AdminRequest::Members).await?,
@@ -162,7 +162,7 @@ fn check_safe_to_stop(
         let mut seen = status.coordinators.iter().filter(|one| one.coordinator == id);
         id == status.leader
             || seen.any(|one| {
-                one.since_contact_ms.is_some_and(|ms| ms < SILENCE_MS_MAX)
+                one.since_contact_ms.is_some_and(|ms| ms < HEARTBEAT_AGE_MS_MAX)
                     && one.entries_behind.is_some_and(|entries| entries <= LAG_ENTRIES_MAX)
             })
     };

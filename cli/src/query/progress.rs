@@ -11,7 +11,7 @@ use allhands_history::now_ms;
 use allhands_history::progress::remaining_us;
 use serde::Serialize;
 
-use super::source::Source;
+use super::source::JobSource;
 
 /// Counts all tasks of a job, also those of batches that the leader has forgotten.
 #[derive(Debug, Serialize)]
@@ -33,7 +33,7 @@ impl Progress {
     }
 
     /// Fetches the progress of all running jobs. The result is empty if the request fails.
-    pub(super) async fn fetch_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
+    pub(super) async fn fetch_all(source: &JobSource<'_>) -> BTreeMap<JobId, Self> {
         let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::RunningJobs).await
         else {
             return BTreeMap::new();
@@ -41,7 +41,7 @@ impl Progress {
         all.jobs.iter().map(|job| (job.job, Self::new(job, now_ms()))).collect()
     }
 
-    pub(super) async fn fetch(source: &Source<'_>, job: JobId) -> Option<Self> {
+    pub(super) async fn fetch(source: &JobSource<'_>, job: JobId) -> Option<Self> {
         let live = source.request(&AdminRequest::LiveJob(job)).await.ok()?.into_live()?;
         Some(Self::new(&live.summary, live.details.clock_offset_ms + live.now.0 / 1000))
     }

@@ -15,9 +15,9 @@ pub(crate) struct Record {
     /// attempt.
     pub(super) run: Run,
     /// The number of older attempts that have been discarded.
-    pub(super) forgotten: u64,
+    pub(super) dropped_attempts: u64,
     /// How many more waiting groups are not listed.
-    pub(super) more_waiting: u64,
+    pub(super) omitted_waiting: u64,
     is_from_history: bool,
 }
 
@@ -25,21 +25,21 @@ impl Record {
     pub(super) fn from_history(mut run: Run) -> Self {
         let ends = run.spans.iter().filter_map(|span| span.stretch.finished);
         run.end = ends.max().unwrap_or_default().0;
-        Self { run, forgotten: 0, more_waiting: 0, is_from_history: true }
+        Self { run, dropped_attempts: 0, omitted_waiting: 0, is_from_history: true }
     }
 
     pub(super) fn from_pages(job: JobId, pages: Vec<Page>) -> Self {
-        let forgotten = pages.first().map_or(0, |first| first.dropped_stretches);
-        let (now, more_waiting) =
+        let dropped_attempts = pages.first().map_or(0, |first| first.dropped_stretches);
+        let (now, omitted_waiting) =
             pages.last().map_or((0, 0), |last| (last.now.0, last.omitted_waiting));
         let mut run = Run::in_cluster_time(job, pages.into_iter().map(Details::from).collect());
         run.end = now;
-        Self { run, forgotten, more_waiting, is_from_history: false }
+        Self { run, dropped_attempts, omitted_waiting, is_from_history: false }
     }
 
     /// Returns the attempts in order of assignment, together with tasks that ended without an
     /// attempt, followed by the waiting tasks.
-    pub(super) fn rows(&self) -> Vec<&Span> {
+    pub(super) fn ordered_spans(&self) -> Vec<&Span> {
         let mut rows: Vec<_> = self.run.spans.iter().collect();
         if self.is_from_history {
             rows.sort_by_key(|span| span.stretch.assigned.or(span.stretch.finished));
@@ -55,14 +55,14 @@ pub(super) fn is_waiting(span: &Span) -> bool {
 
 impl Serialize for Record {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { ref run, forgotten, more_waiting, .. } = *self;
+        let Self { ref run, dropped_attempts, omitted_waiting, .. } = *self;
         let (waiting, attempts): (Vec<_>, _) =
-            self.rows().into_iter().partition(|span| is_waiting(span));
+            self.ordered_spans().into_iter().partition(|span| is_waiting(span));
         let [waiting, attempts] = [waiting, attempts]
             .map(|spans| spans.into_iter().map(|span| Row::new(run, span)).collect());
         let job = run.summary.job.0;
         let now_us = run.end;
-        RecordJson { job, now_us, forgotten, attempts, waiting, more_waiting }.serialize(serializer)
+        RecordJson { job, now_us, forgotten: dropped_attempts, attempts, waiting, more_waiting: omitted_waiting }.serialize(serializer)
     }
 }
 

@@ -11,9 +11,9 @@ use allhands_history::formatting::{duration, short_name};
 use allhands_history::running::{NO_STACK, fetch_stacks, straggler_note};
 use serde::Serialize;
 
-use super::source::Source;
-use super::with_source;
-use crate::args::QueryStack;
+use super::source::JobSource;
+use super::with_job_source;
+use crate::args::StackArgs;
 use crate::output::{self, Table, hanging_indent, printable};
 
 /// Rows that `allhands job` prints.
@@ -43,7 +43,7 @@ struct TaskView {
 
 impl RunningTasksView {
     /// Fetches the running tasks of `job`. The result is empty if the request fails.
-    pub(super) async fn fetch(source: &Source<'_>, job: JobId) -> Self {
+    pub(super) async fn fetch(source: &JobSource<'_>, job: JobId) -> Self {
         match source.request(&AdminRequest::Tasks { job, capture_stacks: false }).await {
             Ok(AdminResponse::Tasks(running)) => Self::new(running),
             _ => Self::default(),
@@ -69,7 +69,7 @@ impl RunningTasksView {
 }
 
 impl TaskView {
-    fn cells(&self) -> [String; 7] {
+    fn table_cells(&self) -> [String; 7] {
         [
             self.task.clone(),
             short_name(&self.call).into(),
@@ -90,7 +90,7 @@ impl Display for RunningTasksView {
         let mut table =
             Table::new(["running now", "call", "worker", "age", "processor", "memory", ""]);
         for task in self.running_now.iter().take(ROWS_MAX) {
-            table.row(task.cells());
+            table.add_row(task.table_cells());
         }
         write!(f, "\n{table}")?;
         if self.running_now.len() > ROWS_MAX {
@@ -100,12 +100,12 @@ impl Display for RunningTasksView {
     }
 }
 
-struct Stacks<'a>(&'a RunningTasksView);
+struct StackTraces<'a>(&'a RunningTasksView);
 
-impl Display for Stacks<'_> {
+impl Display for StackTraces<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for task in &self.0.running_now {
-            let head = task.cells().join("  ");
+            let head = task.table_cells().join("  ");
             let stack = task.stack.as_deref().unwrap_or(NO_STACK);
             writeln!(f, "{}\n    {}\n", printable(head.trim_end()), hanging_indent(stack))?;
         }
@@ -121,10 +121,10 @@ impl Display for Stacks<'_> {
     }
 }
 
-pub(crate) fn stack(QueryStack { job, query }: &QueryStack) -> anyhow::Result<()> {
-    with_source(query, async |source| {
+pub(crate) fn show_stacks(StackArgs { job, query }: &StackArgs) -> anyhow::Result<()> {
+    with_job_source(query, async |source| {
         let ask = |request| async move { source.request(&request).await };
         let view = RunningTasksView::new(fetch_stacks(*job, ask).await?);
-        output::print_as(&view, &Stacks(&view), query.json)
+        output::print_json_or_text(&view, &StackTraces(&view), query.json)
     })
 }

@@ -6,15 +6,15 @@ use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_history::programs::LocalPrograms;
 use anyhow::{Context as _, ensure};
 
-use crate::operator::{AdminError, Operator};
+use crate::operator::{AdminError, AdminClient};
 
 #[derive(Debug)]
-pub(super) enum Source<'a> {
-    Cluster(&'a Operator),
+pub(super) enum JobSource<'a> {
+    Cluster(&'a AdminClient),
     LocalHistory(LocalPrograms),
 }
 
-impl Source<'_> {
+impl JobSource<'_> {
     /// Sends a request to the source. A refusal or an unknown subject becomes an error.
     pub(super) async fn request(
         &self,

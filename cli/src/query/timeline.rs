@@ -18,7 +18,7 @@ const BAR_COLUMNS_MIN: usize = 20;
 const FUNCTION_COLUMNS_MAX: usize = 28;
 
 /// Digits of a batch's id that are shown. The other commands accept them.
-const BATCH_DIGITS: usize = 2 * size_of::<BatchPrefix>();
+const BATCH_ID_DIGITS: usize = 2 * size_of::<BatchPrefix>();
 
 const WAITING_GLYPH: char = '·';
 const QUEUED_GLYPH: char = '░';
@@ -29,15 +29,15 @@ const BLOCKED_GLYPH: char = '▒';
 #[derive(Debug)]
 pub(crate) struct Timeline<'a> {
     pub(crate) record: &'a Record,
-    pub(crate) columns: usize,
-    pub(crate) rows: usize,
+    pub(crate) max_columns: usize,
+    pub(crate) max_rows: usize,
 }
 
 impl Display for Timeline<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Record { run, forgotten, more_waiting, .. } = self.record;
+        let Record { run, dropped_attempts, omitted_waiting, .. } = self.record;
         let job = run.summary.job;
-        let all = self.record.rows();
+        let all = self.record.ordered_spans();
         writeln!(
             f,
             "job {job}  {WAITING_GLYPH} not ready to start  {QUEUED_GLYPH} queued  {RUNNING_GLYPH} runs  {BLOCKED_GLYPH} paused for another task"
@@ -45,27 +45,27 @@ impl Display for Timeline<'_> {
         if all.is_empty() {
             return writeln!(f, "no task attempts are recorded");
         }
-        let hidden = all.len().saturating_sub(self.rows);
+        let hidden = all.len().saturating_sub(self.max_rows);
         let shown = &all[hidden..];
-        let start = shown.iter().map(|row| row.stretch.submitted.0).min().unwrap_or(run.end);
+        let start_us = shown.iter().map(|row| row.stretch.submitted.0).min().unwrap_or(run.end);
         let ends = shown.iter().map(|row| row.stretch.finished.map_or(run.end, |at| at.0));
         let end = ends.max().unwrap_or(run.end);
-        let cells: Vec<_> = shown.iter().map(|row| cells(run, row)).collect();
+        let cells: Vec<_> = shown.iter().map(|row| label_cells(run, row)).collect();
         let widths: [usize; 4] = std::array::from_fn(|column| {
             cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
         });
         let label = widths.iter().sum::<usize>() + 2 * widths.len();
-        let bar = self.columns.saturating_sub(label).max(BAR_COLUMNS_MIN);
-        let scale = Scale { start, end: end.max(start + 1), columns: bar };
-        let span = duration(end - start);
+        let bar = self.max_columns.saturating_sub(label).max(BAR_COLUMNS_MIN);
+        let scale = TimeScale { start_us, end_us: end.max(start_us + 1), columns: bar };
+        let span = duration(end - start_us);
         writeln!(f, "{:label$}0{span:>1$}", "", bar.saturating_sub(1))?;
         for (row, cells) in shown.iter().zip(&cells) {
             for (cell, width) in cells.iter().zip(widths) {
                 write!(f, "{cell:<width$}  ")?;
             }
-            writeln!(f, "{}", scale.bar(run, row).trim_end())?;
+            writeln!(f, "{}", scale.draw_bar(run, row).trim_end())?;
         }
-        let earlier = *forgotten + hidden as u64;
+        let earlier = *dropped_attempts + hidden as u64;
         if earlier > 0 {
             let attempts = all.iter().filter(|row| !is_waiting(row)).count();
             writeln!(
@@ -74,18 +74,18 @@ impl Display for Timeline<'_> {
                  attempts in total"
             )?;
         }
-        if *more_waiting > 0 {
-            writeln!(f, "{more_waiting} more rows of waiting tasks are not shown")?;
+        if *omitted_waiting > 0 {
+            writeln!(f, "{omitted_waiting} more rows of waiting tasks are not shown")?;
         }
         Ok(())
     }
 }
 
 /// The text columns of a row: task, function, worker and state.
-fn cells(run: &Run, span: &Span) -> [String; 4] {
+fn label_cells(run: &Run, span: &Span) -> [String; 4] {
     let stretch = &span.stretch;
     let range = span.stretch.range;
-    let batch = &stretch.batch.to_string()[..BATCH_DIGITS];
+    let batch = &stretch.batch.to_string()[..BATCH_ID_DIGITS];
     let (task, many) = match range.len() {
         1 => (format!("{batch}:{}", range.start), String::new()),
         tasks => (format!("{batch}:{}..{}", range.start, range.end), format!(" ×{tasks}")),
@@ -101,24 +101,24 @@ fn cells(run: &Run, span: &Span) -> [String; 4] {
 }
 
 /// Maps times to the columns of a bar.
-struct Scale {
-    start: u64,
-    end: u64,
+struct TimeScale {
+    start_us: u64,
+    end_us: u64,
     columns: usize,
 }
 
-impl Scale {
+impl TimeScale {
     /// The column of time `at`, rounded down, or up if `up`.
-    fn column(&self, at: u64, up: bool) -> usize {
-        let past = u128::from(at.saturating_sub(self.start));
-        let whole = u128::from(self.end - self.start);
+    fn column(&self, at: u64, round_up: bool) -> usize {
+        let past = u128::from(at.saturating_sub(self.start_us));
+        let whole = u128::from(self.end_us - self.start_us);
         let scaled = past * self.columns as u128;
-        let column = if up { scaled.div_ceil(whole) } else { scaled / whole };
+        let column = if round_up { scaled.div_ceil(whole) } else { scaled / whole };
         usize::try_from(column).unwrap_or(self.columns).min(self.columns)
     }
 
     /// Draws a span's phases. A span that has started gets at least one column of `RUNNING_GLYPH`.
-    fn bar(&self, run: &Run, span: &Span) -> String {
+    fn draw_bar(&self, run: &Run, span: &Span) -> String {
         let mut bar = vec![' '; self.columns];
         let mut fill = |from: usize, to: usize, sign| bar[from.min(to)..to].fill(sign);
         for Bar { phase, during, .. } in bars(run, span) {
@@ -162,7 +162,7 @@ pub(super) mod tests {
 
     /// A record with a parent that waited for its child, a range in which some tasks failed, and a
     /// task that depends on that range.
-    pub(in crate::query) fn record() -> Record {
+    pub(in crate::query) fn sample_record() -> Record {
         let one = TaskRange::new(0, 1);
         let by = |number| Some((AttemptId { term: Term(1), number }, WorkerId(7)));
         let on = TaskId { batch: BatchId([0xbb; 16]), index: 4 };
@@ -216,7 +216,7 @@ pub(super) mod tests {
 
     #[test]
     fn timeline_bars_show_task_phases() {
-        let text = Timeline { record: &record(), columns: 0, rows: 10 }.to_string();
+        let text = Timeline { record: &sample_record(), max_columns: 0, max_rows: 10 }.to_string();
         let bars: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(
             bars,
@@ -232,7 +232,7 @@ pub(super) mod tests {
 
     #[test]
     fn timeline_fits_the_width_and_shows_the_latest_rows() {
-        let text = Timeline { record: &record(), columns: 90, rows: 2 }.to_string();
+        let text = Timeline { record: &sample_record(), max_columns: 90, max_rows: 2 }.to_string();
         assert!(text.lines().all(|line| line.chars().count() <= 90), "{text}");
         assert!(!text.contains("survey") && text.contains("6 earlier rows"), "{text}");
         let long = text.lines().find(|line| line.contains("mean")).unwrap();
@@ -241,7 +241,7 @@ pub(super) mod tests {
 
     #[test]
     fn timeline_of_a_past_job_is_sorted_by_when_tasks_were_assigned() {
-        let Run { mut spans, functions, .. } = record().run;
+        let Run { mut spans, functions, .. } = sample_record().run;
         spans.truncate(2);
         spans.reverse();
         let details = Details { clock_offset_ms: 5000, functions, spans, ..Details::default() };
@@ -254,7 +254,7 @@ pub(super) mod tests {
 
     #[test]
     fn timeline_json_includes_states_workers_waits_and_dependencies() {
-        let json = serde_json::to_value(record()).unwrap();
+        let json = serde_json::to_value(sample_record()).unwrap();
         let first = &json["attempts"][0];
         assert_eq!((&first["state"], &first["worker"]), (&"done".into(), &"host".into()));
         assert_eq!(first["blocked"][0]["since_us"], 4000);

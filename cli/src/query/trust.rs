@@ -13,16 +13,16 @@ use anyhow::Context;
 use serde::Serialize;
 
 use super::view::{DoneView, rough_duration};
-use super::with_operator;
-use crate::args::{CreateToken, Identity, JoinScript, RevokeIdentity, RevokeToken, Token};
+use super::with_admin_client;
+use crate::args::{CreateToken, IdentityCommand, JoinScriptArgs, RevokeIdentity, RevokeToken, TokenCommand};
 use crate::join;
-use crate::operator::{AdminError, Operator};
+use crate::operator::{AdminError, AdminClient};
 use crate::output::{self, Table, notice};
 
-pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
+pub(crate) fn run_token_command(command: &TokenCommand) -> anyhow::Result<()> {
     match command {
-        Token::Create(create) => self::create(create),
-        Token::Ls(query) => with_operator(query, async |operator| {
+        TokenCommand::Create(create) => self::create_token(create),
+        TokenCommand::Ls(query) => with_admin_client(query, async |operator| {
             match operator.request(&AdminRequest::Tokens).await? {
                 AdminResponse::Tokens(tokens) => {
                     output::print(&TokensView::new(&tokens), query.json)
@@ -30,16 +30,16 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
                 _ => Err(AdminError::Unexpected.into()),
             }
         }),
-        Token::Revoke(RevokeToken { id, query }) => with_operator(query, async |operator| {
-            let done = change_trust(operator, TrustChange::RemoveToken { id: *id }).await?;
+        TokenCommand::Revoke(RevokeToken { id, query }) => with_admin_client(query, async |operator| {
+            let done = apply_trust_change(operator, TrustChange::RemoveToken { id: *id }).await?;
             output::print(&DoneView { done }, query.json)
         }),
     }
 }
 
-pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
+pub(crate) fn run_identity_command(command: &IdentityCommand) -> anyhow::Result<()> {
     match command {
-        Identity::Ls(query) => with_operator(query, async |operator| {
+        IdentityCommand::Ls(query) => with_admin_client(query, async |operator| {
             match operator.request(&AdminRequest::Identities).await? {
                 AdminResponse::Identities(all) => {
                     output::print(&IdentitiesView::new(all), query.json)
@@ -47,18 +47,18 @@ pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
                 _ => Err(AdminError::Unexpected.into()),
             }
         }),
-        Identity::Revoke(RevokeIdentity { name, query }) => {
-            with_operator(query, async |operator| {
+        IdentityCommand::Revoke(RevokeIdentity { name, query }) => {
+            with_admin_client(query, async |operator| {
                 let done =
-                    change_trust(operator, TrustChange::Revoke { name: name.clone() }).await?;
+                    apply_trust_change(operator, TrustChange::Revoke { name: name.clone() }).await?;
                 output::print(&DoneView { done }, query.json)
             })
         }
     }
 }
 
-pub(crate) async fn change_trust(
-    operator: &Operator,
+pub(crate) async fn apply_trust_change(
+    operator: &AdminClient,
     change: TrustChange,
 ) -> anyhow::Result<String> {
     match operator.request(&AdminRequest::Trust(change)).await? {
@@ -69,23 +69,23 @@ pub(crate) async fn change_trust(
 
 /// The time `ttl` from now.
 pub(crate) fn expiry_after(ttl: Duration) -> UnixSeconds {
-    UnixSeconds(now().0.saturating_add(ttl.as_secs()))
+    UnixSeconds(unix_now().0.saturating_add(ttl.as_secs()))
 }
 
 /// Generates and registers a token. The cluster stores only its hash, which cannot be used to join.
 pub(crate) async fn add_token(
-    operator: &Operator,
+    operator: &AdminClient,
     token: TokenRecord,
 ) -> anyhow::Result<JoinToken> {
     let secret = JoinToken::generate(operator.identity());
     let secret = secret.context("cannot get random bytes from the system")?;
-    change_trust(operator, TrustChange::AddToken { id: secret.id(), token, at: now() }).await?;
+    apply_trust_change(operator, TrustChange::AddToken { id: secret.id(), token, at: unix_now() }).await?;
     Ok(secret)
 }
 
-pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
-    let JoinScript { uses, ttl, archive, spot, query } = command;
-    with_operator(query, async |operator| {
+pub(crate) fn print_join_script(command: &JoinScriptArgs) -> anyhow::Result<()> {
+    let JoinScriptArgs { uses, ttl, archive, spot, query } = command;
+    with_admin_client(query, async |operator| {
         let role = Role::Worker;
         let expires_at = expiry_after(*ttl);
         let validity_days = IDENTITY_DAYS;
@@ -94,7 +94,7 @@ pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
             TokenRecord { role, name: None, uses: *uses, expires_at, validity_days },
         )
         .await?;
-        let text = join::script(
+        let text = join::cloud_init_script(
             &operator.addresses(),
             &token,
             archive.as_deref(),
@@ -120,16 +120,16 @@ impl Display for Script {
     }
 }
 
-fn create(create: &CreateToken) -> anyhow::Result<()> {
+fn create_token(create: &CreateToken) -> anyhow::Result<()> {
     let CreateToken { role, name, ttl, uses, days, query } = create;
-    with_operator(query, async |operator| {
+    with_admin_client(query, async |operator| {
         let role = *role;
         let name = name.clone();
         let uses = *uses;
         let validity_days = *days;
         let token = TokenRecord { role, name, uses, expires_at: expiry_after(*ttl), validity_days };
         let secret = add_token(operator, token.clone()).await?;
-        let line = join::command_line(role, &operator.addresses(), &secret);
+        let line = join::join_command_line(role, &operator.addresses(), &secret);
         let token = TokenView::new(secret.id(), &token);
         let made = NewToken { token, secret: secret.to_string(), line };
         if !query.json {
@@ -146,14 +146,14 @@ fn create(create: &CreateToken) -> anyhow::Result<()> {
     clippy::disallowed_methods,
     reason = "tokens and certificates are valid by the wall clock"
 )]
-pub(crate) fn now() -> UnixSeconds {
+pub(crate) fn unix_now() -> UnixSeconds {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     UnixSeconds(since.as_secs())
 }
 
 /// Formats the time that is left until `until`.
 fn format_time_left(until: UnixSeconds) -> String {
-    match until.0.checked_sub(now().0) {
+    match until.0.checked_sub(unix_now().0) {
         None | Some(0) => "expired".into(),
         Some(left) if left > 2 * DAY.as_secs() => format!("{} days", left / DAY.as_secs()),
         Some(left) => rough_duration(1000 * left),
@@ -228,7 +228,7 @@ impl Display for TokensView {
         for one in &self.tokens {
             let valid = format_time_left(UnixSeconds(one.until));
             let name = one.name.clone().unwrap_or_default();
-            table.row([one.id.clone(), one.role.into(), name, one.uses.to_string(), valid]);
+            table.add_row([one.id.clone(), one.role.into(), name, one.uses.to_string(), valid]);
         }
         write!(f, "{table}")
     }
@@ -278,7 +278,7 @@ impl Display for IdentitiesView {
             };
             let valid =
                 one.until.map(|until| format_time_left(UnixSeconds(until))).unwrap_or_default();
-            table.row([one.name.clone(), one.role.unwrap_or("").into(), state.into(), valid]);
+            table.add_row([one.name.clone(), one.role.unwrap_or("").into(), state.into(), valid]);
         }
         write!(f, "{table}")?;
         if self.more > 0 {

@@ -81,10 +81,10 @@ impl StatusView {
     pub(crate) fn new(
         cluster: ClusterId,
         status: admin::Status,
-        own: &BTreeMap<CoordinatorId, NodeStatusView>,
+        node_statuses: &BTreeMap<CoordinatorId, NodeStatusView>,
         mut details: BTreeMap<WorkerId, WorkerDetails>,
     ) -> Self {
-        let state = |id| match own.get(&id) {
+        let state = |id| match node_statuses.get(&id) {
             _ if id == status.leader => "leader",
             Some(own) if !own.is_log_complete => "copying",
             Some(own) if own.leader.is_none() => "hears no leader",
@@ -153,7 +153,7 @@ impl WorkerView {
     const UNRESPONSIVE_REASON: &'static str = "connected, and nothing was heard of it";
 
     /// The worker's resources, or when and why it was lost.
-    fn details(&self) -> String {
+    fn details_text(&self) -> String {
         if let (Some(lost), Some(why)) = (self.lost_ms, self.why) {
             let why = if why == Self::UNRESPONSIVE_REASON { "stopped responding" } else { why };
             return format!("{} ago: {why}", rough_duration(lost));
@@ -200,20 +200,20 @@ impl Display for StatusView {
                 1 => "1 entry".into(),
                 _ => format!("{entries} entries"),
             });
-            table.row([one.id.to_string(), one.address.clone(), one.state.into(), heard, behind]);
+            table.add_row([one.id.to_string(), one.address.clone(), one.state.into(), heard, behind]);
         }
         writeln!(f, "{table}")?;
         let mut table = Table::new(["worker", "id", "state", "slots", "tasks", "details"]);
         for one in &self.workers {
             let slots = one.slots.to_string();
             let tasks = one.tasks.to_string();
-            table.row([
+            table.add_row([
                 one.name.clone(),
                 one.id.clone(),
                 one.state.into(),
                 slots,
                 tasks,
-                one.details(),
+                one.details_text(),
             ]);
         }
         write!(f, "{table}")?;
@@ -384,7 +384,7 @@ impl Display for JobsView {
         ];
         let mut table = Table::new(heading);
         for job in &self.jobs {
-            table.row([
+            table.add_row([
                 job.job.to_string(),
                 job.name.clone(),
                 job.owner.clone(),
@@ -415,7 +415,7 @@ impl Display for JobView {
         let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "assigned"];
         let mut table = Table::new(heading);
         for batch in &self.batches {
-            table.row([
+            table.add_row([
                 batch.batch.clone(),
                 batch.name.clone(),
                 batch.group.clone().unwrap_or_default(),
@@ -444,7 +444,7 @@ impl Display for JobView {
         if !self.progress.is_empty() {
             let mut table = Table::new(["task", "done", "total"]);
             for ProgressView { task, done, total } in &self.progress {
-                table.row([task.clone(), done.to_string(), total.to_string()]);
+                table.add_row([task.clone(), done.to_string(), total.to_string()]);
             }
             write!(f, "\n{table}")?;
         }

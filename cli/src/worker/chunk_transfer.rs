@@ -22,7 +22,7 @@ use anyhow::{Context, ensure};
 use rustix::fs::statvfs;
 use tokio::time::sleep;
 
-use crate::args::Worker;
+use crate::args::WorkerArgs;
 use crate::directory::{self, PRIVATE_MODE};
 
 /// Log filters use this name, so it does not follow the path of the module.
@@ -33,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Must be called inside a tokio runtime. `local_ip` comes from [`local_ip_towards`].
 pub(super) fn open(
-    command: &Worker,
+    command: &WorkerArgs,
     identity: &Identity,
     local_ip: IpAddr,
     scratch: &Path,
@@ -62,7 +62,7 @@ pub(super) async fn local_ip_towards(
     coordinators: &[HostPort],
     listen: Option<SocketAddr>,
 ) -> IpAddr {
-    let mut complaint = LogThrottle::default();
+    let mut log_throttle = LogThrottle::default();
     loop {
         let mut cause = String::from("there is no route to any coordinator");
         for place in coordinators {
@@ -75,7 +75,7 @@ pub(super) async fn local_ip_towards(
                 Err(error) => cause = chain(&error),
             }
         }
-        if complaint.should_log(&cause, Instant::now()) {
+        if log_throttle.should_log(&cause, Instant::now()) {
             tracing::warn!(target: LOG_TARGET, cause, "waiting for a route to the coordinators");
         }
         sleep(RETRY_INTERVAL).await;

@@ -12,7 +12,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 const LOG_TARGET: &str = "allhands_cli::worker::fitness";
 
 /// Rejects a `--dir` whose `programs` directory is on a file system that is mounted `noexec`.
-pub(super) fn check_programs(programs: &Path) -> anyhow::Result<()> {
+pub(super) fn check_exec_allowed(programs: &Path) -> anyhow::Result<()> {
     // The directory may not exist yet, so check its nearest existing ancestor.
     let programs = std::path::absolute(programs)?;
     let disk = programs.ancestors().find_map(|directory| statvfs(directory).ok());
@@ -26,7 +26,7 @@ pub(super) fn check_programs(programs: &Path) -> anyhow::Result<()> {
 
 /// Checks that the worker can become the `users` and `groups` that `flag` names, and watch their
 /// processes.
-pub(super) fn check_ids(
+pub(super) fn check_user_ids(
     flag: &str,
     [users, groups]: [RangeInclusive<u32>; 2],
 ) -> anyhow::Result<()> {

@@ -19,13 +19,13 @@ use allhands_os::machine;
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::args::{Dev, DurabilityName};
+use crate::args::{DevArgs, DurabilityName};
 use crate::directory;
 use crate::init::{
     Issuer, coordinator_name, initial_identities, is_missing_or_empty, worker_name, write_addresses,
 };
-use crate::launch::supervisor::{Daemon, Role, Supervisor};
-use crate::ports::{self, Claim};
+use crate::launch::supervisor::{DaemonSpec, Role, Supervisor};
+use crate::ports::{self, PortClaim};
 
 const DEFAULT_COORDINATORS: u32 = 3;
 const DEFAULT_WORKERS: u32 = 2;
@@ -42,21 +42,21 @@ struct SavedCluster {
 pub(crate) struct DevDir {
     dir: PathBuf,
     saved: SavedCluster,
-    slots: u32,
-    apart: bool,
-    relocate: bool,
+    slots_per_worker: u32,
+    disable_file_sharing: bool,
+    disable_mount_namespace: bool,
     durability: DurabilityName,
     /// The coordinators that serve HTTP.
-    http: Vec<SocketAddr>,
+    http_addresses: Vec<SocketAddr>,
     /// Whether to print the URLs of the coordinators' metrics.
-    metrics: bool,
+    print_metrics_urls: bool,
     _lock: File,
-    _port_claims: Vec<Claim>,
+    _port_claims: Vec<PortClaim>,
 }
 
 impl DevDir {
     /// Creates the directory, or reopens the cluster in it.
-    pub(crate) fn open(command: &Dev) -> anyhow::Result<Self> {
+    pub(crate) fn open(command: &DevArgs) -> anyhow::Result<Self> {
         let file = command.dir.join("dev.json");
         let is_new = !file.exists();
         ensure!(
@@ -85,7 +85,7 @@ impl DevDir {
                 .with_context(|| format!("{} is damaged", file.display()))?;
             // If a port is taken, its coordinator reports that.
             let ports = saved.coordinators.iter().map(SocketAddr::port);
-            let claims = ports.filter_map(Claim::acquire).collect();
+            let claims = ports.filter_map(PortClaim::acquire).collect();
             (saved, claims)
         };
         let coordinators = u32::try_from(saved.coordinators.len())?;
@@ -109,17 +109,17 @@ impl DevDir {
         }
         write_json(&file, &saved)?;
         let share = machine::cores() / saved.workers.max(1);
-        let mut http = saved.coordinators.clone();
-        http.retain(|address| command.http || TcpListener::bind(address).is_ok());
+        let mut http_addresses = saved.coordinators.clone();
+        http_addresses.retain(|address| command.http || TcpListener::bind(address).is_ok());
         Ok(Self {
             dir,
-            slots: command.slots.unwrap_or(share).max(1),
-            apart: command.apart,
-            relocate: command.relocate,
+            slots_per_worker: command.slots.unwrap_or(share).max(1),
+            disable_file_sharing: command.apart,
+            disable_mount_namespace: command.relocate,
             saved,
             durability: command.durability,
-            http,
-            metrics: command.http,
+            http_addresses,
+            print_metrics_urls: command.http,
             _lock: lock,
             _port_claims: claims,
         })
@@ -129,18 +129,18 @@ impl DevDir {
         &self.dir
     }
 
-    pub(crate) fn logs(&self) -> PathBuf {
+    pub(crate) fn logs_dir(&self) -> PathBuf {
         self.dir.join("logs")
     }
 
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub(crate) fn coordinator_addresses(&self) -> Vec<String> {
         self.saved.coordinators.iter().map(ToString::to_string).collect()
     }
 
     /// Where metrics and the dashboard are served, a line each.
     pub(crate) fn url_lines(&self) -> impl Iterator<Item = String> {
-        let metrics = self.http.iter().filter(|_| self.metrics);
-        let dashboard = self.http.first().map(|address| format!("dashboard: http://{address}"));
+        let metrics = self.http_addresses.iter().filter(|_| self.print_metrics_urls);
+        let dashboard = self.http_addresses.first().map(|address| format!("dashboard: http://{address}"));
         metrics.map(|address| format!("http://{address}/metrics")).chain(dashboard)
     }
 
@@ -149,11 +149,11 @@ impl DevDir {
     }
 
     /// The processes to start, coordinators first.
-    pub(crate) fn daemons(&self) -> Vec<Daemon> {
+    pub(crate) fn daemons(&self) -> Vec<DaemonSpec> {
         let numbered = || (1u32..).zip(&self.saved.coordinators);
         let members: Vec<String> = numbered().map(|(id, at)| format!("{id}={at}")).collect();
         let coordinators = numbered().map(|(id, address)| {
-            let mut daemon = self.daemon(
+            let mut daemon = self.daemon_spec(
                 Role::Coordinator,
                 coordinator_name(id),
                 [
@@ -165,45 +165,45 @@ impl DevDir {
                     ("--data-listen", SocketAddr::new(address.ip(), 0).to_string()),
                 ],
             );
-            if self.http.contains(address) {
+            if self.http_addresses.contains(address) {
                 daemon.arguments.extend(["--http".into(), address.to_string().into()]);
             }
             daemon
         });
         let workers = self.worker_names().map(|name| {
-            let mut daemon = self.daemon(
+            let mut daemon = self.daemon_spec(
                 Role::Worker,
                 name.clone(),
                 [
-                    ("--coordinators", self.addresses().join(",")),
-                    ("--slots", self.slots.to_string()),
+                    ("--coordinators", self.coordinator_addresses().join(",")),
+                    ("--slots", self.slots_per_worker.to_string()),
                     ("--name", name),
                 ],
             );
-            daemon.arguments.extend(self.apart.then(|| "--apart".into()));
-            daemon.arguments.extend(self.relocate.then(|| "--relocate".into()));
+            daemon.arguments.extend(self.disable_file_sharing.then(|| "--apart".into()));
+            daemon.arguments.extend(self.disable_mount_namespace.then(|| "--relocate".into()));
             daemon
         });
         coordinators.chain(workers).collect()
     }
 
-    fn daemon<const N: usize>(&self, role: Role, name: String, own: [(&str, String); N]) -> Daemon {
+    fn daemon_spec<const N: usize>(&self, role: Role, name: String, own: [(&str, String); N]) -> DaemonSpec {
         let paths =
             [("--identity", self.dir.join(&name)), ("--dir", self.dir.join("data").join(&name))];
         let own = own.into_iter().map(|(flag, value)| (flag, OsString::from(value)));
         let all = own.chain(paths.map(|(flag, path)| (flag, path.into_os_string())));
         let arguments = all.flat_map(|(flag, value)| [flag.into(), value]);
-        Daemon {
+        DaemonSpec {
             role,
             arguments: std::iter::once(role.subcommand().into()).chain(arguments).collect(),
-            log: self.logs().join(format!("{name}.log")),
+            log_path: self.logs_dir().join(format!("{name}.log")),
             name,
         }
     }
 
     /// Writes `process_list_path.json`.
     pub(crate) fn write_process_list(&self, supervisor: &Supervisor) -> anyhow::Result<()> {
-        write_json(&self.process_list_path(), &supervisor.view())
+        write_json(&self.process_list_path(), &supervisor.process_list())
     }
 
     /// Removes `process_list_path.json`, after the processes have ended.

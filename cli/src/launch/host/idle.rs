@@ -11,9 +11,9 @@ use allhands_common::net::host_port::ADMIN_IDENTITY;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use tokio::time::{Instant, sleep};
 
-use super::{Plan, operator};
+use super::{Plan, admin_client};
 use crate::launch::supervisor::Role;
-use crate::operator::Operator;
+use crate::operator::AdminClient;
 
 /// The longest interval between two polls.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -32,23 +32,23 @@ pub(super) enum StopReason {
 }
 
 /// Returns when this host is no longer needed.
-pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<StopReason> {
-    let coordinates = plan.daemons.iter().any(|(role, _)| *role == Role::Coordinator);
-    let (name, timeout) = match coordinates {
+pub(super) async fn wait_until_unneeded(dir: &Path, plan: &Plan) -> anyhow::Result<StopReason> {
+    let has_coordinator = plan.daemons.iter().any(|(role, _)| *role == Role::Coordinator);
+    let (name, timeout) = match has_coordinator {
         true => (ADMIN_IDENTITY, plan.idle_timeout),
         false => (
             Role::Worker.subcommand(),
             plan.idle_timeout.clamp(UNREACHABLE_TIMEOUT_BOUNDS.0, UNREACHABLE_TIMEOUT_BOUNDS.1),
         ),
     };
-    let operator = operator(dir, plan, name)?;
+    let operator = admin_client(dir, plan, name)?;
     let mut last_needed_at = Instant::now();
     let mut unused = Duration::ZERO;
     let mut last_job = None;
     loop {
         sleep(poll_interval(timeout)).await;
-        let is_needed = match coordinates {
-            true => has_jobs(&operator, &mut last_job).await,
+        let is_needed = match has_coordinator {
+            true => has_recent_jobs(&operator, &mut last_job).await,
             false => Some(operator.any_reachable().await),
         };
         match is_needed {
@@ -81,7 +81,7 @@ fn stop_reason(unused: Duration, timeout: Duration) -> StopReason {
 
 /// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it
 /// keeps results. `None` without a leader.
-async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<bool> {
+async fn has_recent_jobs(operator: &AdminClient, last_job: &mut Option<JobId>) -> Option<bool> {
     let Ok(AdminResponse::Jobs(jobs)) = operator.request(&AdminRequest::Jobs).await else {
         return None;
     };

@@ -8,7 +8,7 @@ use anyhow::ensure;
 /// A command for `executable` whose process outlives this login.
 pub(super) fn persistent_command(executable: &Path) -> anyhow::Result<Command> {
     let user = uzers::get_current_username().unwrap_or_default().to_string_lossy().into_owned();
-    if std::env::var_os("XDG_SESSION_ID").is_none() || !kills_at_logout(&settings(), &user) {
+    if std::env::var_os("XDG_SESSION_ID").is_none() || !kills_at_logout(&logind_settings(), &user) {
         return Ok(Command::new(executable));
     }
     ensure!(
@@ -22,7 +22,7 @@ pub(super) fn persistent_command(executable: &Path) -> anyhow::Result<Command> {
 
 /// Returns logind's settings, one per line, as in `b true` and `as 1 "root"`. The result is empty
 /// without logind.
-fn settings() -> String {
+fn logind_settings() -> String {
     let ask = "busctl --timeout=5 get-property org.freedesktop.login1 /org/freedesktop/login1 \
                org.freedesktop.login1.Manager KillUserProcesses KillOnlyUsers";
     stdout_of(ask, "KillExcludeUsers")

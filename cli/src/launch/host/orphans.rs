@@ -8,7 +8,7 @@ use rustix::process::{
 
 use crate::launch::supervisor::Supervisor;
 
-pub(super) fn adopt() -> std::io::Result<()> {
+pub(super) fn become_subreaper() -> std::io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::idle::StopReason;
 use super::{FAILURE_FILE, PLAN_FILE, Plan, STATE_DIR, idle, orphans, read_plan};
 use crate::invocation::Invocation;
-use crate::launch::supervisor::{Daemon, Supervisor};
+use crate::launch::supervisor::{DaemonSpec, Supervisor};
 use crate::{directory, output};
 
 /// The signal that stops the supervisor but keeps the files for its successor.
@@ -46,7 +46,7 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     if !plan.in_step {
         setsid().context("the host does not let allhands run in the background (setsid)")?;
     }
-    orphans::adopt().context(
+    orphans::become_subreaper().context(
         "the host's kernel or sandbox does not let allhands track the child processes of tasks",
     )?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -56,11 +56,11 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         let mut supervisor = Supervisor::new(invocation.clone())?;
         for (role, arguments) in &plan.daemons {
             let name = role.subcommand().to_owned();
-            let log = dir.join(STATE_DIR).join(&name).with_extension("log");
+            let log_path = dir.join(STATE_DIR).join(&name).with_extension("log");
             let arguments = arguments.iter().map(Into::into).collect();
-            supervisor.start(Daemon { role: *role, name, arguments, log })?;
+            supervisor.start(DaemonSpec { role: *role, name, arguments, log_path })?;
         }
-        output::line("ready")?;
+        output::print_line("ready")?;
         let is_over = tokio::select! {
             _ = end.recv() => plan.in_step,
             _ = handover.recv() => false,
@@ -71,7 +71,7 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         // The orphans included the process that would remove a killed worker's scratch directory.
         // Creating a new scratch directory removes stale ones.
         _ = Directory::for_sockets();
-        if is_over { remove(dir) } else { Ok(()) }
+        if is_over { force_remove_dir(dir) } else { Ok(()) }
     })
 }
 
@@ -81,7 +81,7 @@ async fn supervise(
     plan: &Plan,
     supervisor: &mut Supervisor,
 ) -> anyhow::Result<StopReason> {
-    let mut idle = pin!(idle::wait(dir, plan));
+    let mut idle = pin!(idle::wait_until_unneeded(dir, plan));
     let mut children = signal(SignalKind::child())?;
     loop {
         let ended = tokio::select! {
@@ -92,7 +92,7 @@ async fn supervise(
                 continue;
             }
         };
-        if let Some(failure) = ended.failure() {
+        if let Some(failure) = ended.failure_message() {
             // The disk may be full. The cause is in the daemon's log too.
             _ = directory::write_private(&dir.join(FAILURE_FILE), failure.as_bytes());
         }
@@ -102,10 +102,10 @@ async fn supervise(
 }
 
 pub(super) fn is_running(dir: &Path) -> bool {
-    File::open(dir.join("lock")).is_ok_and(|lock| is_held(&lock))
+    File::open(dir.join("lock")).is_ok_and(|lock| is_locked(&lock))
 }
 
-fn is_held(lock: &File) -> bool {
+fn is_locked(lock: &File) -> bool {
     lock.try_lock_shared().and_then(|()| lock.unlock().map_err(fs::TryLockError::Error)).is_err()
 }
 
@@ -113,7 +113,7 @@ fn is_held(lock: &File) -> bool {
 /// too long.
 #[expect(clippy::disallowed_methods, reason = "a lock cannot be awaited with a deadline")]
 pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
-    let Some(lock) = File::open(dir.join("lock")).ok().filter(is_held) else { return Ok(()) };
+    let Some(lock) = File::open(dir.join("lock")).ok().filter(is_locked) else { return Ok(()) };
     // The file is missing if the supervisor is already removing its directory.
     let pid = fs::read_to_string(dir.join("pid")).ok().and_then(|pid| pid.parse().ok());
     for signal in [signal, Signal::KILL] {
@@ -123,7 +123,7 @@ pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
         }
         let deadline = Instant::now() + STOP_TIMEOUT;
         while Instant::now() < deadline {
-            if !is_held(&lock) {
+            if !is_locked(&lock) {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -133,7 +133,7 @@ pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
 }
 
 /// Removes a directory, even if it has read-only subdirectories.
-pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
+pub(super) fn force_remove_dir(dir: &Path) -> anyhow::Result<()> {
     let script = r#"find "$1" -type d \( -perm -500 -o -exec chmod u+rx {} \; \) -exec chmod u+w {} + ; rm -rf -- "$1""#;
     let removed = Command::new("sh").args(["-c", script, "sh"]).arg(dir).status()?;
     ensure!(removed.success(), "cannot remove {}", dir.display());

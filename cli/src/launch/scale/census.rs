@@ -15,20 +15,20 @@ pub(super) const SUFFIX_DIGITS: usize = 8;
 
 /// A pool at one moment.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Census {
+pub(super) struct PoolCensus {
     /// The pending starts whose workers have joined.
-    pub(super) joined: Vec<(TokenId, String)>,
+    pub(super) joined_starts: Vec<(TokenId, String)>,
     /// Starts whose tokens have expired, each with whether its token was used.
-    pub(super) expired: Vec<(TokenId, String, bool)>,
+    pub(super) expired_starts: Vec<(TokenId, String, bool)>,
     /// The number of pending starts that have neither joined nor expired.
-    pub(super) starting: u64,
+    pub(super) starting_count: u64,
     /// Workers, including lost ones that may come back.
-    pub(super) workers: u64,
+    pub(super) worker_count: u64,
     /// The slots and the memory of the largest worker.
-    pub(super) largest: Option<(u32, u64)>,
+    pub(super) largest_capacity: Option<(u32, u64)>,
 }
 
-impl Census {
+impl PoolCensus {
     /// `tokens` must have been read before `status`, or a worker that has just joined may be in
     /// neither. A lost worker counts for `idle_timeout`, after which it leaves.
     pub(super) fn take(
@@ -38,26 +38,26 @@ impl Census {
         status: &Status,
         now: UnixSeconds,
     ) -> Self {
-        let is_own = |name: &str| {
+        let is_in_pool = |name: &str| {
             let digits = name.rsplit_once('-').filter(|(of, _)| *of == pool);
             digits.is_some_and(|(_, digits)| {
                 digits.len() == SUFFIX_DIGITS && u32::from_str_radix(digits, 16).is_ok()
             })
         };
-        let own = || status.workers.iter().filter(|one| is_own(&one.name));
+        let pool_workers = || status.workers.iter().filter(|one| is_in_pool(&one.name));
         let counts = |one: &&WorkerView| {
             one.lost.as_ref().is_none_or(|lost| u128::from(lost.ago_ms) < idle_timeout.as_millis())
         };
         let mut census = Self {
-            workers: own().filter(counts).count() as u64,
-            largest: own().map(|one| (one.resources.cpus, one.resources.memory_bytes)).max(),
+            worker_count: pool_workers().filter(counts).count() as u64,
+            largest_capacity: pool_workers().map(|one| (one.resources.cpus, one.resources.memory_bytes)).max(),
             ..Self::default()
         };
         for (id, Token { name, expires_at, uses, .. }) in tokens {
-            match name.filter(|name| is_own(name)) {
-                Some(name) if own().any(|one| one.name == name) => census.joined.push((id, name)),
-                Some(name) if expires_at < now => census.expired.push((id, name, uses == 0)),
-                Some(_) => census.starting += 1,
+            match name.filter(|name| is_in_pool(name)) {
+                Some(name) if pool_workers().any(|one| one.name == name) => census.joined_starts.push((id, name)),
+                Some(name) if expires_at < now => census.expired_starts.push((id, name, uses == 0)),
+                Some(_) => census.starting_count += 1,
                 None => {}
             }
         }
@@ -65,12 +65,12 @@ impl Census {
     }
 
     pub(super) const fn size(&self) -> u64 {
-        self.workers + self.starting
+        self.worker_count + self.starting_count
     }
 
     /// Whether another worker should start, if tasks can use `wanted` more than have joined.
-    pub(super) const fn needs_another(&self, wanted: u64, max: u64) -> bool {
-        self.size() < max && self.starting < wanted
+    pub(super) const fn needs_another_worker(&self, wanted: u64, max: u64) -> bool {
+        self.size() < max && self.starting_count < wanted
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     /// Each worker has two slots, and may have been lost some seconds ago.
-    fn census(workers: &[(&str, Option<u64>)]) -> Census {
+    fn census(workers: &[(&str, Option<u64>)]) -> PoolCensus {
         let workers = workers.iter().map(|(name, lost)| WorkerView {
             worker: WorkerId(1),
             name: (*name).to_owned(),
@@ -105,7 +105,7 @@ mod tests {
             idle_slots: 0,
             protocol: 0,
         };
-        Census::take("gpu", Duration::from_secs(60), vec![], &status, UnixSeconds(0))
+        PoolCensus::take("gpu", Duration::from_secs(60), vec![], &status, UnixSeconds(0))
     }
 
     #[test]
@@ -117,8 +117,8 @@ mod tests {
 
     #[test]
     fn autoscaler_counts_workers_that_are_still_starting_before_it_starts_another() {
-        let one = Census { starting: 1, workers: 1, ..Census::default() };
-        assert!(one.needs_another(2, 3));
-        assert!(!one.needs_another(1, 3) && !one.needs_another(2, 2));
+        let one = PoolCensus { starting_count: 1, worker_count: 1, ..PoolCensus::default() };
+        assert!(one.needs_another_worker(2, 3));
+        assert!(!one.needs_another_worker(1, 3) && !one.needs_another_worker(2, 2));
     }
 }

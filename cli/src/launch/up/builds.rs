@@ -10,17 +10,17 @@ use anyhow::{Context as _, ensure};
 
 #[derive(Debug)]
 pub(super) struct Build {
-    pub(super) bytes: Vec<u8>,
-    pub(super) hash: String,
+    pub(super) executable: Vec<u8>,
+    pub(super) executable_hash: String,
 }
 
 /// Builds by architecture, as `uname -m` prints it.
 pub(super) type Builds = BTreeMap<String, Build>;
 
 /// This executable, and the commands in `archives` that are for other processors.
-pub(super) fn read(archives: &[PathBuf]) -> anyhow::Result<Builds> {
+pub(super) fn load_builds(archives: &[PathBuf]) -> anyhow::Result<Builds> {
     let others = archives.iter().map(|archive| {
-        unpack(archive).with_context(|| {
+        extract_executable(archive).with_context(|| {
             format!(
                 "cannot use {}: give an archive of `packaging/dist` as --archive",
                 archive.display()
@@ -30,13 +30,13 @@ pub(super) fn read(archives: &[PathBuf]) -> anyhow::Result<Builds> {
     let own = std::fs::read(OWN_EXECUTABLE).context("cannot read this executable")?;
     let machine = rustix::system::uname().machine().to_string_lossy().into_owned();
     let all = others.chain([Ok((machine, own))]).map(|one| {
-        let (machine, bytes) = one?;
-        Ok((machine, Build { hash: blake3::hash(&bytes).to_hex()[..16].to_owned(), bytes }))
+        let (machine, executable) = one?;
+        Ok((machine, Build { executable_hash: blake3::hash(&executable).to_hex()[..16].to_owned(), executable }))
     });
     all.collect()
 }
 
-fn unpack(archive: &Path) -> anyhow::Result<(String, Vec<u8>)> {
+fn extract_executable(archive: &Path) -> anyhow::Result<(String, Vec<u8>)> {
     let mut tar = Command::new("tar");
     tar.args(["-xzOf", "-", "usr/bin/allhands"]).stdin(std::fs::File::open(archive)?);
     let output = tar.output().context("cannot run tar")?;

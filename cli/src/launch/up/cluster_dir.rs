@@ -20,7 +20,7 @@ use allhands_common::net::{issuing, random};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::args::UpDir;
+use crate::args::ClusterDirArgs;
 use crate::directory::{self, PRIVATE_MODE};
 use crate::init::{coordinator_name, is_missing_or_empty, worker_name};
 use crate::launch::slurm;
@@ -30,7 +30,7 @@ const LOCK_FILE: &str = "up.lock";
 const LOGS_DIR: &str = "logs";
 
 /// The default of `--idle-timeout`.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The content of `up.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ pub(super) struct ClusterDir {
     _lock: File,
 }
 
-impl UpDir {
+impl ClusterDirArgs {
     pub(super) fn path(&self) -> anyhow::Result<PathBuf> {
         let exported = std::env::var_os(CLUSTER_VARIABLE).map(PathBuf::from);
         if let Some(dir) =
@@ -120,14 +120,14 @@ impl ClusterDir {
                 numbers: 0,
                 coordinators: vec![],
                 dedicated: false,
-                idle_timeout: IDLE_TIMEOUT,
+                idle_timeout: DEFAULT_IDLE_TIMEOUT,
                 archives: vec![],
             }
         };
         Ok(Self { dir, saved, _lock: lock })
     }
 
-    pub(super) fn logs(&self) -> PathBuf {
+    pub(super) fn logs_dir(&self) -> PathBuf {
         self.dir.join(LOGS_DIR)
     }
 
@@ -139,7 +139,7 @@ impl ClusterDir {
     }
 
     /// Removes the authority, the identities and the addresses.
-    pub(super) fn forget_cluster(&self) -> anyhow::Result<()> {
+    pub(super) fn remove_cluster_files(&self) -> anyhow::Result<()> {
         let own = [
             "ca.pem",
             "ca.key",
@@ -156,7 +156,7 @@ impl ClusterDir {
 
     /// Removes what `allhands up` has made. The directory stays if it has other files.
     pub(super) fn remove(self) -> anyhow::Result<()> {
-        self.forget_cluster()?;
+        self.remove_cluster_files()?;
         [LOGS_DIR, STATE_FILE, LOCK_FILE]
             .into_iter()
             .try_for_each(|name| self.remove_entry(name))?;

@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::cluster_dir::Host;
-use crate::launch::host::LINE_PREFIX;
+use crate::launch::host::RESPONSE_LINE_PREFIX;
 use crate::output::quote;
 
 /// How long a host may be silent: time to type a second factor, or to stop daemons.
@@ -32,7 +32,7 @@ const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// Error messages of `ssh`, each with advice for the user.
-const ADVICE: [(&str, &str); 3] = [
+const SSH_ERROR_ADVICE: [(&str, &str); 3] = [
     ("Could not resolve", "correct the name, or add it to ~/.ssh/config"),
     (
         "Permission denied",
@@ -43,7 +43,7 @@ const ADVICE: [(&str, &str); 3] = [
 
 /// The variables through which a Slurm step inherits its job's GPU request. Their values are wrong
 /// for a step with one task on one node.
-const GPU_REQUESTS: [&str; 8] = [
+const GPU_REQUEST_VARIABLES: [&str; 8] = [
     "SLURM_GPUS",
     "SLURM_GPUS_PER_NODE",
     "SLURM_GPUS_PER_SOCKET",
@@ -56,19 +56,19 @@ const GPU_REQUESTS: [&str; 8] = [
 
 /// Held until the remote shell responds, so that only one `ssh` at a time prompts about a host key
 /// or for a password.
-static TERMINAL: Mutex<()> = Mutex::new(());
+static TERMINAL_LOCK: Mutex<()> = Mutex::new(());
 
 /// A shell on a host. Dropping it logs out of SSH, but leaves a Slurm step running.
 #[derive(Debug)]
 pub(super) struct Login {
-    name: String,
+    host_name: String,
     /// Identifies the machine, whichever of its names was used to reach it.
-    pub(super) machine: String,
+    pub(super) machine_id: String,
     is_slurm_step: bool,
     process: Child,
     stream: BufReader<UnixStream>,
     /// The file that receives the standard error of `ssh` or `srun`.
-    log: PathBuf,
+    stderr_path: PathBuf,
 }
 
 impl Login {
@@ -80,24 +80,24 @@ impl Login {
         variables: &[(&str, &str)],
         script: &str,
     ) -> anyhow::Result<Self> {
-        let log = logs.join(format!("{}.log", host.number));
+        let stderr_path = logs.join(format!("{}.log", host.number));
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         ours.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-        let _turn = (host.job.is_none() && may_prompt()).then(|| TERMINAL.lock());
-        let mut command = shell(host);
+        let _turn = (host.job.is_none() && may_prompt()).then(|| TERMINAL_LOCK.lock());
+        let mut command = remote_shell_command(host);
         command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
-        let process = command.stderr(File::create(&log)?).spawn();
+        let process = command.stderr(File::create(&stderr_path)?).spawn();
         let program = command.get_program().display();
         let process = process.map_err(|error| {
             anyhow!("cannot run `{program}` on this machine: {error}; is it installed?")
         })?;
         drop(command);
-        let name = host.name.clone();
+        let host_name = host.name.clone();
         let is_slurm_step = host.job.is_some();
-        let machine = String::new();
+        let machine_id = String::new();
         let stream = BufReader::new(ours);
-        let mut login = Self { name, machine, is_slurm_step, process, stream, log };
+        let mut login = Self { host_name, machine_id, is_slurm_step, process, stream, stderr_path };
         let name = format!(".allhands-{id}-{}", host.number);
         let base = host.base.as_deref();
         let job = host.job.as_deref();
@@ -109,8 +109,8 @@ impl Login {
         let set = set.collect::<String>();
         let common = include_str!("common.sh");
         login.write(format!("{{\n{set}{common}{script}exit\n}}\n").as_bytes());
-        while !login.machine.starts_with("machine ") {
-            login.machine = login.next_line()?;
+        while !login.machine_id.starts_with("machine ") {
+            login.machine_id = login.next_line()?;
         }
         Ok(login)
     }
@@ -153,38 +153,38 @@ impl Login {
                 Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Err(
-                        self.failure(&format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))
+                        self.log_out_with_error(&format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))
                     );
                 }
-                Ok(0) | Err(_) => return Err(self.failure("the shell on the host has exited")),
+                Ok(0) | Err(_) => return Err(self.log_out_with_error("the shell on the host has exited")),
             }
-            if let Some(response) = String::from_utf8_lossy(&line).strip_prefix(LINE_PREFIX) {
+            if let Some(response) = String::from_utf8_lossy(&line).strip_prefix(RESPONSE_LINE_PREFIX) {
                 return Ok(response.trim_end().to_owned());
             }
         }
     }
 
     /// Logs out, and builds an error that explains why the host does not respond.
-    fn failure(&mut self, otherwise: &str) -> anyhow::Error {
+    fn log_out_with_error(&mut self, otherwise: &str) -> anyhow::Error {
         self.log_out();
         // Each of these fails only if the process has ended.
         _ = self.process.kill();
         _ = self.process.wait();
         let log_text =
-            String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
+            String::from_utf8_lossy(&fs::read(&self.stderr_path).unwrap_or_default()).into_owned();
         // Through a jump host, the cause is followed by a line that only says that the connection
         // has closed.
         let mut lines = log_text.lines().rev().map(|line| line.trim().trim_end_matches('.'));
         let diagnosis = lines.clone().find_map(|line| {
-            ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
+            SSH_ERROR_ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
         });
         let last = lines.find(|line| !line.is_empty()).unwrap_or(otherwise);
         let (cause, advice) = match self.is_slurm_step {
             true => (last, "check that `srun --overlap --nodelist=HOST sh` works"),
             false => diagnosis.unwrap_or((last, "check that `ssh HOST sh` gives a shell")),
         };
-        let advice = advice.replace(" HOST", &format!(" {}", self.name));
-        anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.name)))
+        let advice = advice.replace(" HOST", &format!(" {}", self.host_name));
+        anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.host_name)))
     }
 
     /// Closes the shell's input, and waits briefly for it to exit. An `ssh` that keeps running is
@@ -212,7 +212,7 @@ fn may_prompt() -> bool {
     io::stdin().is_terminal()
 }
 
-fn shell(host: &Host) -> Command {
+fn remote_shell_command(host: &Host) -> Command {
     let Some(job) = &host.job else {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "ConnectTimeout=20", "-o", "ClearAllForwardings=yes"]);
@@ -233,7 +233,7 @@ fn shell(host: &Host) -> Command {
     if host.gpus > 0 {
         // `--gres=gpu:N` is refused if another node of the job has fewer.
         srun.arg(format!("--gpus={}", host.gpus));
-        for name in &GPU_REQUESTS {
+        for name in &GPU_REQUEST_VARIABLES {
             srun.env_remove(name);
         }
     }

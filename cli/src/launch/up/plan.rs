@@ -21,17 +21,17 @@ impl ClusterDir {
         &mut self,
         coordinators: &[(&Host, &HostInfo)],
     ) -> anyhow::Result<()> {
-        self.forget_cluster()?;
+        self.remove_cluster_files()?;
         Issuer::create(&self.dir, IDENTITY_DAYS)?
             .issue_missing(initial_identities(coordinators.len() as u32, 0))?;
         let places = coordinators.iter().map(|(host, info)| {
             (host.number, format!("{}:{}", info.address, host.port.unwrap_or(info.port)))
         });
         self.saved.coordinators = places.collect();
-        write_addresses(&self.dir, &self.addresses())
+        write_addresses(&self.dir, &self.coordinator_addresses())
     }
 
-    pub(super) fn addresses(&self) -> Vec<String> {
+    pub(super) fn coordinator_addresses(&self) -> Vec<String> {
         self.saved.coordinators.iter().map(|(_, address)| address.clone()).collect()
     }
 
@@ -46,7 +46,7 @@ impl ClusterDir {
     }
 
     /// Builds the plan for `host`. `command` is the hash of its executable.
-    pub(super) fn plan(&self, host: &Host, info: &HostInfo, command: &str) -> anyhow::Result<Plan> {
+    pub(super) fn build_plan(&self, host: &Host, info: &HostInfo, executable_hash: &str) -> anyhow::Result<Plan> {
         let issuer = Issuer::load(&self.dir, IDENTITY_DAYS)?;
         issuer.issue_missing(vec![(Certified::Worker, worker_name(host.number))])?;
         let mut files = BTreeMap::new();
@@ -61,36 +61,36 @@ impl ClusterDir {
             let words = std::iter::once(name.to_owned()).chain(flags).chain(more.iter().cloned());
             daemons.push((role, words.collect()));
         };
-        let on = |address: &str, port| SocketAddr::new(listen_ip(address), port).to_string();
+        let listen_address = |address: &str, port| SocketAddr::new(listen_ip(address), port).to_string();
         if let Some((id, at)) = self.coordinator_on(host) {
             let (address, port) = host_port::split_host_port(at)?;
-            let members = (1..).zip(self.addresses()).map(|(id, at)| format!("{id}={at}"));
+            let members = (1..).zip(self.coordinator_addresses()).map(|(id, at)| format!("{id}={at}"));
             let flags = vec![
                 ("id", id.to_string()),
                 ("members", members.collect::<Vec<_>>().join(",")),
-                ("listen", on(address, port)),
-                ("http", on(address, port)),
-                ("data-listen", on(address, host.port.map_or(0, |port| port + 1))),
+                ("listen", listen_address(address, port)),
+                ("http", listen_address(address, port)),
+                ("data-listen", listen_address(address, host.port.map_or(0, |port| port + 1))),
             ];
             add(Role::Coordinator, flags, &[]);
             self.read_identity(&coordinator_name(id), Role::Coordinator.subcommand(), &mut files)?;
             self.read_identity(ADMIN_IDENTITY, ADMIN_IDENTITY, &mut files)?;
         }
         let mut flags = vec![
-            ("coordinators", self.addresses().join(",")),
+            ("coordinators", self.coordinator_addresses().join(",")),
             ("name", host.name.clone()),
             // The worker only stops with the whole cluster, so nobody waits for its results.
             ("leave-after", "1s".to_owned()),
         ];
-        flags.extend(host.port.map(|port| ("data-listen", on(&info.address, port + 2))));
+        flags.extend(host.port.map(|port| ("data-listen", listen_address(&info.address, port + 2))));
         if self.has_worker_on(host) {
             add(Role::Worker, flags, &host.worker_flags);
             self.read_identity(&worker_name(host.number), Role::Worker.subcommand(), &mut files)?;
         }
         Ok(Plan {
-            cluster: issuer.cluster(),
-            command: command.to_owned(),
-            coordinators: self.addresses(),
+            cluster: issuer.cluster_id(),
+            command: executable_hash.to_owned(),
+            coordinators: self.coordinator_addresses(),
             files,
             daemons,
             idle_timeout: self.saved.idle_timeout,

@@ -11,7 +11,7 @@ use tokio::runtime::Builder;
 use super::cluster_dir::{ClusterDir, Host};
 use super::{ConnectedHost, report_failure};
 use crate::launch::host::{Report, STATE_DIR};
-use crate::operator::{AdminError, Operator};
+use crate::operator::{AdminError, AdminClient};
 use crate::output;
 
 /// How long the hosts may take to join.
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
 
 /// Returns how many of `waiting` have joined, and reports the others.
-pub(super) fn wait(
+pub(super) fn wait_for_hosts(
     cluster_dir: &ClusterDir,
     mut waiting: Vec<&mut ConnectedHost>,
 ) -> anyhow::Result<usize> {
@@ -34,8 +34,8 @@ pub(super) fn wait(
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let identity = Identity::load(&cluster_dir.dir.join(ADMIN_IDENTITY))?;
-        let places = host_port::parse(&cluster_dir.addresses().join(","))?;
-        let operator = Operator::new(identity, places, REQUEST_TIMEOUT)?;
+        let places = host_port::parse(&cluster_dir.coordinator_addresses().join(","))?;
+        let operator = AdminClient::new(identity, places, REQUEST_TIMEOUT)?;
         let start = Instant::now();
 let mut joined = 0;
         let mut coordinators_left = cluster_dir.saved.coordinators.len();
@@ -81,7 +81,7 @@ let is_late = start.elapsed() >= JOIN_TIMEOUT;
 
 /// Describes the daemons of a host, if all of them have joined.
 fn describe_daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> Option<String> {
-    let is_heard = |(id, _): (u32, &str)| {
+    let is_up = |(id, _): (u32, &str)| {
         let mut heard = status
             .coordinators
             .iter()
@@ -90,7 +90,7 @@ fn describe_daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> O
     };
     let mut all = Vec::new();
     if let Some(coordinator) = cluster_dir.coordinator_on(host) {
-        all.push(is_heard(coordinator).then(|| "a coordinator".to_owned())?);
+        all.push(is_up(coordinator).then(|| "a coordinator".to_owned())?);
     }
     if cluster_dir.has_worker_on(host) {
         let worker =
@@ -116,7 +116,7 @@ fn check_host(
             "the host did not reach the coordinators at {} within {} s; allow UDP between the \
              hosts (--port sets the ports), or give each coordinator's host as HOST=ADDRESS, with \
              an address that the other hosts can reach",
-            cluster_dir.addresses().join(","),
+            cluster_dir.coordinator_addresses().join(","),
             JOIN_TIMEOUT.as_secs()
         );
     }
