@@ -34,7 +34,7 @@ use allhands_session::thread::{
     self, ClusterLocation, JobSpec, RunningSession, SessionTimeouts, start,
 };
 
-use crate::error::{Error, ErrorKind, Result, unknown};
+use crate::error::{Error, ErrorKind, Result, job_request_error};
 
 /// How long the first contact may take: two attempts, and an election of a cluster that just
 /// starts.
@@ -149,7 +149,7 @@ impl Cluster {
             return Ok(cluster.clone());
         }
         let cluster =
-            match parse_cluster_variables(std::env::var_os(CLUSTER_VARIABLE), identity_variable())?
+            match parse_cluster_variables(std::env::var_os(CLUSTER_VARIABLE), identity_from_env())?
             {
                 Some((addresses, identity)) => Self::connect(addresses, identity)?,
                 None => Self::embedded().start()?,
@@ -163,23 +163,23 @@ impl Cluster {
     /// # Errors
     /// The cluster is embedded, and so has only one session. Or the session cannot be started.
     pub(crate) fn open_session(&self, name: Option<String>, job_kind: JobKind) -> Result<Self> {
-        let Some(data_plane) = self.data().data_plane() else {
+        let Some(data_plane) = self.blobs().data_plane() else {
             return Err(Error::new(ErrorKind::EmbeddedJob));
         };
-        let (identity, places) = data_plane.identity_and_addresses();
+        let (identity, addresses) = data_plane.identity_and_addresses();
         let job = JobSpec { name, job_kind };
         let timeouts = if job_kind == JobKind::NamedRuns {
             self.0.timeouts
         } else {
             SessionTimeouts::default()
         };
-        Ok(Self::from_session(start(ClusterLocation::Remote { identity, places, job }, timeouts)?))
+        Ok(Self::from_session(start(ClusterLocation::Remote { identity, places: addresses, job }, timeouts)?))
     }
 
     /// Returns the session for named runs, whose job outlives the program. That is this session if
     /// its job is already detached, or if the cluster is embedded.
     pub(crate) fn for_named_runs(self) -> Result<Self> {
-        if self.data().data_plane().is_none() || self.session().job_kind() != JobKind::Ordinary {
+        if self.blobs().data_plane().is_none() || self.session().job_kind() != JobKind::Ordinary {
             return Ok(self);
         }
         let mut runs = self.0.named_runs();
@@ -187,11 +187,11 @@ impl Cluster {
             return Ok(Self(Arc::clone(existing)));
         }
         let new = self.open_session(None, JobKind::NamedRuns)?;
-        let own = Arc::clone(self.session());
+        let main_session = Arc::clone(self.session());
         // Wait until the job is open, because the probe that asks workers whether they need the
         // program's files belongs to a job.
-        new.session().wait_job(self.0.timeouts.leader_timeout).map_err(unknown)?;
-        new.listen(move |note| own.listeners.dispatch(vec![note]))?;
+        new.session().wait_job(self.0.timeouts.leader_timeout).map_err(job_request_error)?;
+        new.listen(move |note| main_session.listeners.dispatch(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
         drop(runs);
         Ok(new)
@@ -250,12 +250,12 @@ impl Cluster {
         &self.0.session
     }
 
-    pub(crate) fn data(&self) -> &SessionBlobs {
+    pub(crate) fn blobs(&self) -> &SessionBlobs {
         &self.0.data
     }
 }
 
-fn identity_variable() -> Option<PathBuf> {
+fn identity_from_env() -> Option<PathBuf> {
     std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
@@ -314,9 +314,9 @@ fn parse_cluster_variables(
 }
 
 /// Resolves a list of addresses, unless a gateway may do that.
-fn resolve(list: &str, has_gateways: bool) -> Result<Vec<HostPort>> {
-    let places = if has_gateways { host_port::parse(list) } else { host_port::resolve(list) };
-    places.map_err(|error| {
+fn resolve_addresses(list: &str, has_gateways: bool) -> Result<Vec<HostPort>> {
+    let addresses = if has_gateways { host_port::parse(list) } else { host_port::resolve(list) };
+    addresses.map_err(|error| {
         Error::new(ErrorKind::Address { text: list.to_owned(), cause: chain(&error) })
     })
 }
@@ -369,11 +369,11 @@ mod tests {
 
     #[test]
     fn address_resolution_accepts_host_port_pairs_and_reports_invalid_addresses() {
-        let found = resolve("127.0.0.1:7001, localhost:7002", false).unwrap();
+        let found = resolve_addresses("127.0.0.1:7001, localhost:7002", false).unwrap();
         let names: Vec<_> = found.iter().map(HostPort::name).collect();
         assert_eq!(names, ["127.0.0.1:7001", "localhost:7002"]);
         for wrong in ["", "nowhere", "127.0.0.1:x"] {
-            let error = resolve(wrong, false).unwrap_err().to_string();
+            let error = resolve_addresses(wrong, false).unwrap_err().to_string();
             assert!(error.contains(wrong) && error.contains("host:port"), "{error}");
         }
     }

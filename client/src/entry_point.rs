@@ -48,7 +48,7 @@ pub fn init() {
     enter_if_executor();
     allhands_session::libraries::record_loaded();
     env_settings::at_startup();
-    init_check::record(|| std::env::args_os().skip(1).collect());
+    init_check::mark_initialized(|| std::env::args_os().skip(1).collect());
 }
 
 /// Calls [`init`], and returns a guard for the rest of `main`.
@@ -125,7 +125,7 @@ impl<T> Unknown for &Returned<'_, T> {}
 /// test.
 pub fn enter_test(path: &str) {
     enter_if_executor();
-    init_check::record(|| init_check::test_arguments(path));
+    init_check::mark_initialized(|| init_check::test_arguments(path));
 }
 
 #[cfg(test)]

@@ -29,12 +29,12 @@ impl EnvSettings {
     /// Reads the variables. Relative paths begin at the working directory.
     pub fn from_env() -> Self {
         let paths =
-            |name| split_variable(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
+            |name| split_env_list(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
         let variable = |name: &PathBuf| Some((name.to_str()?.into(), std::env::var(name).ok()?));
         Self {
             files: paths("ALLHANDS_FILES"),
             outputs: paths("ALLHANDS_OUTPUTS"),
-            env: split_variable("ALLHANDS_ENV").iter().filter_map(variable).collect(),
+            env: split_env_list("ALLHANDS_ENV").iter().filter_map(variable).collect(),
         }
     }
 
@@ -56,7 +56,7 @@ impl EnvSettings {
     ) -> crate::Result<ParallelOptions> {
         let files = self.existing_files();
         let mut options = BatchOptions::from(self.env.clone());
-        if let Some(plane) = cluster.data().data_plane() {
+        if let Some(plane) = cluster.blobs().data_plane() {
             add_files_and_outputs(&files, &self.outputs, &mut options)?;
             plane.complete_trees(&mut options.trees)?;
         }
@@ -64,16 +64,16 @@ impl EnvSettings {
             true => InputsDigest::compute(&self.env, &files, &self.outputs, None)?,
             false => None,
         };
-        options.env.extend(settings_digest.as_ref().map(InputsDigest::variable));
+        options.env.extend(settings_digest.as_ref().map(InputsDigest::to_env_variable));
         Ok(ParallelOptions {
-            inputs: settings_digest,
+            inputs_digest: settings_digest,
             ..ParallelOptions::new(CallOptions::UNSET, options, None)
         })
     }
 }
 
 /// Splits the value of an environment variable at colons and commas.
-fn split_variable(name: &str) -> Vec<PathBuf> {
+fn split_env_list(name: &str) -> Vec<PathBuf> {
     let all = std::env::var_os(name).unwrap_or_default();
     let items = all.as_bytes().split(|byte| b":,".contains(byte)).filter(|item| !item.is_empty());
     items.map(|item| OsStr::from_bytes(item).into()).collect()

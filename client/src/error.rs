@@ -10,7 +10,7 @@ mod task;
 
 pub(crate) use allhands_calls::error::Kind as ErrorKind;
 pub(crate) use allhands_common::chain::chain;
-pub(crate) use run::{PartialOutcomes, Reason};
+pub(crate) use run::{PartialOutcomes, RunFailure};
 pub use run::{RunError, TryError};
 pub use task::{FunctionError, TaskError, TaskErrorKind};
 
@@ -45,12 +45,12 @@ impl Error {
     }
 
     /// The error for an array that cannot be stored, opened or mapped.
-    pub(crate) fn data(source: impl StdError + Send + Sync + 'static) -> Self {
+    pub(crate) fn from_array_error(source: impl StdError + Send + Sync + 'static) -> Self {
         ClusterError::data(source).into()
     }
 
     /// The error for data that cannot be fetched from, or stored with, a worker.
-    pub(crate) fn blob(cause: Cause) -> Self {
+    pub(crate) fn from_blob_failure(cause: Cause) -> Self {
         ClusterError::blob(cause).into()
     }
 
@@ -91,7 +91,7 @@ impl Error {
 }
 
 /// The cluster error that ended a batch, if there was one.
-pub(crate) fn error_of_end(end: &BatchEnd) -> Option<Error> {
+pub(crate) fn batch_end_error(end: &BatchEnd) -> Option<Error> {
     error::error_of_end(end).map(Error::from)
 }
 
@@ -152,11 +152,11 @@ pub struct NotInExecutable {
 }
 
 /// Converts the failure of a request about a job into an [`Error`].
-pub(crate) fn unknown(unknown: JobRequestError) -> Error {
+pub(crate) fn job_request_error(unknown: JobRequestError) -> Error {
     match unknown {
         JobRequestError::Refused(reason) => Error::new(ErrorKind::Refused { reason }),
         JobRequestError::Ended(end) => {
-            error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))
+            batch_end_error(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))
         }
         JobRequestError::TimedOut => Error::new(ErrorKind::Leaderless {
             waited: LEADER_TIMEOUT,

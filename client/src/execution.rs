@@ -39,7 +39,7 @@ use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, FAILED};
 use serde::de::DeserializeOwned;
 
-use self::delivery::ClusterRef;
+use self::delivery::ClusterKeepAlive;
 use self::stale::StaleCheck;
 use crate::error::TaskError;
 #[expect(unused_imports, reason = "the documentation names it")]
@@ -97,7 +97,7 @@ pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait,
 /// future.
 pub struct Execution<R> {
     untyped: UntypedExecution,
-    result: PhantomData<fn() -> R>,
+    result_type: PhantomData<fn() -> R>,
 }
 
 /// An execution without the type of its result. Its outcome is bytes.
@@ -105,30 +105,30 @@ pub struct Execution<R> {
 pub(crate) struct UntypedExecution {
     /// The promise of the original call. Use [`promise`](Self::promise) instead, since the call may
     /// have been repeated.
-    original: Arc<Promise>,
-    recheck: Option<Arc<StaleCheck>>,
+    original_promise: Arc<Promise>,
+    stale_check: Option<Arc<StaleCheck>>,
     /// Keeps the cluster from ending.
-    keep_alive: ClusterRef,
+    keep_alive: ClusterKeepAlive,
 }
 
 impl UntypedExecution {
-    pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterRef) -> Self {
+    pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterKeepAlive) -> Self {
         referenced::enable();
-        Self { original: promise, recheck: None, keep_alive }
+        Self { original_promise: promise, stale_check: None, keep_alive }
     }
 
     /// An execution that holds its promise, but does not keep the cluster alive.
     pub(crate) fn from_promise(promise: &Arc<Promise>) -> Self {
-        Self::new(Arc::clone(promise), ClusterRef::none())
+        Self::new(Arc::clone(promise), ClusterKeepAlive::none())
     }
 
     /// An execution of the final outcome: it follows any execution that the task of `promise`
     /// returns.
-    pub(crate) fn following(promise: &Arc<Promise>) -> Self {
-        Self::follow(promise, false)
+    pub(crate) fn for_final_outcome(promise: &Arc<Promise>) -> Self {
+        Self::follow_returned(promise, false)
     }
 
-    fn follow(promise: &Arc<Promise>, flattens: bool) -> Self {
+    fn follow_returned(promise: &Arc<Promise>, flattens: bool) -> Self {
         if promise.awaited().follow {
             return Self::from_promise(promise);
         }
@@ -157,7 +157,7 @@ impl UntypedExecution {
                 }
                 Some(error)
             }
-            Ok((tag @ ERROR, _, value)) => Some(self.failure(tag, value.bytes())),
+            Ok((tag @ ERROR, _, value)) => Some(self.decode_failure(tag, value.bytes())),
             Ok(_) => None,
             Err(kind) => Some(self.task_error(kind)),
         }
@@ -166,7 +166,7 @@ impl UntypedExecution {
 
 impl<R> Execution<R> {
     pub(crate) const fn from_untyped(untyped: UntypedExecution) -> Self {
-        Self { untyped, result: PhantomData }
+        Self { untyped, result_type: PhantomData }
     }
 
     /// The task's id, as `allhands job` prints it.
@@ -186,7 +186,7 @@ impl<R> Execution<R> {
     /// task may need it. On a thread that the task has started, this sees only outcomes that have
     /// already arrived.
     pub fn done(&self) -> bool {
-        delivery::refresh(self.untyped.promise());
+        delivery::poll_cluster(self.untyped.promise());
         self.untyped.promise().request();
         self.untyped.promise().settled().is_some()
     }
@@ -212,13 +212,13 @@ impl<R> Execution<R> {
     {
         // The callback holds the promise but not the cluster, so that it does not keep the session
         // open.
-        let own = Self::from_untyped(UntypedExecution {
-            keep_alive: ClusterRef::none(),
+        let execution = Self::from_untyped(UntypedExecution {
+            keep_alive: ClusterKeepAlive::none(),
             ..self.untyped.clone()
         });
         delivery::when_done(
             self.untyped.promise(),
-            Box::new(move || callbacks::run(Box::new(move || f(own)))),
+            Box::new(move || callbacks::schedule(Box::new(move || f(execution)))),
         );
     }
 
@@ -245,7 +245,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// Or the cluster is unavailable.
     pub fn result(&self) -> Result<R, TaskError> {
         match self.untyped.wait_outcome(None) {
-            Some(read) => self.read(read),
+            Some(read) => self.decode_outcome(read),
             // Unreachable: there is no deadline.
             None => Err(self.untyped.timeout_error(Duration::MAX)),
         }
@@ -258,7 +258,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// execution then keeps running, and you can wait for it again.
     pub fn result_timeout(&self, timeout: Duration) -> Result<R, TaskError> {
         match self.untyped.wait_outcome(Instant::now().checked_add(timeout)) {
-            Some(read) => self.read(read),
+            Some(read) => self.decode_outcome(read),
             None => Err(self.untyped.timeout_error(timeout)),
         }
     }
@@ -268,8 +268,8 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
-        delivery::refresh(self.untyped.promise());
-        let resident = || self.untyped.read_resident().map(|read| self.read(read));
+        delivery::poll_cluster(self.untyped.promise());
+        let resident = || self.untyped.wait_resident_value().map(|read| self.decode_outcome(read));
         self.poll_result(std::task::Waker::noop()).or_else(resident)
     }
 }
@@ -289,7 +289,7 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
             return Err(self.function_error(codec, value.bytes()));
         }
         let bytes = bytes::Bytes::copy_from_slice(value.bytes());
-        match self.read(Ok((tag, codec, value)))? {
+        match self.decode_outcome(Ok((tag, codec, value)))? {
             Ok(ok) => Ok(ok),
             // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
             Err(_) => Err(self.function_error(codec, &bytes)),
@@ -376,8 +376,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Fallible for Result<
 impl<T> Execution<Execution<T>> {
     /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
-        let leads = UntypedExecution::following(self.untyped.dependency_promise());
-        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..leads })
+        let flattened = UntypedExecution::for_final_outcome(self.untyped.dependency_promise());
+        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..flattened })
     }
 }
 
@@ -387,8 +387,8 @@ impl<T, E> Execution<Result<Execution<T>, E>> {
     /// If the task returns an `Err`, that is the new handle's [`error`](Self::error), and its
     /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
-        let leads = UntypedExecution::follow(self.untyped.dependency_promise(), true);
-        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..leads })
+        let flattened = UntypedExecution::follow_returned(self.untyped.dependency_promise(), true);
+        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..flattened })
     }
 }
 

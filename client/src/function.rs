@@ -262,7 +262,7 @@ const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
 
 fn reencode(
     writer: &mut ArgWriter<'_>,
-    value: crate::payload::Encode<'_>,
+    value: crate::payload::EncodeFn<'_>,
     position: u8,
 ) -> Result<(), BadArgument> {
     let written = writer.put_encoded(value, 0, "");

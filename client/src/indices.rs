@@ -6,62 +6,62 @@ use std::ops::Range;
 
 /// Contiguous tasks of a part that are contiguous in the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct IndexRun {
+pub(crate) struct IndexSpan {
     /// The first row, or the first task's index in the part.
-    pub(crate) first: u32,
-    pub(crate) tasks: u32,
+    pub(crate) first_row: u32,
+    pub(crate) task_count: u32,
     /// The first task's index in the call.
-    pub(crate) index: usize,
+    pub(crate) first_call_index: usize,
 }
 
-impl IndexRun {
+impl IndexSpan {
     /// Each row with its index in the call.
-    pub(crate) fn rows(self) -> impl Iterator<Item = (u32, usize)> {
-        (0..self.tasks).map(move |offset| (self.first + offset, self.index + offset as usize))
+    pub(crate) fn indexed_rows(self) -> impl Iterator<Item = (u32, usize)> {
+        (0..self.task_count).map(move |offset| (self.first_row + offset, self.first_call_index + offset as usize))
     }
 }
 
 /// The call indices of all tasks of a part.
 #[derive(Debug, Default)]
-pub(crate) struct Indices {
-    runs: Vec<IndexRun>,
-    tasks: u32,
+pub(crate) struct CallIndices {
+    spans: Vec<IndexSpan>,
+    task_count: u32,
 }
 
-impl Indices {
+impl CallIndices {
     /// How many tasks the part has.
-    pub(crate) const fn tasks(&self) -> u32 {
-        self.tasks
+    pub(crate) const fn task_count(&self) -> u32 {
+        self.task_count
     }
 
-    /// Appends a task that has `index` in the call.
+    /// Appends a task that has `first_call_index` in the call.
     #[inline]
-    pub(crate) fn push(&mut self, index: usize) {
-        match self.runs.last_mut() {
-            Some(run) if run.index + run.tasks as usize == index => run.tasks += 1,
-            _ => self.runs.push(IndexRun { first: self.tasks, tasks: 1, index }),
+    pub(crate) fn push(&mut self, first_call_index: usize) {
+        match self.spans.last_mut() {
+            Some(span) if span.first_call_index + span.task_count as usize == first_call_index => span.task_count += 1,
+            _ => self.spans.push(IndexSpan { first_row: self.task_count, task_count: 1, first_call_index }),
         }
-        self.tasks += 1;
+        self.task_count += 1;
     }
 
     /// The index in the call of the part's `task`.
-    pub(crate) fn index(&self, task: u32) -> usize {
-        let at = self.runs.partition_point(|run| run.first + run.tasks <= task);
-        self.runs.get(at).map_or(0, |run| run.index + (task - run.first) as usize)
+    pub(crate) fn call_index(&self, task: u32) -> usize {
+        let at = self.spans.partition_point(|span| span.first_row + span.task_count <= task);
+        self.spans.get(at).map_or(0, |span| span.first_call_index + (task - span.first_row) as usize)
     }
 
     /// The runs for the part's tasks in `range`, with rows counted from `range.start`.
-    pub(crate) fn rows(&self, range: Range<u32>) -> Vec<IndexRun> {
-        let from = self.runs.partition_point(|run| run.first + run.tasks <= range.start);
-        let inside = self.runs[from..].iter().take_while(|run| run.first < range.end);
+    pub(crate) fn spans_in(&self, range: Range<u32>) -> Vec<IndexSpan> {
+        let from = self.spans.partition_point(|span| span.first_row + span.task_count <= range.start);
+        let inside = self.spans[from..].iter().take_while(|span| span.first_row < range.end);
         inside
-            .map(|run| {
-                let first = run.first.max(range.start);
-                let end = (run.first + run.tasks).min(range.end);
-                IndexRun {
-                    first: first - range.start,
-                    tasks: end - first,
-                    index: run.index + (first - run.first) as usize,
+            .map(|span| {
+                let first = span.first_row.max(range.start);
+                let end = (span.first_row + span.task_count).min(range.end);
+                IndexSpan {
+                    first_row: first - range.start,
+                    task_count: end - first,
+                    first_call_index: span.first_call_index + (first - span.first_row) as usize,
                 }
             })
             .collect()
@@ -74,13 +74,13 @@ mod tests {
 
     #[test]
     fn task_index_within_a_batch_maps_back_to_its_position_in_the_input() {
-        let mut indices = Indices::default();
+        let mut indices = CallIndices::default();
         for index in [0, 1, 2, 7, 8, 20] {
             indices.push(index);
         }
-        assert_eq!((indices.index(2), indices.index(3), indices.index(5)), (2, 7, 20));
-        let rows = indices.rows(1..5);
-        let flat: Vec<_> = rows.iter().flat_map(|run| run.rows()).collect();
+        assert_eq!((indices.call_index(2), indices.call_index(3), indices.call_index(5)), (2, 7, 20));
+        let rows = indices.spans_in(1..5);
+        let flat: Vec<_> = rows.iter().flat_map(|span| span.indexed_rows()).collect();
         assert_eq!(flat, [(0, 1), (1, 2), (2, 7), (3, 8)]);
     }
 }

@@ -22,7 +22,7 @@ static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 
 /// Records that this process has passed the entry statement, and the arguments with which a copy
 /// reaches it.
-pub(crate) fn record(arguments: impl FnOnce() -> Vec<OsString>) {
+pub(crate) fn mark_initialized(arguments: impl FnOnce() -> Vec<OsString>) {
     EXECUTOR_ARGUMENTS.get_or_init(arguments);
 }
 

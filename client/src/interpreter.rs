@@ -48,7 +48,7 @@ pub use allhands_store::tree::{Kind as RootKind, Selection};
 use crate::cluster::{self, Cluster};
 use crate::entry_point::ThisProgram;
 use crate::error::{Error, PartialOutcomes, Result, RunError, TaskError, TaskErrorKind};
-use crate::function::call::{ParallelOptions, millis};
+use crate::function::call::{ParallelOptions, ceil_millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, extension};
 use crate::function::predicate::RetryWhen;
@@ -111,24 +111,24 @@ impl<R: DeserializeOwned> Function<R> {
         let name = name.leak();
         let task =
             Task { name, digest, options, caching, wait, path: || "", functions: &[], begin: None };
-        Self(extension::alias(self.0, task), PhantomData)
+        Self(extension::copy_with_task(self.0, task), PhantomData)
     }
 
     /// This function with the name, policy and cache keys of `other`. It is never freed.
     pub fn standing_in_for(&self, other: &Self) -> Self {
-        Self(extension::stand_in(self.0, other.0), PhantomData)
+        Self(extension::copy_named_like(self.0, other.0), PhantomData)
     }
 
     /// A call with `settings`.
     pub fn call(&self, arguments: &impl Args, settings: &Settings) -> Delayed<R> {
         let call = Delayed::new(self.0, |writer| arguments.put(writer));
-        call.patched(|patch| patch.base = Some(Arc::clone(&settings.single_call)))
+        call.with_overrides(|patch| patch.parallel_options = Some(Arc::clone(&settings.single_call)))
     }
 
     /// A function that runs `call` on encoded strings, and shows them by `text`. Its errors are
     /// encoded and judged as this function's are. It is never freed.
     pub fn untyped(&self, call: CallFn, text: TextFn) -> UntypedFunction {
-        UntypedFunction(extension::untyped::<UntypedFunction>(self.0, call, text))
+        UntypedFunction(extension::copy_with_trampoline::<UntypedFunction>(self.0, call, text))
     }
 }
 
@@ -149,7 +149,7 @@ impl UntypedFunction {
         env: Vec<(String, String)>,
         context: &impl Serialize,
     ) -> Result<Part> {
-        Ok(run.part(self.0, label, env, context)?)
+        Ok(run.new_part(self.0, label, env, context)?)
     }
 }
 
@@ -173,21 +173,21 @@ impl Settings {
     ) -> Result<Self> {
         let single_call =
             Arc::new(ParallelOptions::new(call_options.clone(), env.clone().into(), call.clone()));
-        let mut options = Options::from_policy(call_options);
+        let mut options = Options::from_call_options(call_options);
         options.env = env;
-        options.call = call;
-        options.check(None).map_err(|reason| RunError::new(reason, PartialOutcomes::default()))?;
+        options.call_number = call;
+        options.validate(None).map_err(|reason| RunError::new(reason, PartialOutcomes::default()))?;
         Ok(Self { options, single_call })
     }
 
     /// Returns these settings for single calls that perform `step` of a cached call.
     #[must_use]
     pub fn for_step(&self, step: CacheStep) -> Self {
-        let options = BatchOptions { cache_step: Some(step), ..self.single_call.options.clone() };
+        let options = BatchOptions { cache_step: Some(step), ..self.single_call.batch_options.clone() };
         let single_call = ParallelOptions::new(
             self.options.call_options.clone(),
             options,
-            self.options.call.clone(),
+            self.options.call_number.clone(),
         );
         Self { options: self.options.clone(), single_call: Arc::new(single_call) }
     }
@@ -204,10 +204,10 @@ impl Settings {
         ahead: ReadAhead,
     ) -> Result<UntypedRun> {
         let mut options = self.options.clone();
-        options.resume = name.clone();
+        options.resume_name = name.clone();
         options.name = name;
         options.max_nbytes = None;
-        options.keep_ms = keep.map_or(options.keep_ms, millis);
+        options.retention_ms = keep.map_or(options.retention_ms, ceil_millis);
         options.pre_dispatch = (!ahead.grows).then_some(ahead.calls).filter(|calls| *calls > 0);
         Ok(UntypedRun::open(&options, ahead)?)
     }
@@ -244,7 +244,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 
 /// [`Job::results`], while other threads use `job` too. Only one may read its results at a time.
 pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
-    job.read(|_| true)
+    job.read_results(|_| true)
 }
 
 /// Whether a single call was cancelled because the session's lease had expired.
@@ -300,7 +300,7 @@ pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunc
 /// the first call counts.
 pub fn describe(script: Script, arguments: Vec<String>) {
     _ = SCRIPT.set(script);
-    init_check::record(|| arguments.into_iter().map(Into::into).collect());
+    init_check::mark_initialized(|| arguments.into_iter().map(Into::into).collect());
 }
 
 /// Names the job of the next session. By default it has the program's name.
@@ -351,7 +351,7 @@ impl Program for Hooks {
 /// # Errors
 /// As [`Copies::put`].
 pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
-    let file = Arc::new(copies.put(bytes).map_err(Error::data)?);
+    let file = Arc::new(copies.put(bytes).map_err(Error::from_array_error)?);
     Shared::new(mapping::Mapping::in_place(file)?, 0, &[bytes.len() as u64])
 }
 

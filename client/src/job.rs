@@ -19,15 +19,15 @@ use allhands_session::thread::LEADER_TIMEOUT;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;
-use crate::error::unknown;
+use crate::error::job_request_error;
 use crate::error::{Error, ErrorKind, Result};
-use crate::execution::delivery::ClusterRef;
+use crate::execution::delivery::ClusterKeepAlive;
 use crate::execution::type_probe::{self, TypeKind};
 use crate::execution::{Execution, UntypedExecution};
 use crate::progress::Progress;
 
 /// How long [`Detached`] waits when it is dropped.
-const DROP_TIMEOUT: Duration = Duration::from_secs(10);
+const DROP_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A job that continues after this process has ended. See [`Cluster::detached`].
 ///
@@ -73,7 +73,7 @@ impl Detached {
         while let Some(_coming) = self.wait_for_handover(LEADER_TIMEOUT)? {
             // Keep waiting only while a leader answers: a leader would report a transfer that has
             // failed.
-            self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(unknown)?;
+            self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
         }
         Ok(self.job)
     }
@@ -85,13 +85,13 @@ impl Detached {
         let session = self.cluster.session();
         let committed = session.wait_committed(timeout);
         committed.map_err(|calls| Error::new(ErrorKind::Uncommitted { job, calls }))?;
-        session.wait_program(timeout).map_err(unknown)?;
+        session.wait_program(timeout).map_err(job_request_error)?;
         let unplaced = |blobs| Error::new(ErrorKind::Unplaced { job, blobs });
         match session.wait_placed(timeout) {
             Ok(()) => Ok(None),
             Err(PlacementError::InTransit(blobs)) => Ok(Some(unplaced(blobs))),
             Err(PlacementError::Stuck(blobs)) => Err(unplaced(blobs)),
-            Err(PlacementError::Unknown(why)) => Err(unknown(why)),
+            Err(PlacementError::Unknown(why)) => Err(job_request_error(why)),
         }
     }
 }
@@ -107,7 +107,7 @@ impl Deref for Detached {
 impl Drop for Detached {
     fn drop(&mut self) {
         if !self.left
-            && let Err(error) | Ok(Some(error)) = self.wait_for_handover(DROP_TIMEOUT)
+            && let Err(error) | Ok(Some(error)) = self.wait_for_handover(DROP_HANDOVER_TIMEOUT)
         {
             notice(error.to_string());
         }
@@ -165,11 +165,11 @@ impl Job {
     /// The job's batches, in the order of their opening. Calls made by tasks are not included.
     pub fn batches(&self) -> impl Iterator<Item = JobBatch> + '_ {
         let batches = self.job.batches.iter();
-        batches.map(|named| JobBatch {
-            id: named.batch,
-            name: named.name.clone(),
-            returns: named.return_type.clone(),
-            tasks: named.tasks,
+        batches.map(|batch| JobBatch {
+            id: batch.batch,
+            name: batch.name.clone(),
+            returns: batch.return_type.clone(),
+            tasks: batch.tasks,
         })
     }
 
@@ -179,7 +179,7 @@ impl Job {
     /// # Errors
     /// No leader has answered within 30 s, or the session has ended.
     pub fn progress(&self) -> Result<Progress> {
-        let summary = self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(unknown)?;
+        let summary = self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(job_request_error)?;
         Ok(Progress {
             done: summary.ended,
             failed: summary.failed,
@@ -194,7 +194,7 @@ impl Job {
     /// structs, enums, fields and variants must match, and so must their order. Otherwise reading
     /// the result is an error.
     pub fn execution<R>(&self, task: TaskId) -> Execution<R> {
-        self.handle(task, true, None)
+        self.new_execution(task, true, None)
     }
 
     /// Returns an iterator of the job's tasks as they end, successfully or not.
@@ -213,19 +213,19 @@ impl Job {
         &mut self,
         which: impl FnMut(&JobBatch) -> bool,
     ) -> Results<'_, R> {
-        self.read(which)
+        self.read_results(which)
     }
 
     /// Starts reading the batches that `which` accepts. The caller must ensure that there is only
     /// one reader at a time.
-    pub(crate) fn read<R: DeserializeOwned>(
+    pub(crate) fn read_results<R: DeserializeOwned>(
         &self,
         mut which: impl FnMut(&JobBatch) -> bool,
     ) -> Results<'_, R> {
         let chosen = self.batches().filter(|batch| which(batch));
         self.cluster.session().read_batches(chosen.map(|batch| (batch.id, batch.tasks)));
-        let follows = type_probe::classify::<R>() == TypeKind::Value;
-        Results { job: self, follows, result: PhantomData }
+        let follows_executions = type_probe::classify::<R>() == TypeKind::Value;
+        Results { job: self, follows_executions, result_type: PhantomData }
     }
 
     /// Cancels the job, without waiting. Its unfinished tasks end as
@@ -234,10 +234,10 @@ impl Job {
         self.cluster.session().cancel_job(reason.into());
     }
 
-    fn handle<R>(&self, task: TaskId, follow: bool, settled: Option<Settled>) -> Execution<R> {
+    fn new_execution<R>(&self, task: TaskId, follow: bool, settled: Option<Settled>) -> Execution<R> {
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow },
-            cluster: self.cluster.data().cluster(),
+            cluster: self.cluster.blobs().cluster(),
             home: Arc::clone(self.cluster.session()) as _,
             function: None,
             returns: self.returns.get(&task.batch).cloned(),
@@ -251,7 +251,7 @@ impl Job {
         }
         Execution::from_untyped(UntypedExecution::new(
             promise,
-            ClusterRef::new(self.cluster.clone()),
+            ClusterKeepAlive::new(self.cluster.clone()),
         ))
     }
 }
@@ -261,8 +261,8 @@ impl Job {
 pub struct Results<'a, R> {
     job: &'a Job,
     /// Whether to follow an execution that a task returns.
-    follows: bool,
-    result: PhantomData<fn() -> R>,
+    follows_executions: bool,
+    result_type: PhantomData<fn() -> R>,
 }
 
 impl<R> Results<'_, R> {
@@ -284,10 +284,10 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
             Settled::Ended(_) | Settled::NoSession => None,
         };
         Some(match tag {
-            Some(FORWARDED) if self.follows => self.job.handle(task, true, None),
+            Some(FORWARDED) if self.follows_executions => self.job.new_execution(task, true, None),
             // Its outcome is that of an equal call.
-            Some(MERGED) => self.job.handle(task, self.follows, None),
-            _ => self.job.handle(task, false, Some(settled)),
+            Some(MERGED) => self.job.new_execution(task, self.follows_executions, None),
+            _ => self.job.new_execution(task, false, Some(settled)),
         })
     }
 }
@@ -340,12 +340,12 @@ impl Cluster {
     /// another process is attached, or no leader has answered.
     pub fn job(&self, id: JobId) -> Result<Job> {
         let (cluster, job) = self.open_job_session(None, JobKind::Attach(id))?;
-        let named = job.batches.iter();
-        let returned = |named: &wire::client::JobBatch| ReturnType {
-            name: named.return_type.as_str().into(),
-            shape: named.shape_hash,
+        let batch = job.batches.iter();
+        let returned = |batch: &wire::client::JobBatch| ReturnType {
+            name: batch.return_type.as_str().into(),
+            shape: batch.shape_hash,
         };
-        let returns = named.map(|named| (named.batch, returned(named))).collect();
+        let returns = batch.map(|batch| (batch.batch, returned(batch))).collect();
         Ok(Job { cluster, job, returns, attached: Instant::now() })
     }
 
@@ -356,7 +356,7 @@ impl Cluster {
         purpose: JobKind,
     ) -> Result<(Self, AttachedJob)> {
         let cluster = self.open_session(name, purpose)?;
-        let job = cluster.session().wait_job(LEADER_TIMEOUT).map_err(unknown)?;
+        let job = cluster.session().wait_job(LEADER_TIMEOUT).map_err(job_request_error)?;
         Ok((cluster, job))
     }
 }

@@ -11,7 +11,7 @@ use allhands_session::thread::LEADER_TIMEOUT;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
-use crate::function::call::{MemorySettings, Validation, millis};
+use crate::function::call::{MemoryCacheSettings, CacheValidator, ceil_millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, NotATask};
 use crate::function::registry::{CacheSettings, state_of};
@@ -49,7 +49,7 @@ pub struct Memory {
     cluster: Cluster,
     namespace: Option<String>,
     max_age_ms: Option<u64>,
-    validation: Option<Validation>,
+    validation: Option<CacheValidator>,
 }
 
 impl Memory {
@@ -68,7 +68,7 @@ impl Memory {
     /// Recomputes results that are older than `age`. The default is the `max_age` in the function's
     /// `#[task(cache)]`, if it has one.
     pub fn max_age(mut self, age: Duration) -> Self {
-        self.max_age_ms = Some(millis(age));
+        self.max_age_ms = Some(ceil_millis(age));
         self
     }
 
@@ -78,7 +78,7 @@ impl Memory {
         mut self,
         is_good: impl Fn(&CachedResult) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.validation = Some(Validation::new(is_good));
+        self.validation = Some(CacheValidator::new(is_good));
         self
     }
 
@@ -98,13 +98,13 @@ impl Memory {
     {
         let entry = entry::of::<F, A, K, NotATask>(&f);
         state_of(entry).set_call_site(Location::caller());
-        let cached =
+        let cache_settings =
             CacheSettings::with_overrides(entry, self.namespace.as_deref(), self.max_age_ms)
                 .map(Arc::new);
         let cluster = self.cluster.clone();
-        let validation = self.validation.clone();
-        let settings = MemorySettings { cluster, cached, validation };
-        A::taker(move |args: A| Delayed::with_memory(entry, &settings, |writer| args.put(writer)))
+        let cache_validator = self.validation.clone();
+        let settings = MemoryCacheSettings { cluster, cache_settings, cache_validator };
+        A::taker(move |args: A| Delayed::with_caching(entry, &settings, |writer| args.put(writer)))
     }
 }
 
@@ -129,8 +129,8 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn find<R>(&self, call: &Delayed<R>) -> Result<Option<CachedResult>> {
-        let Some(key) = call.call.arguments.key() else { return Ok(None) };
-        match self.request(CacheRequest::Find(vec![key]))? {
+        let Some(key) = call.call.arguments.cache_key() else { return Ok(None) };
+        match self.query_cache(CacheRequest::Find(vec![key]))? {
             CacheResponse::Found(found) => Ok(found.into_iter().next().flatten()),
             CacheResponse::Functions { .. }
             | CacheResponse::Evicted(_)
@@ -143,7 +143,7 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer, or its disk fails. The result may then still be cached.
     pub fn forget<R>(&self, call: &Delayed<R>) -> Result<bool> {
-        let (Some(key), Some(caching)) = (call.call.arguments.key(), call.call.caching()) else {
+        let (Some(key), Some(caching)) = (call.call.arguments.cache_key(), call.call.caching()) else {
             return Ok(false);
         };
         let Caching { function, namespace, .. } = caching.clone();
@@ -167,7 +167,7 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn reduce(&self, selection: CacheSelection, limits: CacheLimits) -> Result<u64> {
-        match self.request(CacheRequest::Reduce { selection, limits })? {
+        match self.query_cache(CacheRequest::Reduce { selection, limits })? {
             CacheResponse::Evicted(gone) => Ok(gone),
             CacheResponse::Functions { .. }
             | CacheResponse::Found(_)
@@ -181,7 +181,7 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn functions(&self) -> Result<Vec<CachedFunction>> {
-        match self.request(CacheRequest::Functions)? {
+        match self.query_cache(CacheRequest::Functions)? {
             CacheResponse::Functions { functions, .. } => Ok(functions),
             CacheResponse::Found(_) | CacheResponse::Evicted(_) | CacheResponse::Failed { .. } => {
                 Err(unexpected_response())
@@ -189,7 +189,7 @@ impl Memory {
         }
     }
 
-    fn request(&self, request: CacheRequest) -> Result<CacheResponse> {
+    fn query_cache(&self, request: CacheRequest) -> Result<CacheResponse> {
         if !matches!(request, CacheRequest::Find(_)) {
             self.cluster.session().record_cache_hits();
         }

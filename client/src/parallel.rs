@@ -56,12 +56,12 @@ pub use with::With;
 use allhands_common::failure::Cause;
 use futures_util::{Stream, StreamExt};
 
-use self::gather::Gather;
+use self::gather::CollectingRun;
 use self::iter::Results;
-use self::run::{MapContext, Plan};
+use self::run::{MapContext, RunConfig};
 use self::sink::Collector;
-use crate::error::{PartialOutcomes, Reason, RunError, TaskError, TaskErrorKind, TryError};
-use crate::function::delayed::{Calls, Delayed};
+use crate::error::{PartialOutcomes, RunFailure, RunError, TaskError, TaskErrorKind, TryError};
+use crate::function::delayed::{TypedCallSource, Delayed};
 use crate::parallel::batch::Batch;
 
 /// Runs calls on every slot of a cluster.
@@ -137,7 +137,7 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<M::Out<R>, RunError> {
-        self.gather(calls.into_iter(), MapContext::default())
+        self.run_with_context(calls.into_iter(), MapContext::default())
     }
 
     /// Runs calls that return a `Result`, and returns the `Ok` values in order.
@@ -150,16 +150,16 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<Result<T, E>>>,
     ) -> Result<Vec<T>, TryError<E>> {
-        self.try_gather(calls.into_iter(), MapContext::default())
+        self.try_run_with_context(calls.into_iter(), MapContext::default())
     }
 
-    fn try_gather<T, E>(
+    fn try_run_with_context<T, E>(
         &self,
         calls: impl Iterator<Item = Delayed<Result<T, E>>>,
-        shared: MapContext,
+        map_context: MapContext,
     ) -> Result<Vec<T>, TryError<E>> {
-        let plan = Plan { stop_after: Some(1), errors_count: true, shared, ..self.plan() };
-        let (ran, mut results) = collect::<_, FailFast>(plan, calls);
+        let plan = RunConfig { failure_limit: Some(1), err_is_failure: true, map_context, ..self.run_config() };
+        let (ran, mut results) = run_and_collect::<_, FailFast>(plan, calls);
         if let Err(run) = ran {
             return Err(match results.pop() {
                 Some(Err(error))
@@ -190,7 +190,7 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<Vec<Result<R, TaskError>>, RunError> {
-        self.collecting().run(calls)
+        self.with_collect_mode().run(calls)
     }
 
     /// Returns an iterator of the results, in order.
@@ -219,7 +219,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>> + 'a,
     {
-        Results::new(self.plan(), calls.into_iter(), true).map(|(_, result)| result)
+        Results::new(self.run_config(), calls.into_iter(), true).map(|(_, result)| result)
     }
 
     /// Returns an iterator of the results as they finish, each with the index of its call.
@@ -233,7 +233,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>> + 'a,
     {
-        Results::new(self.plan(), calls.into_iter(), false)
+        Results::new(self.run_config(), calls.into_iter(), false)
     }
 
     /// The async form of [`run_iter`](Self::run_iter).
@@ -260,7 +260,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>, IntoIter: Unpin> + 'a,
     {
-        StreamExt::map(Results::new(self.plan(), calls.into_iter(), true), |(_, result)| result)
+        StreamExt::map(Results::new(self.run_config(), calls.into_iter(), true), |(_, result)| result)
     }
 
     /// The async form of [`run_unordered`](Self::run_unordered). See
@@ -273,7 +273,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>, IntoIter: Unpin> + 'a,
     {
-        Results::new(self.plan(), calls.into_iter(), false)
+        Results::new(self.run_config(), calls.into_iter(), false)
     }
 
     /// Sends all calls, and returns a [`Batch`] without waiting for the results.
@@ -301,16 +301,16 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<Batch<R, M>, RunError> {
-        let mut calls = Calls::new(calls.into_iter());
+        let mut calls = TypedCallSource::new(calls.into_iter());
         let decoder = calls.decoder();
-        let mut gather = Gather::open(self.plan(), &mut calls, false)?;
+        let mut gather = CollectingRun::open(self.run_config(), &mut calls, false)?;
         gather.send_all(&mut calls);
         match gather.into_stream() {
-            Ok((outcomes, display)) => Ok(Batch::sent(outcomes, decoder, self.mode, display)),
+            Ok((outcomes, display)) => Ok(Batch::on_cluster(outcomes, decoder, self.mode, display)),
             Err(gather) => {
                 let mut all = Collector::<R, Collect>::new(decoder);
                 gather.finish(&mut calls, &mut all)?;
-                Ok(Batch::ran_inline(all.out, self.mode))
+                Ok(Batch::ran_inline(all.results, self.mode))
             }
         }
     }
@@ -329,48 +329,48 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<M::Out<R>, RunError> {
-        let mut calls = Calls::new(calls.into_iter());
+        let mut calls = TypedCallSource::new(calls.into_iter());
         let decoder = calls.decoder();
-        let mut gather = Gather::open(self.plan(), &mut calls, true)?;
-        while let Some(pause) = gather.send_some(&mut calls) {
-            gather.pause(pause).await;
+        let mut gather = CollectingRun::open(self.run_config(), &mut calls, true)?;
+        while let Some(pause) = gather.send_until_pause(&mut calls) {
+            gather.wait_to_resume(pause).await;
         }
         gather.wait_for_end().await;
         let mut all = Collector::<R, M>::new(decoder);
-        gather.finish(&mut calls, &mut all).map(|()| all.out)
+        gather.finish(&mut calls, &mut all).map(|()| all.results)
     }
 
-    fn gather<R>(
+    fn run_with_context<R>(
         &self,
         calls: impl Iterator<Item = Delayed<R>>,
-        shared: MapContext,
+        map_context: MapContext,
     ) -> Result<M::Out<R>, RunError> {
-        let (ran, out) = collect::<R, M>(Plan { shared, ..self.plan() }, calls);
+        let (ran, out) = run_and_collect::<R, M>(RunConfig { map_context, ..self.run_config() }, calls);
         ran.map(|()| out)
     }
 
-    fn plan(&self) -> Plan<'_> {
-        let stop_after = self.mode.stop_after();
-        Plan {
+    fn run_config(&self) -> RunConfig<'_> {
+        let failure_limit = self.mode.stop_after();
+        RunConfig {
             options: &self.options,
-            stop_after,
-            errors_count: false,
-            shared: MapContext::default(),
+            failure_limit,
+            err_is_failure: false,
+            map_context: MapContext::default(),
         }
     }
 }
 
 /// Runs all calls. Returns whether the run succeeded, and the outcomes that were read.
-fn collect<R, M: OnError>(
-    plan: Plan<'_>,
+fn run_and_collect<R, M: OnError>(
+    plan: RunConfig<'_>,
     calls: impl Iterator<Item = Delayed<R>>,
 ) -> (Result<(), RunError>, M::Out<R>) {
-    let mut calls = Calls::new(calls);
+    let mut calls = TypedCallSource::new(calls);
     let mut all = Collector::<R, M>::new(calls.decoder());
-    (gather::run(plan, &mut calls, &mut all), all.out)
+    (gather::run(plan, &mut calls, &mut all), all.results)
 }
 
-fn run_error(reason: Reason) -> RunError {
+fn run_error(reason: RunFailure) -> RunError {
     RunError::new(reason, PartialOutcomes::default())
 }
 

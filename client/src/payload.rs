@@ -29,12 +29,12 @@ pub(crate) use arc_cache::{clear_decoded, read as read_argument};
 pub use arg::{Arg, to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands_task};
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
-pub(crate) use decoder::{Decoder, result_of};
+pub(crate) use decoder::{Decoder, decoded_result};
 pub(crate) use described::{Echo, compact_form_is_lossy, echo, register_echo, skip_fallbacks};
 pub(crate) use detect_err::call_status_of;
 pub use error::{ArgumentError, DecodeError, EncodeError};
 pub(crate) use text::{
-    arguments_text, array_display_text, error_text, is_decoded_for_display, stand_ins_text,
+    arguments_text, array_display_text, error_text, is_decoded_for_display, format_with_stand_ins,
     value_text,
 };
 
@@ -45,7 +45,7 @@ use serde::de::DeserializeOwned;
 
 /// Appends one value in any codec. Code that takes this in place of the value is compiled once,
 /// here, and not for each of the user's types.
-pub(crate) type Encode<'a> = &'a dyn Fn(Codec, &mut Vec<u8>) -> Result<(), EncodeError>;
+pub(crate) type EncodeFn<'a> = &'a dyn Fn(Codec, &mut Vec<u8>) -> Result<(), EncodeError>;
 
 /// The [`Encode`] of `value`.
 #[inline]
@@ -56,7 +56,7 @@ pub(crate) fn encoder<T: Serialize + ?Sized>(
 }
 
 /// Decodes one value, and keeps it where its caller finds it. The counterpart of [`Encode`].
-pub(crate) type Decode<'a> = &'a mut dyn FnMut(Codec, &[u8]) -> Result<(), DecodeError>;
+pub(crate) type DecodeFn<'a> = &'a mut dyn FnMut(Codec, &[u8]) -> Result<(), DecodeError>;
 
 /// Appends `value` to `out`. After an error, `out` ends in garbage.
 ///
@@ -121,12 +121,12 @@ fn decode_described<T: DeserializeOwned>(
 }
 
 /// Whether a stored value still decodes as a `T`, without dropping or inventing any data.
-pub(crate) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
+pub(crate) fn decodes_losslessly<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
     match codec {
         Codec::Described => {
-            echo::<T>(bytes, None).is_some_and(|again| described::is_same(bytes, &again))
+            echo::<T>(bytes, None).is_some_and(|again| described::is_same_value(bytes, &again))
         }
-        other => released::fits::<T>(other, bytes),
+        other => released::decodes_losslessly::<T>(other, bytes),
     }
 }
 

@@ -20,7 +20,7 @@ use allhands_executor::calls;
 
 use self::offload::OffloadedArguments;
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, Reason};
+use crate::error::{Error, ErrorKind, RunFailure};
 use crate::function::call::Call;
 
 /// The session with `cluster` or, with `None`, the worker of this thread's task.
@@ -33,7 +33,7 @@ pub(crate) fn caller_of(cluster: Option<&Cluster>) -> Arc<dyn Caller> {
 pub(crate) struct PreparedCall<'a> {
     offloaded: OffloadedArguments<'a>,
     /// The size of its strings and of its dependencies on executions.
-    pub(crate) bytes: usize,
+    pub(crate) encoded_bytes: usize,
     /// The chunks that its task maps. `None` on an embedded cluster, which has all data already.
     pub(crate) chunk_needs: Option<ChunkNeeds>,
     /// Its arrays and stored arguments, which must live until its task has ended.
@@ -51,47 +51,47 @@ impl<'a> PreparedCall<'a> {
         offloader: &mut Offloader,
         provided: &KeepAlives,
         index: Option<usize>,
-    ) -> Result<Self, Reason> {
-        check_dependencies(call, cluster).map_err(Reason::Cluster)?;
+    ) -> Result<Self, RunFailure> {
+        check_dependencies(call, cluster).map_err(RunFailure::Cluster)?;
         let offloaded = match cluster {
-            Some(cluster) => store(call, cluster, offloader, provided).map_err(Reason::Cluster)?,
+            Some(cluster) => store_call_data(call, cluster, offloader, provided).map_err(RunFailure::Cluster)?,
             None => OffloadedArguments::unchanged(&call.arguments),
         };
         let mappings = call.arrays().iter().map(|named| &named.mapping);
-        let strings: usize = offloaded.strings.iter().map(|string| string.len()).sum();
-        let bytes = strings + call.dependencies().len() * DEPENDENCY_BYTES;
+        let strings: usize = offloaded.row_strings.iter().map(|string| string.len()).sum();
+        let encoded_bytes = strings + call.dependencies().len() * DEPENDENCY_BYTES;
         // A call from a task also lists its arrays in the message, which counts towards the limit.
         let listed =
             cluster.map_or_else(|| handles::blob_refs(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
-        if bytes + listed > CALL_BYTES_MAX {
+        if encoded_bytes + listed > CALL_BYTES_MAX {
             let label = call.entry.label();
             let what = match (index, cluster) {
                 (Some(index), _) => format!("the arguments of task {index}, {label}"),
                 (None, Some(_)) => format!("the arguments of a call of {label}"),
                 (None, None) => format!("the arguments of a call of {label} from a task"),
             };
-            return Err(Reason::TooLarge { what, bytes: bytes + listed, limit: CALL_BYTES_MAX });
+            return Err(RunFailure::TooLarge { what, bytes: encoded_bytes + listed, limit: CALL_BYTES_MAX });
         }
         // A task cannot know whether its cluster is embedded.
-        let is_remote = cluster.is_none_or(|cluster| cluster.data().data_plane().is_some());
-        let chunk_needs = is_remote.then(|| ChunkNeeds::of(call.arrays(), offloaded.references()));
+        let is_remote = cluster.is_none_or(|cluster| cluster.blobs().data_plane().is_some());
+        let chunk_needs = is_remote.then(|| ChunkNeeds::of(call.arrays(), offloaded.blob_refs()));
         let arrays = mappings.map(|mapping| Arc::clone(mapping) as KeepAlive);
         let keep_alives = arrays.chain(offloaded.keep_alives.iter().cloned()).collect();
-        Ok(Self { offloaded, bytes, chunk_needs, keep_alives })
+        Ok(Self { offloaded, encoded_bytes, chunk_needs, keep_alives })
     }
 
     /// The row: one string for each argument, then the key if there is one.
-    pub(crate) fn strings(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        self.offloaded.strings.iter().map(|string| &**string)
+    pub(crate) fn row_strings(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        self.offloaded.row_strings.iter().map(|string| &**string)
     }
 
     /// A bit for each argument that is a stand-in.
-    pub(crate) const fn stand_ins(&self) -> u8 {
-        self.offloaded.stand_ins
+    pub(crate) const fn stand_in_mask(&self) -> u8 {
+        self.offloaded.stand_in_mask
     }
 
     /// The share of the newly stored arguments that counts towards the bytes in flight.
-    pub(crate) const fn stored_bytes(&self) -> usize {
+    pub(crate) const fn weighted_stored_bytes(&self) -> usize {
         self.offloaded.stored_bytes / STORED_WEIGHT_DIVISOR
     }
 }
@@ -107,7 +107,7 @@ fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Erro
             limit: DEPENDENCIES_MAX,
         }));
     }
-    let Some(ours) = cluster.map(|cluster| cluster.data().cluster()) else { return Ok(()) };
+    let Some(ours) = cluster.map(|cluster| cluster.blobs().cluster()) else { return Ok(()) };
     for named in call.dependencies() {
         let theirs = named.promise.cluster();
         if theirs != ours && theirs != ClusterId::default() {
@@ -120,16 +120,16 @@ fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Erro
 }
 
 /// Gives `cluster` the arrays and the large arguments of `call`.
-fn store<'a>(
+fn store_call_data<'a>(
     call: &'a Call,
     cluster: &Cluster,
     offloader: &mut Offloader,
     provided: &KeepAlives,
 ) -> Result<OffloadedArguments<'a>, Error> {
     let mut new = call.arrays().iter().filter(|named| !provided.last_call_uses(&named.mapping));
-    new.try_for_each(|named| cluster.data().provide(&named.mapping))?;
-    let offloaded = offloader.offload(cluster.data(), &call.arguments, call.entry)?;
-    let large: Vec<_> = offloaded.references().collect();
+    new.try_for_each(|named| cluster.blobs().provide(&named.mapping))?;
+    let offloaded = offloader.offload(cluster.blobs(), &call.arguments, call.entry)?;
+    let large: Vec<_> = offloaded.blob_refs().collect();
     cluster.session().persist(call.arrays(), (&large, &offloaded.keep_alives))?;
     Ok(offloaded)
 }

@@ -93,12 +93,12 @@ use crate::error::{Error, ErrorKind, Result};
 pub struct Shared<T: ?Sized> {
     mapping: Arc<Mapping>,
     /// The array's byte range in the content.
-    bytes: Range<u64>,
+    byte_range: Range<u64>,
     /// Elements along each axis, the first one outermost; their product is the number of elements.
     shape: Box<[u64]>,
     /// A map of only this range, if the whole content is not mapped.
     range_map: OnceLock<Arc<Map>>,
-    elements: PhantomData<fn() -> Box<T>>,
+    element_type: PhantomData<fn() -> Box<T>>,
 }
 
 impl<T: Pod> Shared<[T]> {
@@ -118,7 +118,7 @@ impl<T: Pod> Shared<[T]> {
     /// The file cannot be opened, is not a regular file, or its length is not a multiple of the
     /// element size.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
-        let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::data)?);
+        let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::from_array_error)?);
         let bytes = file.identity().bytes;
         let elements = bytes / size_of_element::<T>();
         if elements * size_of_element::<T>() != bytes {
@@ -139,7 +139,7 @@ impl<T: Pod> Shared<[T]> {
     /// As for [`open`](Self::open), or the file is too short, or `offset` is not a multiple of the
     /// element's alignment.
     pub fn open_part(path: impl AsRef<Path>, offset: u64, shape: &[usize]) -> Result<Self> {
-        let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::data)?);
+        let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::from_array_error)?);
         let shape: Vec<u64> = shape.iter().map(|axis| *axis as u64).collect();
         Self::new(Mapping::in_place(file)?, offset, &shape)
     }
@@ -152,15 +152,15 @@ impl<T: Pod> Shared<[T]> {
 
     /// The content that this handle refers to, and the start and end of its byte range.
     pub(crate) fn location(&self) -> (Content, u64, u64) {
-        (self.mapping.content(), self.bytes.start, self.bytes.end)
+        (self.mapping.content(), self.byte_range.start, self.byte_range.end)
     }
 
     pub(crate) const fn from_parts(
         mapping: Arc<Mapping>,
-        bytes: Range<u64>,
+        byte_range: Range<u64>,
         shape: Box<[u64]>,
     ) -> Self {
-        Self { mapping, bytes, shape, range_map: OnceLock::new(), elements: PhantomData }
+        Self { mapping, byte_range, shape, range_map: OnceLock::new(), element_type: PhantomData }
     }
 
     /// Returns the elements as a slice. Unlike dereferencing, this returns an error instead of
@@ -178,12 +178,12 @@ impl<T: Pod> Shared<[T]> {
     /// * [`Cause::Unlent`](crate::Cause::Unlent): the data is unavailable for now, for example
     ///   because there is no leader or no room.
     pub fn load(&self) -> Result<&[T]> {
-        self.load_bytes().map(elements_of).map_err(Error::blob)
+        self.load_bytes().map(cast_elements).map_err(Error::from_blob_failure)
     }
 
     #[inline]
     fn load_bytes(&self) -> Result<&[u8], Cause> {
-        match self.mapping.bytes(&self.bytes) {
+        match self.mapping.bytes(&self.byte_range) {
             Some(bytes) => Ok(bytes),
             None => self.fetch(),
         }
@@ -194,9 +194,9 @@ impl<T: Pod> Shared<[T]> {
         if let Some(part) = self.range_map.get() {
             return Ok(part);
         }
-        match self.mapping.load(&self.bytes)? {
+        match self.mapping.load(&self.byte_range)? {
             Some(part) => Ok(self.range_map.get_or_init(|| Arc::new(part))),
-            None => Ok(self.mapping.bytes(&self.bytes).unwrap_or_default()),
+            None => Ok(self.mapping.bytes(&self.byte_range).unwrap_or_default()),
         }
     }
 
@@ -263,7 +263,7 @@ impl<T: Pod> Shared<[T]> {
 
     fn subarray(&self, elements: Range<u64>, shape: Box<[u64]>) -> Self {
         let size = size_of_element::<T>();
-        let start = self.bytes.start;
+        let start = self.byte_range.start;
         let bytes = start + elements.start * size..start + elements.end * size;
         Self::from_parts(Arc::clone(&self.mapping), bytes, shape)
     }
@@ -290,7 +290,7 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// The length is not a multiple of the size of `U`, or the start is not aligned for `U`.
     pub fn cast<U: Pod>(&self) -> Result<Shared<[U]>> {
-        let bytes = self.bytes.end - self.bytes.start;
+        let bytes = self.byte_range.end - self.byte_range.start;
         let elements = bytes / size_of_element::<U>();
         if elements * size_of_element::<U>() != bytes {
             return Err(Error::new(ErrorKind::Shape(format!(
@@ -299,7 +299,7 @@ impl<T: Pod> Shared<[T]> {
                 size_of::<U>()
             ))));
         }
-        Shared::new(Arc::clone(&self.mapping), self.bytes.start, &[elements])
+        Shared::new(Arc::clone(&self.mapping), self.byte_range.start, &[elements])
     }
 
     /// Has `workers` workers keep a copy of the whole array, for as long as a handle on it exists.
@@ -320,7 +320,7 @@ impl<T: Pod> Shared<[T]> {
 
     /// The number of elements. This fetches no data.
     pub const fn len(&self) -> usize {
-        ((self.bytes.end - self.bytes.start) / size_of_element::<T>()) as usize
+        ((self.byte_range.end - self.byte_range.start) / size_of_element::<T>()) as usize
     }
 
     /// Whether the array has no elements.
@@ -339,7 +339,7 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// The system cannot create another map, or a file in place has changed.
     pub fn to_mut(&self) -> Result<SharedMut<[T]>> {
-        Ok(SharedMut::from_map(self.mapping.map_private(&self.bytes)?, self.shape()))
+        Ok(SharedMut::from_map(self.mapping.map_private(&self.byte_range)?, self.shape()))
     }
 }
 
@@ -350,7 +350,7 @@ const fn size_of_element<T>() -> u64 {
 }
 
 /// Casts bytes whose length and alignment were checked when their handle was made.
-fn elements_of<T: Pod>(bytes: &[u8]) -> &[T] {
+fn cast_elements<T: Pod>(bytes: &[u8]) -> &[T] {
     // An empty slice may not be aligned.
     if bytes.is_empty() { &[] } else { bytemuck::cast_slice(bytes) }
 }
@@ -362,7 +362,7 @@ impl<T: Pod> Deref for Shared<[T]> {
     /// If the array is a task's result and has been lost. See [`load`](Shared::load).
     fn deref(&self) -> &[T] {
         match self.load_bytes() {
-            Ok(bytes) => elements_of(bytes),
+            Ok(bytes) => cast_elements(bytes),
             Err(cause) => panic_unavailable(cause),
         }
     }
@@ -389,10 +389,10 @@ impl<T: ?Sized> Clone for Shared<T> {
     fn clone(&self) -> Self {
         Self {
             mapping: Arc::clone(&self.mapping),
-            bytes: self.bytes.clone(),
+            byte_range: self.byte_range.clone(),
             shape: self.shape.clone(),
             range_map: self.range_map.clone(),
-            elements: PhantomData,
+            element_type: PhantomData,
         }
     }
 }
@@ -409,7 +409,7 @@ impl<T: ?Sized> fmt::Debug for Shared<T> {
                 None => write!(f, "{content}, ")?,
             },
         }
-        write!(f, "bytes {}..{})", self.bytes.start, self.bytes.end)
+        write!(f, "bytes {}..{})", self.byte_range.start, self.byte_range.end)
     }
 }
 

@@ -22,7 +22,7 @@ pub trait Source {
 }
 
 /// FNV's prime for 128 bits.
-const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
+const FNV_PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 
 impl Digest {
     /// The digest as little-endian bytes, for keys.
@@ -41,10 +41,10 @@ impl Digest {
         let mut state = self.0;
         let mut at = 0;
         while at < bytes.len() {
-            state = (state ^ bytes[at] as u128).wrapping_mul(PRIME);
+            state = (state ^ bytes[at] as u128).wrapping_mul(FNV_PRIME);
             at += 1;
         }
-        Self((state ^ bytes.len() as u128).wrapping_mul(PRIME))
+        Self((state ^ bytes.len() as u128).wrapping_mul(FNV_PRIME))
     }
 
     /// Mixes in the value of a `cfg!`.

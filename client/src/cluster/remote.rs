@@ -10,7 +10,7 @@ use allhands_session::notice::notice;
 use allhands_session::thread::LEADER_TIMEOUT;
 use allhands_session::thread::{ClusterLocation, JobSpec, SessionTimeouts, start};
 
-use super::{CONNECT_TIMEOUT, Cluster, resolve};
+use super::{CONNECT_TIMEOUT, Cluster, resolve_addresses};
 use crate::error::{Error, ErrorKind, Result};
 use crate::init_check;
 
@@ -51,7 +51,7 @@ impl RemoteBuilder {
         let identity = Identity::load(&self.identity);
         let has_gateways =
             identity.as_ref().is_ok_and(|one| !Gateway::load_all(one, notice).is_empty());
-        let places = resolve(&self.addresses, has_gateways)?;
+        let places = resolve_addresses(&self.addresses, has_gateways)?;
         let identity = identity.map_err(|error| {
             let directory = self.identity.display().to_string();
             ClusterError::caused(ErrorKind::Identity { directory }, error)

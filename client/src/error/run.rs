@@ -8,7 +8,7 @@ use allhands_common::segment::{DONE, FAILED, FORWARDED, STORED};
 use serde::de::DeserializeOwned;
 
 use super::{Error, NotInExecutable, TaskError};
-use crate::indices::IndexRun;
+use crate::indices::IndexSpan;
 use crate::payload::{ArgumentError, Codec, EncodeError, decode};
 
 /// A call of [`Parallel`](crate::Parallel) failed. [`partial`](Self::partial) has the results that
@@ -18,12 +18,12 @@ use crate::payload::{ArgumentError, Codec, EncodeError, decode};
 pub struct RunError(Box<Inner>);
 
 struct Inner {
-    reason: Reason,
-    finished: PartialOutcomes,
+    reason: RunFailure,
+    partial_outcomes: PartialOutcomes,
 }
 
 /// Why a call failed.
-pub(crate) enum Reason {
+pub(crate) enum RunFailure {
     /// A task has no value.
     Task(TaskError),
     /// Too many tasks have no value.
@@ -50,13 +50,13 @@ pub(crate) enum Reason {
 #[derive(Default)]
 pub(crate) struct PartialOutcomes {
     /// Tasks that the call had taken from its iterator.
-    pub(crate) tasks: usize,
-    pub(crate) segments: Vec<(Vec<IndexRun>, Outcomes)>,
+    pub(crate) task_count: usize,
+    pub(crate) segments: Vec<(Vec<IndexSpan>, Outcomes)>,
 }
 
 impl RunError {
-    pub(crate) fn new(reason: Reason, finished: PartialOutcomes) -> Self {
-        Self(Box::new(Inner { reason, finished }))
+    pub(crate) fn new(reason: RunFailure, partial_outcomes: PartialOutcomes) -> Self {
+        Self(Box::new(Inner { reason, partial_outcomes }))
     }
 
     /// Returns the results of the finished tasks, by the index of their call. Other tasks have
@@ -73,14 +73,14 @@ impl RunError {
     /// println!("{error}; {done} of 9 had finished");
     /// ```
     pub fn partial<R: DeserializeOwned>(&self) -> Vec<Option<R>> {
-        let PartialOutcomes { tasks, segments } = &self.0.finished;
+        let PartialOutcomes { task_count, segments } = &self.0.partial_outcomes;
         let mut results: Vec<Option<R>> = Vec::new();
-        results.resize_with(*tasks, || None);
+        results.resize_with(*task_count, || None);
         for (runs, segment) in segments {
             let Some(codec) = Codec::from_byte(segment.codec()) else {
                 continue;
             };
-            for (row, index) in runs.iter().flat_map(|run| run.rows()) {
+            for (row, index) in runs.iter().flat_map(|run| run.indexed_rows()) {
                 let Some(place) = results.get_mut(index) else { continue };
                 *place = segment.while_decoding(|| match segment.value(row) {
                     Some((DONE | FAILED, bytes)) => decode(codec, bytes).ok(),
@@ -101,22 +101,22 @@ impl RunError {
     /// The error of the first failed task, if failed tasks ended the call.
     pub fn task(&self) -> Option<&TaskError> {
         match &self.0.reason {
-            Reason::Task(error) | Reason::TooManyFailures { first: error, .. } => Some(error),
-            Reason::Cluster(_)
-            | Reason::Argument { .. }
-            | Reason::Context { .. }
-            | Reason::Function { .. }
-            | Reason::TooLarge { .. }
-            | Reason::SpecTooLarge { .. }
-            | Reason::Initializer(_)
-            | Reason::InvalidOption(_) => None,
+            RunFailure::Task(error) | RunFailure::TooManyFailures { first: error, .. } => Some(error),
+            RunFailure::Cluster(_)
+            | RunFailure::Argument { .. }
+            | RunFailure::Context { .. }
+            | RunFailure::Function { .. }
+            | RunFailure::TooLarge { .. }
+            | RunFailure::SpecTooLarge { .. }
+            | RunFailure::Initializer(_)
+            | RunFailure::InvalidOption(_) => None,
         }
     }
 
     /// The cluster's error, if that ended the call.
     pub fn cluster(&self) -> Option<&Error> {
         match &self.0.reason {
-            Reason::Cluster(error) => Some(error),
+            RunFailure::Cluster(error) => Some(error),
             _ => None,
         }
     }
@@ -124,22 +124,22 @@ impl RunError {
     /// Whether the call might succeed if it is repeated.
     pub fn retry_can_help(&self) -> bool {
         match &self.0.reason {
-            Reason::Task(error) | Reason::TooManyFailures { first: error, .. } => {
+            RunFailure::Task(error) | RunFailure::TooManyFailures { first: error, .. } => {
                 error.retry_can_help()
             }
-            Reason::Cluster(error) => error.retry_can_help(),
-            Reason::Argument { .. }
-            | Reason::Context { .. }
-            | Reason::Function { .. }
-            | Reason::TooLarge { .. }
-            | Reason::SpecTooLarge { .. }
-            | Reason::Initializer(_)
-            | Reason::InvalidOption(_) => false,
+            RunFailure::Cluster(error) => error.retry_can_help(),
+            RunFailure::Argument { .. }
+            | RunFailure::Context { .. }
+            | RunFailure::Function { .. }
+            | RunFailure::TooLarge { .. }
+            | RunFailure::SpecTooLarge { .. }
+            | RunFailure::Initializer(_)
+            | RunFailure::InvalidOption(_) => false,
         }
     }
 
-    pub(crate) fn describe(&mut self, text: String) {
-        if let Reason::Task(error) = &mut self.0.reason {
+    pub(crate) fn set_error_text(&mut self, text: String) {
+        if let RunFailure::Task(error) = &mut self.0.reason {
             error.set_error_text(text);
         }
     }
@@ -147,51 +147,51 @@ impl RunError {
 
 impl From<TaskError> for RunError {
     fn from(error: TaskError) -> Self {
-        Self::new(Reason::Task(error), PartialOutcomes::default())
+        Self::new(RunFailure::Task(error), PartialOutcomes::default())
     }
 }
 
 impl From<Error> for RunError {
     fn from(error: Error) -> Self {
-        Self::new(Reason::Cluster(error), PartialOutcomes::default())
+        Self::new(RunFailure::Cluster(error), PartialOutcomes::default())
     }
 }
 
 impl fmt::Display for RunError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0.reason {
-            Reason::Task(error) => error.fmt(f),
-            Reason::TooManyFailures { failures, first } => {
+            RunFailure::Task(error) => error.fmt(f),
+            RunFailure::TooManyFailures { failures, first } => {
                 write!(
                     f,
                     "{failures} tasks failed, which reaches the failure limit; the first: {first}"
                 )
             }
-            Reason::Cluster(error) => error.fmt(f),
-            Reason::Argument { index, source } => {
+            RunFailure::Cluster(error) => error.fmt(f),
+            RunFailure::Argument { index, source } => {
                 write!(f, "task {index}: {source}")
             }
-            Reason::Context { source } => {
+            RunFailure::Context { source } => {
                 write!(f, "cannot send the context of `map_with`: {source}")
             }
-            Reason::Function { index, source } => {
+            RunFailure::Function { index, source } => {
                 write!(f, "cannot send task {index}: {source}")
             }
-            Reason::TooLarge { what, bytes, limit } => write!(
+            RunFailure::TooLarge { what, bytes, limit } => write!(
                 f,
                 "cannot send {what}: {bytes} bytes, the limit is {limit}; store a large array \
                  with `allhands::put` and pass the handle, or pass what all tasks share as the \
                  context of `map_with`"
             ),
-            Reason::SpecTooLarge { bytes, limit } => write!(
+            RunFailure::SpecTooLarge { bytes, limit } => write!(
                 f,
                 "cannot send the tasks: their shared settings (name, environment variables, \
                  list of functions) take {bytes} bytes, the limit is {limit}; pass large \
                  environment values as the context of `map_with`, or in a file that every worker \
                  can read"
             ),
-            Reason::InvalidOption(text) => f.write_str(text),
-            Reason::Initializer(text) => f.write_str(text),
+            RunFailure::InvalidOption(text) => f.write_str(text),
+            RunFailure::Initializer(text) => f.write_str(text),
         }
     }
 }
@@ -199,8 +199,8 @@ impl fmt::Display for RunError {
 impl fmt::Debug for RunError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0.reason {
-            Reason::Task(error) => fmt::Debug::fmt(error, f),
-            Reason::Cluster(error) => fmt::Debug::fmt(error, f),
+            RunFailure::Task(error) => fmt::Debug::fmt(error, f),
+            RunFailure::Cluster(error) => fmt::Debug::fmt(error, f),
             _ => fmt::Display::fmt(self, f),
         }
     }
@@ -209,7 +209,7 @@ impl fmt::Debug for RunError {
 impl std::error::Error for RunError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match &self.0.reason {
-            Reason::Cluster(error) => error.source(),
+            RunFailure::Cluster(error) => error.source(),
             _ => None,
         }
     }
@@ -256,7 +256,7 @@ impl<E: fmt::Debug> From<TryError<E>> for Error {
     fn from(error: TryError<E>) -> Self {
         match error {
             TryError::Failed { error, mut run } => {
-                run.describe(format!("{error:?}"));
+                run.set_error_text(format!("{error:?}"));
                 run.into()
             }
             TryError::Run(run) => run.into(),

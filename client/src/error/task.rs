@@ -78,7 +78,7 @@ impl TaskError {
         arguments: String,
         kind: TaskErrorKind,
     ) -> Self {
-        let arguments = shortened(arguments);
+        let arguments = truncate_arguments(arguments);
         let worker = None;
         let worker_name = None;
         let attempt = None;
@@ -295,7 +295,7 @@ impl fmt::Debug for TaskError {
     }
 }
 
-fn shortened(mut text: String) -> String {
+fn truncate_arguments(mut text: String) -> String {
     if text.len() > ARGUMENTS_BYTES_MAX {
         text.truncate(text.floor_char_boundary(ARGUMENTS_BYTES_MAX));
         text.push('…');

@@ -16,7 +16,7 @@ use allhands_common::segment::DONE;
 use serde::de::DeserializeOwned;
 
 use super::UntypedExecution;
-use super::delivery::ClusterRef;
+use super::delivery::ClusterKeepAlive;
 use super::send::send;
 use crate::cluster::Cluster;
 use crate::function::call::Call;
@@ -32,9 +32,9 @@ pub(crate) struct CacheHit {
     cluster: Cluster,
     /// The original call. Kept only if `found` is not the complete result.
     call: Option<Call>,
-    found: Outcome,
+    cached_outcome: Outcome,
     /// The execution in the cluster, once its task id was needed.
-    submitted: OnceLock<Option<Arc<Promise>>>,
+    submitted_promise: OnceLock<Option<Arc<Promise>>>,
 }
 
 impl UnsentCall for CacheHit {
@@ -44,12 +44,12 @@ impl UnsentCall for CacheHit {
                 return send(call, Some(&self.cluster)).ok();
             }
             send(
-                &Call::with_arguments(entry::identity(), as_argument(&self.found)?),
+                &Call::with_arguments(entry::identity(), as_argument(&self.cached_outcome)?),
                 Some(&self.cluster),
             )
             .ok()
         };
-        match self.submitted.get_or_init(submit) {
+        match self.submitted_promise.get_or_init(submit) {
             Some(promise) => promise.awaited(),
             // The session has ended, so no task can be found anyway. Any id will do.
             None => Awaited { task: TaskId { batch: BatchId::default(), index: 0 }, follow: false },
@@ -66,14 +66,14 @@ impl CacheHit {
 
     /// The cached value, unless it is stored as a blob.
     fn value<T: DeserializeOwned>(&self) -> Option<T> {
-        let Outcome { tag, codec, bytes, arrays, .. } = &self.found;
+        let Outcome { tag, codec, bytes, arrays, .. } = &self.cached_outcome;
         let codec = Codec::from_byte(*codec).filter(|_| *tag == DONE)?;
         mapping::with_preferred(arrays, || decode(codec, bytes)).ok()
     }
 }
 
 /// Whether `found` holds the complete result, and can be passed on as it is.
-fn is_complete(found: &Outcome) -> bool {
+fn is_self_contained(found: &Outcome) -> bool {
     found.tag == DONE && found.arrays.is_empty() && Codec::from_byte(found.codec).is_some()
 }
 
@@ -84,14 +84,14 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
 /// Drops a call. Freeing the pages of a large vector takes half as long as hashing it, so another
 /// thread does that.
 fn drop_call(call: Call) {
-    if call.arguments.bytes() >= BACKGROUND_DROP_BYTES_MIN {
+    if call.arguments.total_bytes() >= BACKGROUND_DROP_BYTES_MIN {
         // If the thread cannot start, the call is dropped here.
         _ = thread::Builder::new().name("allhands-free".into()).spawn(move || drop(call));
     }
 }
 
 /// The values of `promises`, if all of them are local cache hits. They can then be passed by value.
-pub(super) fn values<'a, T: DeserializeOwned>(
+pub(super) fn cached_values<'a, T: DeserializeOwned>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
     let values: Option<Vec<T>> =
@@ -101,27 +101,27 @@ pub(super) fn values<'a, T: DeserializeOwned>(
 
 /// Looks up a call in this process's cache. Returns the call as `Err` if it has to be sent.
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
-pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<UntypedExecution, Call> {
-    let key = call.arguments.key();
+pub(super) fn find_cached(call: Call, cluster: &Cluster) -> Result<UntypedExecution, Call> {
+    let key = call.arguments.cache_key();
     let session = cluster.session();
-    let of_cluster = cluster.data().cluster();
+    let cluster_id = cluster.blobs().cluster();
     let found =
-        key.and_then(|key| session.find_cached(of_cluster, call.cache_read_settings()?, &key));
-    let Some(found) = found else { return Err(call) };
+        key.and_then(|key| session.find_cached(cluster_id, call.cache_read_settings()?, &key));
+    let Some(cached_outcome) = found else { return Err(call) };
     let function = call.entry;
     let home = Arc::clone(cluster.session());
     let cluster = cluster.clone();
-    let submitted = OnceLock::new();
-    let keep_alive = ClusterRef::new(cluster.clone());
-    let outcome = Settled::Outcome(found.clone());
+    let submitted_promise = OnceLock::new();
+    let keep_alive = ClusterKeepAlive::new(cluster.clone());
+    let outcome = Settled::Outcome(cached_outcome.clone());
     let mut call = Some(call);
-    if is_complete(&found) {
-        if let Some(n) = call.take() {
-            drop_call(n);
+    if is_self_contained(&cached_outcome) {
+        if let Some(unneeded_call) = call.take() {
+            drop_call(unneeded_call);
         }
     }
-    let hit = CacheHit { cluster, call, found, submitted };
-    let promise = Promise::unsent(Box::new(hit), (of_cluster, home, function));
+    let hit = CacheHit { cluster, call, cached_outcome, submitted_promise };
+    let promise = Promise::unsent(Box::new(hit), (cluster_id, home, function));
     promise.settle(outcome);
     Ok(UntypedExecution::new(promise, keep_alive))
 }

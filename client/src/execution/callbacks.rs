@@ -9,8 +9,8 @@ use std::sync::mpsc::{Sender, channel};
 pub(super) type Callback = Box<dyn FnOnce() + Send>;
 
 /// The queue needs no bound: it holds at most the callbacks that the user has registered.
-static QUEUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
-    let (due, callbacks) = channel::<Callback>();
+static CALLBACK_QUEUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
+    let (sender, callbacks) = channel::<Callback>();
     let run = move || {
         for callback in callbacks {
             // The panic hook has reported the panic. The other callbacks still run.
@@ -18,14 +18,14 @@ static QUEUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
         }
     };
     let thread = std::thread::Builder::new().name("allhands-done".into());
-    allhands_os::own_threads::spawn(thread, run).ok().map(|_| due)
+    allhands_os::own_threads::spawn(thread, run).ok().map(|_| sender)
 });
 
 /// Runs `callback` on the callback thread, or here if that thread could not start.
-pub(super) fn run(callback: Callback) {
-    match QUEUE.as_ref() {
+pub(super) fn schedule(callback: Callback) {
+    match CALLBACK_QUEUE.as_ref() {
         // The thread lives as long as the process.
-        Some(due) => _ = due.send(callback),
+        Some(sender) => _ = sender.send(callback),
         None => callback(),
     }
 }

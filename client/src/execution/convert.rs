@@ -45,7 +45,7 @@ pub(crate) trait Conversion: 'static {
 struct ConversionEntry<C>(PhantomData<C>);
 
 impl<C: Conversion> ConversionEntry<C> {
-    const ENTRY: &'static Entry = &Entry::builtin::<C, C::Writes>(fill::convert::<C>);
+    const ENTRY: &'static Entry = &Entry::builtin::<C, C::Writes>(fill::convert_outcomes::<C>);
 }
 
 /// The value of one outcome.
@@ -129,7 +129,7 @@ fn put<'a, C: Conversion>(
         // The parameter wants the inner execution. Pass a handle that follows the outer one,
         // without waiting.
         TypeKind::Execution => {
-            let handle = |promise| Execution::from_untyped(UntypedExecution::following(promise));
+            let handle = |promise| Execution::from_untyped(UntypedExecution::for_final_outcome(promise));
             let handles: Vec<Execution<()>> = promises.map(handle).collect();
             return match &handles[..] {
                 [only] if C::PLAIN => writer.put(only),
@@ -144,18 +144,18 @@ fn put<'a, C: Conversion>(
         }
     }
     // Local cache hits are passed by value, so later changes of the cache do not matter.
-    if let Some(Ok(value)) = cache_hit::values(promises.clone()).map(C::convert) {
+    if let Some(Ok(value)) = cache_hit::cached_values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
     let builder =
         ConversionEntry::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
-    let of = promises.map(|promise| {
+    let task_ids = promises.map(|promise| {
         referenced::add(promise, need, place);
         promise.awaited().task
     });
-    let tasks = of.collect();
-    writer.put_filling(Filling { builder, is_passthrough: C::PLAIN, tasks })
+    let tasks = task_ids.collect();
+    writer.put_stand_in(Filling { builder, is_passthrough: C::PLAIN, tasks })
 }
 
 macro_rules! of_one {

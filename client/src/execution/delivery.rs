@@ -23,9 +23,9 @@ use crate::init_check;
 /// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches
 /// for a session again on each use.
 #[derive(Debug)]
-struct NoSession;
+struct SessionlessSource;
 
-impl OutcomeSource for NoSession {
+impl OutcomeSource for SessionlessSource {
     fn request(&self, promise: &Arc<Promise>) {
         match Cluster::by_id(promise.cluster()) {
             Some(cluster) => cluster.session().await_outcome(promise),
@@ -51,17 +51,17 @@ impl OutcomeSource for NoSession {
 }
 
 /// The source of outcomes for executions without a session.
-pub(super) fn no_session() -> Arc<dyn OutcomeSource> {
-    static HOME: LazyLock<Arc<dyn OutcomeSource>> = LazyLock::new(|| Arc::new(NoSession));
-    Arc::clone(&HOME)
+pub(super) fn sessionless_source() -> Arc<dyn OutcomeSource> {
+    static SOURCE: LazyLock<Arc<dyn OutcomeSource>> = LazyLock::new(|| Arc::new(SessionlessSource));
+    Arc::clone(&SOURCE)
 }
 
 /// Keeps an execution's session open, so that its outcome can arrive. A session ends with its last
 /// `Cluster` handle.
 #[derive(Debug, Clone)]
-pub(crate) struct ClusterRef(Option<Cluster>);
+pub(crate) struct ClusterKeepAlive(Option<Cluster>);
 
-impl ClusterRef {
+impl ClusterKeepAlive {
     /// Keeps `cluster` alive.
     pub(crate) const fn new(cluster: Cluster) -> Self {
         Self(Some(cluster))
@@ -79,13 +79,13 @@ impl ClusterRef {
 
 /// The source of outcomes for a decoded handle that names `cluster`. A zero id means that the
 /// cluster is not known.
-pub(crate) fn for_decoded_handle(cluster: ClusterId) -> (Arc<dyn OutcomeSource>, ClusterRef) {
+pub(crate) fn source_for_handle(cluster: ClusterId) -> (Arc<dyn OutcomeSource>, ClusterKeepAlive) {
     if executor::is_executor() {
-        return (calls::caller(), ClusterRef::none());
+        return (calls::caller(), ClusterKeepAlive::none());
     }
     match Cluster::by_id(cluster) {
-        Some(running) => (Arc::clone(running.session()) as _, ClusterRef::new(running)),
-        None => (no_session(), ClusterRef::none()),
+        Some(running) => (Arc::clone(running.session()) as _, ClusterKeepAlive::new(running)),
+        None => (sessionless_source(), ClusterKeepAlive::none()),
     }
 }
 
@@ -101,14 +101,14 @@ pub(super) fn in_task_error(error: TaskCallError) -> Error {
 /// The task of this thread cannot wait, or was cancelled.
 pub(crate) fn park(
     signal: &Arc<Signal>,
-    on: impl FnOnce() -> Vec<Awaited>,
+    awaited: impl FnOnce() -> Vec<Awaited>,
     deadline: Option<Instant>,
 ) -> Result<bool, TaskCallError> {
     if executor::is_executor() {
-        let on = on();
+        let awaited = awaited();
         // An empty list means that the data is already on its way, so there is nothing to request.
-        if !on.is_empty() {
-            return calls::park(signal, on, deadline);
+        if !awaited.is_empty() {
+            return calls::park(signal, awaited, deadline);
         }
     }
     Ok(signal.wait(deadline))
@@ -119,10 +119,10 @@ pub(crate) fn park(
 pub(super) fn register_await<'a>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<AwaitGuard> {
-    let of = |promise: &'a Arc<Promise>| {
+    let awaited_by = |promise: &'a Arc<Promise>| {
         promise.flattened_origin().into_iter().chain([promise]).map(|promise| promise.awaited())
     };
-    executor::is_executor().then(|| tasks::awaiting(promises.flat_map(of).collect::<Vec<_>>()))
+    executor::is_executor().then(|| tasks::awaiting(promises.flat_map(awaited_by).collect::<Vec<_>>()))
 }
 
 /// Whether a pending future on this thread is polled again when its outcome arrives. If not, the
@@ -130,7 +130,7 @@ pub(super) fn register_await<'a>(
 ///
 /// # Errors
 /// The task was cancelled, or this thread of an executor runs no task.
-pub(crate) fn is_polled() -> Result<bool, TaskCallError> {
+pub(crate) fn will_poll_again() -> Result<bool, TaskCallError> {
     if executor::is_executor() { tasks::is_polled() } else { Ok(true) }
 }
 
@@ -144,7 +144,7 @@ pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
 }
 
 /// Call this before a non-blocking check of `promise`: a task has to ask for the outcome first.
-pub(super) fn refresh(promise: &Arc<Promise>) {
+pub(super) fn poll_cluster(promise: &Arc<Promise>) {
     if executor::is_executor() {
         calls::poll_outcome(promise);
     }

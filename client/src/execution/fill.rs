@@ -17,7 +17,7 @@ use crate::payload::{Codec, decode_checked, encode};
 
 /// Encodes the argument that `C` builds from outcomes. Each string is one outcome: a codec byte,
 /// then the value.
-pub(crate) fn convert<C: Conversion>(
+pub(crate) fn convert_outcomes<C: Conversion>(
     codec: Codec,
     strings: &[&[u8]],
     out: &mut Vec<u8>,
@@ -32,17 +32,17 @@ pub(crate) fn convert<C: Conversion>(
                     .into(),
             );
         };
-        let Some(theirs) = Codec::from_byte(*first) else {
+        let Some(outcome_codec) = Codec::from_byte(*first) else {
             return bad(format!(
                 "it is another task's result, in a serialization format (number {first}) that \
                  this release of allhands does not know"
             ));
         };
-        if C::PLAIN && theirs == codec && strings.len() == 1 {
+        if C::PLAIN && outcome_codec == codec && strings.len() == 1 {
             out.extend_from_slice(bytes);
             return CallStatus::Done;
         }
-        match decode_checked::<C::Reads>(theirs, bytes) {
+        match decode_checked::<C::Reads>(outcome_codec, bytes) {
             Ok(value) => read.push(value),
             Err(error) => return bad(error.to_string()),
         }
@@ -61,18 +61,18 @@ pub(crate) fn convert<C: Conversion>(
 /// # Errors
 /// A dependency failed, or its value cannot be converted. The call must not run.
 pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>, Cause> {
-    let stand_ins = call.arguments.stand_ins();
+    let stand_ins = call.arguments.stand_in_mask();
     let fill = |(place, string): (usize, &'a [u8])| match stand_ins & 1 << place {
         0 => Ok(string.into()),
-        _ => fill(string, call.codec(), call.dependencies(), place).map(Cow::from),
+        _ => resolve_stand_in(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    for named in call.dependencies().iter().filter(|named| named.need == DependencyKind::End) {
-        UntypedExecution::from_promise(&named.promise).wait_end(None);
+    for dependency in call.dependencies().iter().filter(|dependency| dependency.need == DependencyKind::End) {
+        UntypedExecution::from_promise(&dependency.promise).wait_end(None);
     }
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
 }
 
-fn fill(
+fn resolve_stand_in(
     string: &[u8],
     codec: Codec,
     needs: &[ReferencedExecution],
@@ -90,12 +90,12 @@ fn fill(
     let entry = Entry::resolve(builder).map_err(|_| damaged())?;
     let mut strings = Vec::with_capacity(tasks.len());
     for task in tasks {
-        let named = needs.iter().find(|named| {
-            named.promise.awaited().task == task
-                && usize::from(named.place) == place
-                && named.need.takes_value()
+        let dependency = needs.iter().find(|dependency| {
+            dependency.promise.awaited().task == task
+                && usize::from(dependency.place) == place
+                && dependency.need.takes_value()
         });
-        strings.push(encoded_outcome(named.ok_or_else(damaged)?)?);
+        strings.push(wait_encoded_outcome(dependency.ok_or_else(damaged)?)?);
     }
     let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
     let mut out = Vec::new();
@@ -109,10 +109,10 @@ fn fill(
 
 /// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the
 /// value.
-fn encoded_outcome(named: &ReferencedExecution) -> Result<Vec<u8>, Cause> {
-    let Awaited { task: root, .. } = named.promise.awaited();
+fn wait_encoded_outcome(dependency: &ReferencedExecution) -> Result<Vec<u8>, Cause> {
+    let Awaited { task: root, .. } = dependency.promise.awaited();
     let failed = |message: String| Cause::DependencyFailed { root, message };
-    let execution = UntypedExecution::following(&named.promise);
+    let execution = UntypedExecution::for_final_outcome(&dependency.promise);
     let read = execution.wait_outcome(None).ok_or_else(|| {
         failed("the wait for its result ended too early; this is a bug in allhands".into())
     })?;
@@ -120,7 +120,7 @@ fn encoded_outcome(named: &ReferencedExecution) -> Result<Vec<u8>, Cause> {
     let bytes = value.bytes();
     match tag {
         DONE => {}
-        FAILED if named.need == DependencyKind::Returned => {}
+        FAILED if dependency.need == DependencyKind::Returned => {}
         FAILED => return Err(failed("returned an error".into())),
         ERROR => {
             let cause = codec::decode::<Failed>(bytes).map(|failed| failed.cause);

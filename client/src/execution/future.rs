@@ -36,7 +36,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { of, awaiting } = &mut *self;
         if pending_outcome(of.untyped.promise()).is_some() {
-            match delivery::is_polled() {
+            match delivery::will_poll_again() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
                 Err(error) => {

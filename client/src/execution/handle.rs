@@ -11,14 +11,14 @@ use allhands_common::id::ClusterId;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::delivery::{self, ClusterRef};
+use super::delivery::{self, ClusterKeepAlive};
 use super::{Execution, UntypedExecution};
-use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
+use crate::payload::handle::{HANDLE_BYTES, NEWTYPE_NAME, decode_handle, encode_handle};
 
 /// Serialises a slice as a byte string, not as a sequence.
-struct Bytes<'a>(&'a [u8]);
+struct ByteString<'a>(&'a [u8]);
 
-impl Serialize for Bytes<'_> {
+impl Serialize for ByteString<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(self.0)
     }
@@ -29,14 +29,14 @@ impl<R> Serialize for Execution<R> {
         let promise = self.untyped.dependency_promise();
         referenced::record_handle(promise);
         serializer
-            .serialize_newtype_struct(NAME, &Bytes(&write(promise.awaited(), promise.cluster())))
+            .serialize_newtype_struct(NEWTYPE_NAME, &ByteString(&encode_handle(promise.awaited(), promise.cluster())))
     }
 }
 
 impl<'de, R> Deserialize<'de> for Execution<R> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (of, cluster) = deserializer.deserialize_newtype_struct(NAME, HandleVisitor)?;
-        let (promise, keep_alive) = find(of, cluster);
+        let (awaited, cluster) = deserializer.deserialize_newtype_struct(NEWTYPE_NAME, HandleVisitor)?;
+        let (promise, keep_alive) = promise_for_handle(awaited, cluster);
         Ok(Self::from_untyped(UntypedExecution::new(promise, keep_alive)))
     }
 }
@@ -56,7 +56,7 @@ impl<'de> Visitor<'de> for HandleVisitor {
     }
 
     fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Self::Value, E> {
-        read(bytes).ok_or_else(|| {
+        decode_handle(bytes).ok_or_else(|| {
             E::custom(
                 "these bytes are not an execution handle, or come from another release of allhands",
             )
@@ -77,52 +77,52 @@ impl<'de> Visitor<'de> for HandleVisitor {
 
 /// The execution whose result is being decoded.
 #[derive(Debug, Clone)]
-struct Origin {
+struct OuterExecution {
     promise: Arc<Promise>,
-    keep_alive: ClusterRef,
+    keep_alive: ClusterKeepAlive,
 }
 
 thread_local! {
-    static ORIGIN: RefCell<Option<Origin>> = const { RefCell::new(None) };
+    static OUTER_EXECUTION: RefCell<Option<OuterExecution>> = const { RefCell::new(None) };
 }
 
 /// Runs `read`, which decodes the result in `promise`. Executions inside that result keep `promise`
 /// alive, and get their outcomes from the same source.
-pub(super) fn with_origin<R>(
+pub(super) fn with_outer_execution<R>(
     promise: &Arc<Promise>,
-    keep_alive: &ClusterRef,
+    keep_alive: &ClusterKeepAlive,
     read: impl FnOnce() -> R,
 ) -> R {
     if !referenced::is_enabled() {
         return read();
     }
-    let origin = Origin { promise: Arc::clone(promise), keep_alive: keep_alive.clone() };
-    let _restore = RestoreOrigin(ORIGIN.replace(Some(origin)));
+    let origin = OuterExecution { promise: Arc::clone(promise), keep_alive: keep_alive.clone() };
+    let _restore = OuterExecutionGuard(OUTER_EXECUTION.replace(Some(origin)));
     read()
 }
 
 /// Restores the previous origin, even if a user's `Deserialize` panics.
-struct RestoreOrigin(Option<Origin>);
+struct OuterExecutionGuard(Option<OuterExecution>);
 
-impl Drop for RestoreOrigin {
+impl Drop for OuterExecutionGuard {
     fn drop(&mut self) {
-        ORIGIN.replace(self.0.take());
+        OUTER_EXECUTION.replace(self.0.take());
     }
 }
 
 /// Finds or creates the promise for a decoded handle.
-fn find(awaited: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
+fn promise_for_handle(awaited: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterKeepAlive) {
     referenced::enable();
-    let origin = ORIGIN.with_borrow(Clone::clone);
+    let origin = OUTER_EXECUTION.with_borrow(Clone::clone);
     // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
-    let is_same_cluster = |origin: &Origin| {
-        let its = origin.promise.cluster();
-        cluster == its || cluster == ClusterId::default() || its == ClusterId::default()
+    let is_same_cluster = |origin: &OuterExecution| {
+        let outer_cluster = origin.promise.cluster();
+        cluster == outer_cluster || cluster == ClusterId::default() || outer_cluster == ClusterId::default()
     };
     let (home, keep_alive, origin) = match origin.filter(is_same_cluster) {
-        Some(Origin { promise, keep_alive }) => (promise.home().clone(), keep_alive, Some(promise)),
+        Some(OuterExecution { promise, keep_alive }) => (promise.home().clone(), keep_alive, Some(promise)),
         None => {
-            let (home, keep_alive) = delivery::for_decoded_handle(cluster);
+            let (home, keep_alive) = delivery::source_for_handle(cluster);
             (home, keep_alive, None)
         }
     };

@@ -15,7 +15,7 @@ use allhands_executor::tasks::{AwaitGuard, TaskCallError};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
-use super::outcome::{block_until, unfinished, wait_error_kind};
+use super::outcome::{block_until, pending_outcomes, wait_error_kind};
 use super::{Execution, delivery};
 use crate::cluster::Cluster;
 use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
@@ -23,7 +23,7 @@ use crate::function::delayed::Delayed;
 use crate::progress::ProgressDisplay;
 
 /// How many outcomes a task requests at a time while it waits for all of a long list.
-const WAIT_WINDOW: usize = 32;
+const OUTCOMES_PER_WAIT: usize = 32;
 
 /// When [`wait`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub struct Waited {
 
 impl Waited {
     /// Lists all executions as done, for a task that cannot wait.
-    fn all(executions: usize) -> Self {
+    fn all_done(executions: usize) -> Self {
         Self { done: (0..executions).collect(), open: Vec::new() }
     }
 }
@@ -87,13 +87,13 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             // Wait for each in turn. Each wait also names the next few, so that their outcomes come
             // along.
             for at in 0..executions.len() {
-                let near = || unfinished(&executions[at..executions.len().min(at + WAIT_WINDOW)]);
+                let near = || pending_outcomes(&executions[at..executions.len().min(at + OUTCOMES_PER_WAIT)]);
                 let ended =
                     |waker: &Waker| executions[at].untyped.promise().poll(waker).map(|_| ());
                 match block_until(near, deadline, ended) {
                     Ok(Some(())) => {}
                     Ok(None) => break,
-                    Err(_) => return Waited::all(executions.len()),
+                    Err(_) => return Waited::all_done(executions.len()),
                 }
             }
         }
@@ -102,11 +102,11 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             let mut left = executions.len();
             let mut cursor = WaitCursor::default();
             let waited = block_until(
-                || cursor.next(executions),
+                || cursor.next_awaited(executions),
                 deadline,
                 |waker| {
                     while left > 0 {
-                        let at = ended.next(waker)?;
+                        let at = ended.poll_next_index(waker)?;
                         left -= 1;
                         let settled = executions[at].untyped.promise().settled();
                         if until == Until::First || settled.is_some_and(Settled::is_error) {
@@ -117,7 +117,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
                 },
             );
             if waited.is_err() {
-                return Waited::all(executions.len());
+                return Waited::all_done(executions.len());
             }
         }
     }
@@ -137,9 +137,9 @@ struct WaitCursor {
 }
 
 impl WaitCursor {
-    fn next<R>(&mut self, executions: &[Execution<R>]) -> Vec<Awaited> {
+    fn next_awaited<R>(&mut self, executions: &[Execution<R>]) -> Vec<Awaited> {
         if !std::mem::replace(&mut self.has_named_all, true) {
-            return unfinished(executions);
+            return pending_outcomes(executions);
         }
         let is_open = |execution: &&Execution<R>| execution.untyped.promise().settled().is_none();
         self.first_open +=
@@ -180,13 +180,13 @@ impl EndedQueue {
         ended
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn lock_state(&self) -> MutexGuard<'_, Queue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the next index, or registers `waker` if there is none.
-    fn next(&self, waker: &Waker) -> Option<usize> {
-        let mut queue = self.queue();
+    fn poll_next_index(&self, waker: &Waker) -> Option<usize> {
+        let mut queue = self.lock_state();
         let next = queue.indices.pop_front();
         if next.is_none() {
             queue.waker = Some(waker.clone());
@@ -210,12 +210,12 @@ impl EndedQueue {
 /// ```
 pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
     let ended = EndedQueue::new(executions.iter().map(|execution| execution.untyped.promise()));
-    let of = Arc::from(executions);
+    let shared_executions = Arc::from(executions);
     let cursor = WaitCursor::default();
     let remaining = Remaining::new(executions.len());
     let display = None;
     AsCompleted {
-        executions: of,
+        executions: shared_executions,
         ended,
         remaining,
         next: None,
@@ -264,7 +264,7 @@ impl<R> AsCompleted<R> {
     }
 
     /// Updates the display after a result was taken.
-    fn show(&mut self, failed: bool) {
+    fn update_progress(&mut self, failed: bool) {
         let done = (self.executions.len() - self.remaining.count) as u64;
         let left = self.remaining.count;
         self.failed += u64::from(failed);
@@ -310,29 +310,29 @@ impl<R> Unpin for AsCompleted<R> {}
 impl<R: DeserializeOwned> AsCompleted<R> {
     fn poll(&mut self, waker: &Waker) -> Option<Option<(usize, Result<R, TaskError>)>> {
         if let Some(error) = self.wait_error {
-            return Some(self.stop(error));
+            return Some(self.next_without_waiting(error));
         }
         let place = match self.next {
             Some(place) => place,
             None if self.remaining.count == 0 => return Some(None),
-            None => *self.next.insert(self.ended.next(waker)?),
+            None => *self.next.insert(self.ended.poll_next_index(waker)?),
         };
         let result = self.executions[place].poll_result(waker)?;
         self.next = None;
         self.remaining.mark_yielded(place);
-        self.show(result.is_err());
+        self.update_progress(result.is_err());
         Some(Some((place, result)))
     }
 
     /// Yields the next remaining execution when the task cannot wait. An unfinished one gets
     /// `error`.
-    fn stop(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
+    fn next_without_waiting(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
         self.wait_error = Some(error);
         let place = self.remaining.first()?;
         self.remaining.mark_yielded(place);
-        let one = &self.executions[place];
-        let cannot = || Err(one.untyped.task_error(wait_error_kind(error)));
-        Some((place, one.poll_result(Waker::noop()).unwrap_or_else(cannot)))
+        let execution = &self.executions[place];
+        let cannot = || Err(execution.untyped.task_error(wait_error_kind(error)));
+        Some((place, execution.poll_result(Waker::noop()).unwrap_or_else(cannot)))
     }
 }
 
@@ -342,11 +342,11 @@ impl<R: DeserializeOwned> Iterator for AsCompleted<R> {
     fn next(&mut self) -> Option<Self::Item> {
         let executions = Arc::clone(&self.executions);
         let mut cursor = std::mem::take(&mut self.cursor);
-        let next = block_until(|| cursor.next(&executions), None, |waker| self.poll(waker));
+        let next = block_until(|| cursor.next_awaited(&executions), None, |waker| self.poll(waker));
         self.cursor = cursor;
         match next {
             Ok(next) => next.flatten(),
-            Err(error) => self.stop(error),
+            Err(error) => self.next_without_waiting(error),
         }
     }
 
@@ -362,7 +362,7 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
         if let Some(next) = self.poll(context.waker()) {
             return Poll::Ready(next);
         }
-        match delivery::is_polled() {
+        match delivery::will_poll_again() {
             Ok(true) => {
                 if self.awaiting.is_none() {
                     self.awaiting = delivery::register_await(
@@ -372,7 +372,7 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
                 Poll::Pending
             }
             Ok(false) => Poll::Ready(Iterator::next(&mut *self)),
-            Err(error) => Poll::Ready(self.stop(error)),
+            Err(error) => Poll::Ready(self.next_without_waiting(error)),
         }
     }
 }

@@ -25,17 +25,17 @@ use serde::de::DeserializeOwned;
 
 use super::delivery;
 use super::{Execution, UntypedExecution, handle, type_probe};
-use crate::error::{TaskError, TaskErrorKind, error_of_end};
+use crate::error::{TaskError, TaskErrorKind, batch_end_error};
 use crate::function::entry::{self, Entry};
 use crate::payload::released::shape::{self, Shape};
-use crate::payload::{Codec, Decode, Decoder, result_of};
+use crate::payload::{Codec, DecodeFn, Decoder, decoded_result};
 
 /// The bytes of an outcome.
 #[derive(Debug)]
 pub(super) enum OutcomeBytes {
     InMemory(Bytes),
     Mapped(Map),
-    Lent(Arc<Mapping>),
+    MappedFromWorker(Arc<Mapping>),
 }
 
 impl OutcomeBytes {
@@ -43,7 +43,7 @@ impl OutcomeBytes {
         match self {
             Self::InMemory(bytes) => bytes,
             Self::Mapped(map) => map,
-            Self::Lent(mapping) => mapping.mapped_bytes(),
+            Self::MappedFromWorker(mapping) => mapping.mapped_bytes(),
         }
     }
 }
@@ -53,18 +53,18 @@ const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
 /// Long enough for the dials to both replicas of a resident value to fail, and for fetching it
 /// through the leader.
-const RESIDENT_TIMEOUT: Duration = Duration::from_secs(10);
+const RESIDENT_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An outcome's tag, codec and bytes.
 pub(super) type RawOutcome = (u16, u8, OutcomeBytes);
 
-fn undecodable(message: impl std::fmt::Display) -> TaskErrorKind {
+fn undecodable_error(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
 /// Returns the outcome with all its bytes, or registers `waker`. A large outcome is fetched first,
 /// and gets the tag [`DONE`].
-fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
+fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
     // If the outer execution returned an `Err`, there is no inner one, and the error has another
     // type.
     if let Some(outer) = promise.flattened_origin()
@@ -74,7 +74,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
     }
     let outcome = match promise.poll(waker)? {
         Settled::Outcome(outcome) => outcome,
-        Settled::Ended(end) => return Some(Err(end_error_kind(end))),
+        Settled::Ended(end) => return Some(Err(batch_end_error_kind(end))),
         Settled::NoSession => {
             let error = delivery::no_session_error(promise.cluster());
             return Some(Err(TaskErrorKind::Cluster(Arc::new(error))));
@@ -87,7 +87,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
         _ => return Some(Ok((*tag, *codec, OutcomeBytes::InMemory(bytes.clone())))),
     };
     let Some(reference) = reference else {
-        return Some(Err(undecodable(
+        return Some(Err(undecodable_error(
             "the record of where it is stored is invalid; this is a bug in allhands",
         )));
     };
@@ -96,13 +96,13 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
             .map(0..blob.manifest().bytes())
             .map(OutcomeBytes::Mapped)
             .map_err(|error| error.to_string()),
-        Ok(FetchedValue::Lent(mapping)) => Ok(OutcomeBytes::Lent(Arc::clone(mapping))),
+        Ok(FetchedValue::Lent(mapping)) => Ok(OutcomeBytes::MappedFromWorker(Arc::clone(mapping))),
         Ok(FetchedValue::Bytes(bytes)) => Ok(OutcomeBytes::InMemory(bytes.clone())),
         Err(why) => Err(why.clone()),
     };
     let lost = |message| match reference {
         ResultReference::Blob(blob) => {
-            undecodable(format!("{message} (the result has {} bytes)", blob.bytes))
+            undecodable_error(format!("{message} (the result has {} bytes)", blob.bytes))
         }
         ResultReference::Resident(_) => TaskErrorKind::Ended(Cause::ResultLost { message }),
     };
@@ -119,7 +119,7 @@ pub(super) fn pending_outcome(promise: &Arc<Promise>) -> Option<Awaited> {
 pub(super) fn function_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     match Codec::from_byte(codec) {
         Some(codec) => TaskErrorKind::failed(Bytes::copy_from_slice(bytes), codec),
-        None => undecodable(
+        None => undecodable_error(
             "the task returned an error in a serialization format that this release of \
              allhands does not know",
         ),
@@ -144,13 +144,13 @@ pub(super) fn wait_error_kind(error: TaskCallError) -> TaskErrorKind {
 }
 
 /// The error for a task whose batch ended without its outcome.
-fn end_error_kind(end: &BatchEnd) -> TaskErrorKind {
-    match (end, error_of_end(end)) {
+fn batch_end_error_kind(end: &BatchEnd) -> TaskErrorKind {
+    match (end, batch_end_error(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
         (BatchEnd::Complete { rest: Some(failed) }, None) => {
             TaskErrorKind::Ended(failed.cause.clone())
         }
-        (_, None) => undecodable(
+        (_, None) => undecodable_error(
             "the cluster reported the task as finished, but sent no result; this is a bug in \
              allhands",
         ),
@@ -180,7 +180,7 @@ pub(super) fn block_until<T>(
 }
 
 /// The outcomes of those `executions` that have not ended.
-pub(super) fn unfinished<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
+pub(super) fn pending_outcomes<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     let open =
         executions.iter().filter(|execution| execution.untyped.promise().settled().is_none());
     open.map(|execution| execution.untyped.promise().awaited()).collect()
@@ -188,7 +188,7 @@ pub(super) fn unfinished<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
 
 /// Whether two type names certainly denote different types. This is known only for standard types:
 /// the reading program may define its own type for another program's result.
-fn certainly_differ(one: &str, other: &str) -> bool {
+fn types_certainly_differ(one: &str, other: &str) -> bool {
     let is_std = |name: &str| {
         let mut paths = name.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
         paths.all(|path| {
@@ -205,7 +205,7 @@ fn type_mismatch(
     expected: &ExpectedType,
 ) -> Option<String> {
     let wanted = expected.name;
-    if certainly_differ(name, wanted) {
+    if types_certainly_differ(name, wanted) {
         return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
     }
     // A returned execution is followed, and its result has another type.
@@ -228,22 +228,22 @@ struct ExpectedType {
 impl ExpectedType {
     fn of<R: DeserializeOwned>() -> Self {
         let name = std::any::type_name::<R>();
-        Self { name, shape: shape::of::<R>, is_result: type_probe::is_result::<R> }
+        Self { name, shape: shape::visitor_name::<R>, is_result: type_probe::is_result::<R> }
     }
 }
 
 impl<R: DeserializeOwned> Execution<R> {
     /// The result, if it has arrived. Otherwise registers `waker`.
     pub(super) fn poll_result(&self, waker: &Waker) -> Option<Result<R, TaskError>> {
-        self.untyped.poll_outcome(waker).map(|read| self.read(read))
+        self.untyped.poll_outcome(waker).map(|read| self.decode_outcome(read))
     }
 
     /// Decodes an outcome.
-    pub(super) fn read(&self, read: Result<RawOutcome, TaskErrorKind>) -> Result<R, TaskError> {
+    pub(super) fn decode_outcome(&self, read: Result<RawOutcome, TaskErrorKind>) -> Result<R, TaskError> {
         let expected = ExpectedType::of::<R>();
         let (read, value) =
-            Decoder::new().with_decode(|decode| self.untyped.read(read, &expected, decode));
-        result_of(read, value)
+            Decoder::new().with_decode_callback(|decode| self.untyped.decode_outcome(read, &expected, decode));
+        decoded_result(read, value)
     }
 }
 
@@ -251,18 +251,18 @@ impl UntypedExecution {
     /// Returns the outcome with all its bytes, or registers `waker`.
     fn poll_outcome(&self, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
         let promise = self.promise();
-        match poll(promise, waker)? {
-            Ok(read) if Arc::ptr_eq(promise, &self.original) && self.repeat_if_stale(&read) => {
-                poll(self.promise(), waker)
+        match poll_raw_outcome(promise, waker)? {
+            Ok(read) if Arc::ptr_eq(promise, &self.original_promise) && self.repeat_if_stale(&read) => {
+                poll_raw_outcome(self.promise(), waker)
             }
             read => Some(read),
         }
     }
 
     /// Waits for the outcome, and gives its value to `decode`.
-    pub(crate) fn wait_decode(&self, decode: Decode<'_>) -> Result<(), TaskError> {
+    pub(crate) fn wait_and_decode(&self, decode: DecodeFn<'_>) -> Result<(), TaskError> {
         let read = self.wait_outcome(None).ok_or_else(|| self.timeout_error(Duration::MAX))?;
-        self.read(read, &ExpectedType::of::<()>(), decode)
+        self.decode_outcome(read, &ExpectedType::of::<()>(), decode)
     }
 
     /// Waits for the outcome. Returns `None` if `deadline` passes first.
@@ -270,18 +270,18 @@ impl UntypedExecution {
         &self,
         deadline: Option<Instant>,
     ) -> Option<Result<RawOutcome, TaskErrorKind>> {
-        self.read_until(deadline).or_else(|| self.read_resident())
+        self.wait_outcome_until(deadline).or_else(|| self.wait_resident_value())
     }
 
     /// Waits briefly for the value, if the execution has ended with a resident one. Programs expect
     /// a result of this size to be readable as soon as the execution is done.
-    pub(super) fn read_resident(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
+    pub(super) fn wait_resident_value(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.promise()
             .resident()
-            .and_then(|_| self.read_until(Some(Instant::now() + RESIDENT_TIMEOUT)))
+            .and_then(|_| self.wait_outcome_until(Some(Instant::now() + RESIDENT_FETCH_TIMEOUT)))
     }
 
-    fn read_until(&self, deadline: Option<Instant>) -> Option<Result<RawOutcome, TaskErrorKind>> {
+    fn wait_outcome_until(&self, deadline: Option<Instant>) -> Option<Result<RawOutcome, TaskErrorKind>> {
         let open = || pending_outcome(self.promise()).into_iter().collect();
         let read = block_until(open, deadline, |waker| self.poll_outcome(waker));
         read.unwrap_or_else(|error| Some(Err(wait_error_kind(error))))
@@ -307,11 +307,11 @@ impl UntypedExecution {
     }
 
     /// Gives the value of an outcome to `decode`.
-    fn read(
+    fn decode_outcome(
         &self,
         read: Result<RawOutcome, TaskErrorKind>,
         expected: &ExpectedType,
-        decode: Decode<'_>,
+        decode: DecodeFn<'_>,
     ) -> Result<(), TaskError> {
         let (tag, codec, value) = read.map_err(|kind| self.task_error(kind))?;
         // A followed chain of executions may have ended in an `Err` on the way.
@@ -321,22 +321,22 @@ impl UntypedExecution {
         let bytes = match tag {
             DONE | FAILED => Some(value.bytes()),
             FORWARDED => value.bytes().get(TASK_ID_BYTES..),
-            _ => return Err(self.failure(tag, value.bytes())),
+            _ => return Err(self.decode_failure(tag, value.bytes())),
         };
         let returned = self.promise().foreign_return_type().filter(|_| tag == DONE);
         if let Some(message) = returned.and_then(|returned| type_mismatch(returned, expected)) {
-            return Err(self.task_error(undecodable(message)));
+            return Err(self.task_error(undecodable_error(message)));
         }
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
                 let arrays = self.promise().arrays();
                 let decode = || mapping::with_preferred(arrays, || decode(codec, bytes));
-                handle::with_origin(self.promise(), &self.keep_alive, decode)
+                handle::with_outer_execution(self.promise(), &self.keep_alive, decode)
                     .map_err(|error| self.decode_error_message(expected.name, &error))
             }
             _ => Err("it is damaged, or comes from another release of allhands".into()),
         };
-        read.map_err(|message| self.task_error(undecodable(message)))
+        read.map_err(|message| self.task_error(undecodable_error(message)))
     }
 
     /// The message for a result that does not decode as `R`. It names the function's return type,
@@ -359,7 +359,7 @@ impl UntypedExecution {
     }
 
     /// The error for an outcome without a value.
-    pub(super) fn failure(&self, tag: u16, bytes: &[u8]) -> TaskError {
+    pub(super) fn decode_failure(&self, tag: u16, bytes: &[u8]) -> TaskError {
         match tag {
             ERROR => match codec::decode::<Failed>(bytes) {
                 Ok(Failed { cause, worker, attempt, tries }) => {
@@ -378,9 +378,9 @@ impl UntypedExecution {
                         .with_worker_name(name)
                         .with_stack(stack)
                 }
-                Err(error) => self.task_error(undecodable(error)),
+                Err(error) => self.task_error(undecodable_error(error)),
             },
-            _ => self.task_error(undecodable(
+            _ => self.task_error(undecodable_error(
                 "its format is unknown, so it probably comes from a newer release of \
                  allhands",
             )),
@@ -410,7 +410,7 @@ impl UntypedExecution {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(*row, &mut strings)?;
         let (_, stand_ins) = allhands_common::segment::split_argument_tag(tag);
-        Some(entry::for_promise(self.promise())?.text(codec, &strings[..arity], stand_ins))
+        Some(entry::for_promise(self.promise())?.arguments_text(codec, &strings[..arity], stand_ins))
     }
 }
 
@@ -441,12 +441,12 @@ mod tests {
     #[test]
     fn error_for_a_mismatched_result_type_names_both_types() {
         let name = std::any::type_name::<before::Point>();
-        let shape = shape::of::<before::Point>().digest.to_u64();
+        let shape = shape::visitor_name::<before::Point>().digest.to_u64();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow: true },
             cluster: ClusterId([1; 16]),
-            home: delivery::no_session(),
+            home: delivery::sessionless_source(),
             function: None,
             returns: Some(ReturnType { name: name.into(), shape }),
             origin: None,
@@ -488,13 +488,13 @@ mod tests {
     fn result_type_check_accepts_different_names_if_either_type_is_user_defined() {
         let vec = "alloc::vec::Vec<u64>";
         assert!(
-            certainly_differ("u64", "f64") && certainly_differ(vec, "alloc::vec::Vec<(u32, i8)>")
+            types_certainly_differ("u64", "f64") && types_certainly_differ(vec, "alloc::vec::Vec<(u32, i8)>")
         );
-        assert!(!certainly_differ(vec, vec));
-        assert!(!certainly_differ("theirs::Point", "ours::Point"), "they may be the same");
+        assert!(!types_certainly_differ(vec, vec));
+        assert!(!types_certainly_differ("theirs::Point", "ours::Point"), "they may be the same");
         assert!(
-            !certainly_differ("u64", "ours::Number")
-                && !certainly_differ("alloc::vec::Vec<theirs::P>", vec)
+            !types_certainly_differ("u64", "ours::Number")
+                && !types_certainly_differ("alloc::vec::Vec<theirs::P>", vec)
         );
     }
 }

@@ -13,8 +13,8 @@ use allhands_os::env_snapshot::SnapshotId;
 use allhands_protocol::JobKind;
 
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, PartialOutcomes, Reason, Result, RunError, error_of_end};
-use crate::function::call::{Call, Patch};
+use crate::error::{Error, ErrorKind, PartialOutcomes, RunFailure, Result, RunError, batch_end_error};
+use crate::function::call::{Call, CallOverrides};
 use crate::function::entry::Entry;
 use crate::prepare::{Offloader, PreparedCall, caller_of};
 
@@ -26,8 +26,8 @@ const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 #[derive(Debug, Clone)]
 struct BatchKey {
     entry: &'static Entry,
-    patch: Option<Patch>,
-    moment: Option<SnapshotId>,
+    overrides: Option<CallOverrides>,
+    environment_snapshot: Option<SnapshotId>,
 }
 
 impl BatchingKey for BatchKey {
@@ -35,19 +35,19 @@ impl BatchingKey for BatchKey {
         let other: &dyn Any = other;
         other.downcast_ref::<Self>().is_some_and(|other| {
             ptr::eq(self.entry, other.entry)
-                && self.patch == other.patch
-                && self.moment == other.moment
+                && self.overrides == other.overrides
+                && self.environment_snapshot == other.environment_snapshot
         })
     }
 
     fn group(&self) -> Option<&str> {
-        let requested = self.patch.as_ref().and_then(|patch| patch.options.group.as_deref());
-        let of_parallel = || self.patch.as_ref()?.base.as_ref()?.call_options.group.as_deref();
+        let requested = self.overrides.as_ref().and_then(|patch| patch.options.group.as_deref());
+        let of_parallel = || self.overrides.as_ref()?.parallel_options.as_ref()?.call_options.group.as_deref();
         requested.or_else(|| self.entry.task()?.options.group.as_deref()).or_else(of_parallel)
     }
 
     fn call_number(&self) -> Option<&OnceLock<u32>> {
-        self.patch.as_ref()?.call()
+        self.overrides.as_ref()?.call_number()
     }
 
     fn to_box(&self) -> Box<dyn BatchingKey> {
@@ -55,9 +55,9 @@ impl BatchingKey for BatchKey {
     }
 }
 
-pub(super) fn into_error(reason: Reason) -> Error {
+pub(super) fn into_error(reason: RunFailure) -> Error {
     match reason {
-        Reason::Cluster(error) => error,
+        RunFailure::Cluster(error) => error,
         reason => RunError::new(reason, PartialOutcomes::default()).into(),
     }
 }
@@ -67,9 +67,9 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     if let Some(JobKind::Attach(job)) = cluster.map(|cluster| cluster.session().job_kind()) {
         return Err(Error::new(ErrorKind::ForeignJob { job }));
     }
-    call.check_options().map_err(|wrong| into_error(Reason::InvalidOption(wrong)))?;
+    call.check_options().map_err(|wrong| into_error(RunFailure::InvalidOption(wrong)))?;
     let name =
-        call.function_name().map_err(|source| into_error(Reason::Function { index: 0, source }))?;
+        call.function_name().map_err(|source| into_error(RunFailure::Function { index: 0, source }))?;
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
     let mut prepared = PreparedCall::new(call, cluster, offloader, &KeepAlives::default(), None)
         .map_err(into_error)?;
@@ -77,28 +77,28 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     let submission = Submission {
         key: &BatchKey {
             entry: call.entry,
-            patch: call.patch().cloned(),
-            moment: SnapshotId::now(),
+            overrides: call.overrides().cloned(),
+            environment_snapshot: SnapshotId::now(),
         },
         function: Some(call.entry),
         codec: call.codec().byte(),
-        tag: argument_tag(0, prepared.stand_ins()),
+        tag: argument_tag(0, prepared.stand_in_mask()),
         chunk_needs,
         keep_alives: std::mem::take(&mut prepared.keep_alives),
-        strings: &prepared.strings().collect::<Vec<_>>(),
+        strings: &prepared.row_strings().collect::<Vec<_>>(),
         needs: call.dependencies(),
         arrays: call.arrays(),
-        stored_bytes: prepared.stored_bytes(),
+        stored_bytes: prepared.weighted_stored_bytes(),
     };
-    let plane = cluster.and_then(|cluster| cluster.data().data_plane());
-    let base = call.patch().and_then(|patch| patch.base.as_deref());
-    let mut trees = base.map(|base| base.options.trees.clone()).unwrap_or_default();
+    let plane = cluster.and_then(|cluster| cluster.blobs().data_plane());
+    let base = call.overrides().and_then(|patch| patch.parallel_options.as_deref());
+    let mut trees = base.map(|base| base.batch_options.trees.clone()).unwrap_or_default();
     plane.map_or(Ok(()), |plane| plane.complete_trees(&mut trees))?;
     let spec = || {
-        let mut spec = call.spec(name, environment::executor_variables(plane.is_some()));
+        let mut spec = call.batch_spec(name, environment::executor_variables(plane.is_some()));
         spec.options.trees.clone_from(&trees);
         spec
     };
     let taken = caller_of(cluster).submit(submission, &spec);
-    taken.map_err(|end| error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
+    taken.map_err(|end| batch_end_error(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
 }

@@ -11,7 +11,7 @@ use allhands_common::segment::DONE;
 use allhands_executor as executor;
 
 use super::UntypedExecution;
-use super::delivery::{self, ClusterRef};
+use super::delivery::{self, ClusterKeepAlive};
 use super::outcome::RawOutcome;
 use super::send::send;
 use crate::cluster::Cluster;
@@ -23,73 +23,73 @@ use crate::payload::Codec;
 #[derive(Debug)]
 pub(super) struct StaleCheck {
     /// The call to repeat. `None` once its outcome needs no more checking.
-    call: Mutex<Option<Call>>,
+    unchecked_call: Mutex<Option<Call>>,
     /// The promise of the repeated call.
-    repeated: OnceLock<Arc<Promise>>,
+    repeated_promise: OnceLock<Arc<Promise>>,
 }
 
 impl StaleCheck {
     pub(super) fn for_call(call: &Call) -> Option<Arc<Self>> {
-        let new = || Self { call: Mutex::new(Some(call.clone())), repeated: OnceLock::new() };
+        let new = || Self { unchecked_call: Mutex::new(Some(call.clone())), repeated_promise: OnceLock::new() };
         call.may_be_stale().then(new).map(Arc::new)
     }
 }
 
 /// Submits `call` once more, and lets its result replace the cached one.
 pub(crate) fn recompute(mut call: Call, cluster: Option<&Cluster>) -> Result<UntypedExecution> {
-    call.patch_mut().refresh = true;
-    let keep_alive = cluster.cloned().map_or_else(ClusterRef::none, ClusterRef::new);
+    call.overrides_mut().refresh = true;
+    let keep_alive = cluster.cloned().map_or_else(ClusterKeepAlive::none, ClusterKeepAlive::new);
     Ok(UntypedExecution::new(send(&call, cluster)?, keep_alive))
 }
 
 impl UntypedExecution {
     /// The promise in which the outcome arrives: that of the repeated call, if there is one.
     pub(crate) fn promise(&self) -> &Arc<Promise> {
-        self.recheck.as_ref().and_then(|recheck| recheck.repeated.get()).unwrap_or(&self.original)
+        self.stale_check.as_ref().and_then(|recheck| recheck.repeated_promise.get()).unwrap_or(&self.original_promise)
     }
 
     /// The cluster to send to. The inner `None` means the worker of this thread's task.
-    fn destination(&self) -> Option<Option<Cluster>> {
+    fn resubmit_destination(&self) -> Option<Option<Cluster>> {
         if executor::is_executor() {
             Some(None)
         } else {
-            Cluster::by_id(self.original.cluster()).map(Some)
+            Cluster::by_id(self.original_promise.cluster()).map(Some)
         }
     }
 
     /// Checks `read`, which is the first outcome. Returns whether the call was repeated, now or
     /// earlier.
     pub(super) fn repeat_if_stale(&self, (tag, codec, value): &RawOutcome) -> bool {
-        let Some(recheck) = &self.recheck else { return false };
+        let Some(recheck) = &self.stale_check else { return false };
         // The lock is held to the end, so that no other thread reads the stale result meanwhile.
-        let mut unchecked = recheck.call.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unchecked = recheck.unchecked_call.lock().unwrap_or_else(PoisonError::into_inner);
         if let (Some(call), DONE, Some(codec)) = (unchecked.take(), *tag, Codec::from_byte(*codec))
-            && !mapping::with_preferred(self.original.arrays(), || {
-                (call.entry.result.fits)(codec, value.bytes())
+            && !mapping::with_preferred(self.original_promise.arrays(), || {
+                (call.entry.result_type.accepts_value)(codec, value.bytes())
             })
         {
             let again = self
-                .destination()
+                .resubmit_destination()
                 .and_then(|destination| recompute(call, destination.as_ref()).ok());
             _ = recheck
-                .repeated
-                .set(again.map_or_else(|| self.no_session_promise(), |again| again.original));
+                .repeated_promise
+                .set(again.map_or_else(|| self.no_session_promise(), |again| again.original_promise));
         }
-        recheck.repeated.get().is_some()
+        recheck.repeated_promise.get().is_some()
     }
 
     /// The promise for another task to depend on. That task cannot check for a stale result, so a
     /// cached outcome is awaited and checked here.
     pub(super) fn dependency_promise(&self) -> &Arc<Promise> {
-        let Some(recheck) = &self.recheck else { return &self.original };
-        let unchecked = || recheck.call.lock().unwrap_or_else(PoisonError::into_inner);
-        let lookup = unchecked().as_ref().and_then(Call::lookup);
+        let Some(recheck) = &self.stale_check else { return &self.original_promise };
+        let unchecked = || recheck.unchecked_call.lock().unwrap_or_else(PoisonError::into_inner);
+        let lookup = unchecked().as_ref().and_then(Call::to_cache_lookup);
         match lookup {
-            Some(lookup) if self.original.settled().is_none() && self.is_cache_miss(&lookup) => {
+            Some(lookup) if self.original_promise.settled().is_none() && self.is_cache_miss(&lookup) => {
                 unchecked().take();
             }
             Some(_) => {
-                if let Some(Ok(read)) = Self::from_promise(&self.original).wait_outcome(None) {
+                if let Some(Ok(read)) = Self::from_promise(&self.original_promise).wait_outcome(None) {
                     self.repeat_if_stale(&read);
                 }
             }
@@ -101,7 +101,7 @@ impl UntypedExecution {
     /// Whether `lookup` finds nothing in the cache, so that this build computes the result.
     fn is_cache_miss(&self, lookup: &Call) -> bool {
         let Some(Ok(found)) =
-            self.destination().map(|destination| send(lookup, destination.as_ref()))
+            self.resubmit_destination().map(|destination| send(lookup, destination.as_ref()))
         else {
             return false;
         };
@@ -112,10 +112,10 @@ impl UntypedExecution {
     /// The promise of a call that cannot be repeated, because its session has ended.
     fn no_session_promise(&self) -> Arc<Promise> {
         let promise = Promise::new(PromiseParams {
-            awaited: self.original.awaited(),
-            cluster: self.original.cluster(),
-            home: delivery::no_session(),
-            function: self.original.function(),
+            awaited: self.original_promise.awaited(),
+            cluster: self.original_promise.cluster(),
+            home: delivery::sessionless_source(),
+            function: self.original_promise.function(),
             returns: None,
             origin: None,
             flattens: false,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use allhands_executor as executor;
 use serde::de::DeserializeOwned;
 
-use super::delivery::ClusterRef;
+use super::delivery::ClusterKeepAlive;
 use super::send::{into_error, send};
 use super::stale::StaleCheck;
 use super::{Execution, UntypedExecution, cache_hit};
 use crate::cluster::Cluster;
 use crate::env_settings;
-use crate::error::{Reason, Result, unknown};
+use crate::error::{RunFailure, Result, job_request_error};
 use crate::function::call::{Call, inherited_inputs};
 use crate::function::delayed::Delayed;
 use crate::payload::Codec;
@@ -79,7 +79,7 @@ impl Cluster {
     /// The session has ended, or no leader has reported on its tasks for 30 s. Failed tasks are not
     /// an error here.
     pub fn wait_all(&self) -> Result<()> {
-        self.session().wait_all().map_err(unknown)
+        self.session().wait_all().map_err(job_request_error)
     }
 
     /// Cancels this session's job, without waiting.
@@ -109,34 +109,34 @@ impl Cluster {
 /// Submits `call` to the cluster `on`, or else to its own or the default one.
 pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExecution> {
     if let Some(source) = call.take_error() {
-        return Err(into_error(Reason::Argument { index: 0, source }));
+        return Err(into_error(RunFailure::Argument { index: 0, source }));
     }
-    let own = call.take_cluster();
-    let on = on.or(own.as_ref());
-    let named = env_settings::at_startup();
-    if !named.is_empty() && call.patch().is_none_or(|patch| patch.base.is_none()) {
+    let bound_cluster = call.take_cluster();
+    let on = on.or(bound_cluster.as_ref());
+    let settings = env_settings::at_startup();
+    if !settings.is_empty() && call.overrides().is_none_or(|patch| patch.parallel_options.is_none()) {
         let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-        let base = named.for_single_call(&cluster, call.arguments.key().is_some())?;
-        call.patch_mut().base = Some(Arc::new(base));
+        let base = settings.for_single_call(&cluster, call.arguments.cache_key().is_some())?;
+        call.overrides_mut().parallel_options = Some(Arc::new(base));
     }
-    if call.arguments.key().is_some() && call.codec() == Codec::Described {
-        let base = call.patch().and_then(|patch| patch.base.as_deref());
-        if let Some(inputs) = base.map_or_else(inherited_inputs, |base| base.inputs) {
-            call.add_to_key(&inputs);
+    if call.arguments.cache_key().is_some() && call.codec() == Codec::Described {
+        let base = call.overrides().and_then(|patch| patch.parallel_options.as_deref());
+        if let Some(inputs) = base.map_or_else(inherited_inputs, |base| base.inputs_digest) {
+            call.add_to_cache_key(&inputs);
         }
     }
-    call.validate(on);
-    let recheck = StaleCheck::for_call(&call);
+    call.validate_cached_result(on);
+    let stale_check = StaleCheck::for_call(&call);
     if executor::is_executor() {
         return Ok(UntypedExecution {
-            recheck,
-            ..UntypedExecution::new(send(&call, None)?, ClusterRef::none())
+            stale_check,
+            ..UntypedExecution::new(send(&call, None)?, ClusterKeepAlive::none())
         });
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-    let submitted = match cache_hit::look_up(call, &cluster) {
+    let submitted = match cache_hit::find_cached(call, &cluster) {
         Ok(hit) => hit,
-        Err(call) => UntypedExecution::new(send(&call, Some(&cluster))?, ClusterRef::new(cluster)),
+        Err(call) => UntypedExecution::new(send(&call, Some(&cluster))?, ClusterKeepAlive::new(cluster)),
     };
-    Ok(UntypedExecution { recheck, ..submitted })
+    Ok(UntypedExecution { stale_check, ..submitted })
 }

@@ -18,7 +18,7 @@ pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
     Execution::from_untyped(UntypedExecution::from_promise(&Promise::new(PromiseParams {
         awaited: Awaited { task, follow: false },
         cluster: ClusterId([1; 16]),
-        home: delivery::no_session(),
+        home: delivery::sessionless_source(),
         function: None,
         returns: None,
         origin: None,
@@ -304,7 +304,7 @@ fn dropping_a_long_sequence_of_dependent_tasks_does_not_overflow_the_stack() {
         origin = Some(Promise::new(PromiseParams {
             awaited,
             cluster: ClusterId::default(),
-            home: delivery::no_session(),
+            home: delivery::sessionless_source(),
             function: None,
             returns: None,
             origin,

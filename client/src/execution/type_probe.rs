@@ -25,8 +25,8 @@ pub(crate) enum TypeKind {
 }
 
 pub(crate) fn classify<T: DeserializeOwned>() -> TypeKind {
-    match T::deserialize(Probe { in_result: false }) {
-        Err(ProbeResult(layers)) => layers,
+    match T::deserialize(TypeKindProbe { is_inside_result: false }) {
+        Err(DetectedKind(layers)) => layers,
         // The type deserialised without reading anything.
         Ok(_) => TypeKind::Value,
     }
@@ -34,17 +34,17 @@ pub(crate) fn classify<T: DeserializeOwned>() -> TypeKind {
 
 /// Whether a type is a `Result`.
 pub(super) fn is_result<T: DeserializeOwned>() -> bool {
-    let mut met = false;
-    _ = T::deserialize(ResultProbe(&mut met));
-    met
+    let mut is_result = false;
+    _ = T::deserialize(IsResultProbe(&mut is_result));
+    is_result
 }
 
-struct ResultProbe<'a>(&'a mut bool);
+struct IsResultProbe<'a>(&'a mut bool);
 
-impl<'de> Deserializer<'de> for ResultProbe<'_> {
-    type Error = ProbeResult;
+impl<'de> Deserializer<'de> for IsResultProbe<'_> {
+    type Error = DetectedKind;
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeResult> {
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, DetectedKind> {
         Err(PLAIN_VALUE)
     }
 
@@ -53,7 +53,7 @@ impl<'de> Deserializer<'de> for ResultProbe<'_> {
         name: &'static str,
         variants: &'static [&'static str],
         _: V,
-    ) -> Result<V::Value, ProbeResult> {
+    ) -> Result<V::Value, DetectedKind> {
         *self.0 = name == "Result" && variants == ["Ok", "Err"];
         Err(PLAIN_VALUE)
     }
@@ -64,34 +64,34 @@ impl<'de> Deserializer<'de> for ResultProbe<'_> {
     }
 }
 
-struct Probe {
-    in_result: bool,
+struct TypeKindProbe {
+    is_inside_result: bool,
 }
 
 /// What a probe has found. It is returned as an error, which stops the deserialisation.
 #[derive(Debug)]
-struct ProbeResult(TypeKind);
+struct DetectedKind(TypeKind);
 
-const PLAIN_VALUE: ProbeResult = ProbeResult(TypeKind::Value);
+const PLAIN_VALUE: DetectedKind = DetectedKind(TypeKind::Value);
 
-impl fmt::Display for ProbeResult {
+impl fmt::Display for DetectedKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.0)
     }
 }
 
-impl std::error::Error for ProbeResult {}
+impl std::error::Error for DetectedKind {}
 
-impl serde::de::Error for ProbeResult {
+impl serde::de::Error for DetectedKind {
     fn custom<T: fmt::Display>(_: T) -> Self {
         PLAIN_VALUE
     }
 }
 
-impl<'de> Deserializer<'de> for Probe {
-    type Error = ProbeResult;
+impl<'de> Deserializer<'de> for TypeKindProbe {
+    type Error = DetectedKind;
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeResult> {
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, DetectedKind> {
         Err(PLAIN_VALUE)
     }
 
@@ -99,11 +99,11 @@ impl<'de> Deserializer<'de> for Probe {
         self,
         name: &'static str,
         _: V,
-    ) -> Result<V::Value, ProbeResult> {
-        Err(match (name == handle::NAME, self.in_result) {
+    ) -> Result<V::Value, DetectedKind> {
+        Err(match (name == handle::NEWTYPE_NAME, self.is_inside_result) {
             (false, _) => PLAIN_VALUE,
-            (true, false) => ProbeResult(TypeKind::Execution),
-            (true, true) => ProbeResult(TypeKind::ResultOfExecution),
+            (true, false) => DetectedKind(TypeKind::Execution),
+            (true, true) => DetectedKind(TypeKind::ResultOfExecution),
         })
     }
 
@@ -112,8 +112,8 @@ impl<'de> Deserializer<'de> for Probe {
         name: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, ProbeResult> {
-        if name != "Result" || self.in_result {
+    ) -> Result<V::Value, DetectedKind> {
+        if name != "Result" || self.is_inside_result {
             return Err(PLAIN_VALUE);
         }
         visitor.visit_enum(self)
@@ -125,34 +125,34 @@ impl<'de> Deserializer<'de> for Probe {
     }
 }
 
-impl<'de> EnumAccess<'de> for Probe {
-    type Error = ProbeResult;
+impl<'de> EnumAccess<'de> for TypeKindProbe {
+    type Error = DetectedKind;
     type Variant = Self;
 
     fn variant_seed<V: DeserializeSeed<'de>>(
         self,
         seed: V,
-    ) -> Result<(V::Value, Self), ProbeResult> {
-        let first: U32Deserializer<ProbeResult> = 0u32.into_deserializer();
+    ) -> Result<(V::Value, Self), DetectedKind> {
+        let first: U32Deserializer<DetectedKind> = 0u32.into_deserializer();
         Ok((seed.deserialize(first)?, self))
     }
 }
 
-impl<'de> VariantAccess<'de> for Probe {
-    type Error = ProbeResult;
+impl<'de> VariantAccess<'de> for TypeKindProbe {
+    type Error = DetectedKind;
 
-    fn unit_variant(self) -> Result<(), ProbeResult> {
+    fn unit_variant(self) -> Result<(), DetectedKind> {
         Err(PLAIN_VALUE)
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(
         self,
         seed: T,
-    ) -> Result<T::Value, ProbeResult> {
-        seed.deserialize(Self { in_result: true })
+    ) -> Result<T::Value, DetectedKind> {
+        seed.deserialize(Self { is_inside_result: true })
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, ProbeResult> {
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, DetectedKind> {
         Err(PLAIN_VALUE)
     }
 
@@ -160,7 +160,7 @@ impl<'de> VariantAccess<'de> for Probe {
         self,
         _: &'static [&'static str],
         _: V,
-    ) -> Result<V::Value, ProbeResult> {
+    ) -> Result<V::Value, DetectedKind> {
         Err(PLAIN_VALUE)
     }
 }

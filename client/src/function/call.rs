@@ -10,9 +10,9 @@ mod validation;
 
 pub(crate) use key::{InputsDigest, inherited_inputs};
 pub use options::{CallOptions, CallResources, TaskResources};
-pub(crate) use options::{check_group, millis};
-pub(crate) use patch::{ParallelOptions, Patch};
-pub(crate) use validation::{Validation, find, validate};
+pub(crate) use options::{check_group_name, ceil_millis};
+pub(crate) use patch::{ParallelOptions, CallOverrides};
+pub(crate) use validation::{CacheValidator, find_cached_results, validate_cached_results};
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub(crate) type EncodeArguments<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(
 pub(crate) struct Call {
     pub(crate) entry: &'static Entry,
     pub(crate) arguments: Arguments,
-    extra: Option<Box<Extra>>,
+    rare_fields: Option<Box<RareFields>>,
 }
 
 /// An iterator of calls. Unlike with `dyn Iterator`, the compiler generates only these two methods
@@ -54,28 +54,28 @@ pub(crate) trait CallSource {
 
 /// Rarely used fields of a call, boxed to keep it small.
 #[derive(Debug, Clone, Default)]
-struct Extra {
-    patch: Patch,
-    error: Option<ArgumentError>,
+struct RareFields {
+    overrides: CallOverrides,
+    encode_error: Option<ArgumentError>,
     /// Arrays that the arguments refer to.
     arrays: Vec<handles::ReferencedArray>,
     /// Executions that the arguments depend on or contain.
     dependencies: Vec<ReferencedExecution>,
     /// Bytes of the arrays that the caller has stored for this call.
-    stored_bytes: usize,
+    stored_array_bytes: usize,
     /// The cluster to submit to, if the call is bound to one.
     cluster: Option<Cluster>,
     /// Decides whether a cached result may be used.
-    validation: Option<Validation>,
+    cache_validator: Option<CacheValidator>,
 }
 
 /// The settings that a `Memory` gives to the calls of one function.
 #[derive(Debug)]
-pub(crate) struct MemorySettings {
+pub(crate) struct MemoryCacheSettings {
     pub(crate) cluster: Cluster,
     /// `None` if the function's version cannot be determined.
-    pub(crate) cached: Option<Arc<CacheSettings>>,
-    pub(crate) validation: Option<Validation>,
+    pub(crate) cache_settings: Option<Arc<CacheSettings>>,
+    pub(crate) cache_validator: Option<CacheValidator>,
 }
 
 impl Call {
@@ -88,7 +88,7 @@ impl Call {
     /// A call with arguments that refer to no array and no execution.
     #[inline(always)]
     pub(crate) const fn with_arguments(entry: &'static Entry, arguments: Arguments) -> Self {
-        Self { entry, arguments, extra: None }
+        Self { entry, arguments, rare_fields: None }
     }
 
     /// A call whose arguments are encoded already, and refer to no array and no execution.
@@ -107,52 +107,52 @@ impl Call {
     pub(crate) fn put_handles(&mut self, put: EncodeArguments<'_>, stored_bytes: usize) {
         let (written, needs) = referenced::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
         self.set_references(handles::take(), needs);
-        self.extra.get_or_insert_default().stored_bytes = stored_bytes;
+        self.rare_fields.get_or_insert_default().stored_array_bytes = stored_bytes;
         written.unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
     #[cold]
     fn set_encode_error(&mut self, error: &EncodeError) {
         let error = argument_error(self.entry, self.arguments.arity() as u8, error);
-        self.extra.get_or_insert_default().error = Some(error);
+        self.rare_fields.get_or_insert_default().encode_error = Some(error);
     }
 
     /// Encodes the arguments in their final place: copying freshly written bytes would stall on the
     /// stores.
     #[inline(always)]
-    pub(super) fn write(
+    pub(super) fn encode_arguments(
         &mut self,
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
         is_owned: bool,
     ) {
-        let ((), needs) = referenced::gather(|| match state_of(self.entry).cached() {
-            Some(cached) => self.write_with_key(cached, &put, is_owned),
+        let ((), needs) = referenced::gather(|| match state_of(self.entry).cache_settings() {
+            Some(cached) => self.encode_with_cache_key(cached, &put, is_owned),
             None => {
                 if let Err(error) = put(&mut ArgWriter::new(&mut self.arguments)) {
                     self.set_encode_error(&error);
                 }
             }
         });
-        let named = handles::take();
-        if !needs.is_empty() || !named.is_empty() {
-            self.set_references(named, needs);
+        let arrays = handles::take();
+        if !needs.is_empty() || !arrays.is_empty() {
+            self.set_references(arrays, needs);
         }
     }
 
     /// Encodes the arguments, and appends their key. With `is_owned`, the encoding of large
     /// arguments may be postponed.
     #[cold]
-    fn write_with_key(&mut self, cached: &CacheSettings, put: EncodeArguments<'_>, is_owned: bool) {
+    fn encode_with_cache_key(&mut self, cached: &CacheSettings, put: EncodeArguments<'_>, is_owned: bool) {
         let arguments = &mut self.arguments;
         let mut writer =
-            if is_owned { ArgWriter::deferring(arguments) } else { ArgWriter::new(arguments) };
+            if is_owned { ArgWriter::with_deferred_encoding(arguments) } else { ArgWriter::new(arguments) };
         if let Err(error) = put(&mut writer) {
             return self.set_encode_error(&error);
         }
         if let Err(error) =
-            key::write(self.entry, cached, referenced::argument_mask(), put, arguments)
+            key::set_cache_key(self.entry, cached, referenced::argument_mask(), put, arguments)
         {
-            self.extra.get_or_insert_default().error = Some(error);
+            self.rare_fields.get_or_insert_default().encode_error = Some(error);
         }
     }
 
@@ -160,96 +160,96 @@ impl Call {
     #[cold]
     fn set_references(
         &mut self,
-        named: Vec<handles::ReferencedArray>,
+        arrays: Vec<handles::ReferencedArray>,
         needs: Vec<ReferencedExecution>,
     ) {
         let waits = self.entry.task().map_or(0, |task| task.wait);
-        let extra = self.extra.get_or_insert_default();
-        extra.arrays = named;
+        let extra = self.rare_fields.get_or_insert_default();
+        extra.arrays = arrays;
         extra.dependencies = apply_wait_mask(needs, waits);
     }
 
     /// Caches the result with the settings in `memory`. `put` encodes the arguments again, for the
     /// key.
-    pub(super) fn cache_in(&mut self, memory: &MemorySettings, put: EncodeArguments<'_>) {
-        let extra = self.extra.get_or_insert_default();
+    pub(super) fn enable_caching(&mut self, memory: &MemoryCacheSettings, put: EncodeArguments<'_>) {
+        let extra = self.rare_fields.get_or_insert_default();
         extra.cluster = Some(memory.cluster.clone());
-        extra.validation = memory.validation.clone();
-        let Some(cached) = &memory.cached else { return };
-        if extra.error.is_none() {
+        extra.cache_validator = memory.cache_validator.clone();
+        let Some(cached) = &memory.cache_settings else { return };
+        if extra.encode_error.is_none() {
             let named = referenced::argument_mask_of(&extra.dependencies);
-            let write = || key::write(self.entry, cached, named, put, &mut self.arguments);
-            extra.error = referenced::gather(write).0.err();
+            let write = || key::set_cache_key(self.entry, cached, named, put, &mut self.arguments);
+            extra.encode_error = referenced::gather(write).0.err();
         }
-        extra.patch.cached = Some(Arc::clone(cached));
+        extra.overrides.cache_settings = Some(Arc::clone(cached));
     }
 
     /// Sets a digest that [`rekey`](Self::rekey) uses in place of the arguments.
-    pub(crate) fn set_digest(&mut self, digest: CacheKey) {
-        self.arguments.set_key(Some(digest)).unwrap_or_else(|error| self.set_encode_error(&error));
+    pub(crate) fn set_key_digest(&mut self, digest: CacheKey) {
+        self.arguments.set_cache_key(Some(digest)).unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
     /// Makes a call with already encoded arguments a cached one. `change` derives the final key
     /// from the usual one.
-    pub(crate) fn rekey(
+    pub(crate) fn derive_cache_key(
         &mut self,
         cached: Arc<CacheSettings>,
         change: &mut dyn FnMut(CacheKey) -> CacheKey,
     ) -> Result<(), ArgumentError> {
         self.take_error().map_or(Ok(()), Err)?;
-        let key = match self.arguments.key() {
+        let key = match self.arguments.cache_key() {
             _ if !self.dependencies().is_empty() => None,
-            Some(digest) => Some(cached.key(&digest.0)),
+            Some(digest) => Some(cached.cache_key(&digest.0)),
             None => Some(key::from_encoded(self.entry, &cached, &self.arguments)?),
         };
-        self.patch_mut().cached = Some(cached);
+        self.overrides_mut().cache_settings = Some(cached);
         self.arguments
-            .set_key(key.map(change))
+            .set_cache_key(key.map(change))
             .map_err(|error| argument_error(self.entry, 0, &error))
     }
 
     /// Mixes the call's inputs other than its arguments into its cache key.
-    pub(crate) fn add_to_key(&mut self, inputs: &InputsDigest) {
-        if let Some(key) = self.arguments.key() {
-            self.set_digest(inputs.mix_into(key));
+    pub(crate) fn add_to_cache_key(&mut self, inputs: &InputsDigest) {
+        if let Some(key) = self.arguments.cache_key() {
+            self.set_key_digest(inputs.mix_into(key));
         }
     }
 
-    fn cached(&self) -> Option<&CacheSettings> {
-        let at_call = self.extra.as_ref().and_then(|extra| extra.patch.cached.as_deref());
-        at_call.or_else(|| state_of(self.entry).cached())
+    fn cache_settings(&self) -> Option<&CacheSettings> {
+        let at_call = self.rare_fields.as_ref().and_then(|extra| extra.overrides.cache_settings.as_deref());
+        at_call.or_else(|| state_of(self.entry).cache_settings())
     }
 
     /// The cache settings, if the result is cached.
     pub(crate) fn caching(&self) -> Option<&Caching> {
-        self.cached().map(|cached| &cached.caching)
+        self.cache_settings().map(|cached| &cached.caching)
     }
 
     /// Whether the call may get a cached result of a type that has changed since.
     pub(crate) fn may_be_stale(&self) -> bool {
-        self.arguments.key().is_some()
+        self.arguments.cache_key().is_some()
             && self.cache_read_settings().is_some()
-            && self.cached().is_some_and(|cached| cached.may_be_stale)
+            && self.cache_settings().is_some_and(|cached| cached.may_be_stale)
     }
 
     /// A call that ends with the cached result of this one, or with no bytes if there is none. It
     /// needs no worker.
-    pub(crate) fn lookup(&self) -> Option<Self> {
+    pub(crate) fn to_cache_lookup(&self) -> Option<Self> {
         let mut lookup = Self::with_arguments(
             entry::identity(),
             Arguments::from_encoded(self.codec(), &[]).ok()?,
         );
-        lookup.set_digest(self.arguments.key()?);
+        lookup.set_key_digest(self.arguments.cache_key()?);
         let options = BatchOptions { cache_step: Some(CacheStep::Find), ..BatchOptions::default() };
-        let patch = lookup.patch_mut();
-        patch.cached = self.cached().cloned().map(Arc::new);
-        patch.base = Some(Arc::new(ParallelOptions::new(CallOptions::UNSET, options, None)));
+        let patch = lookup.overrides_mut();
+        patch.cache_settings = self.cache_settings().cloned().map(Arc::new);
+        patch.parallel_options = Some(Arc::new(ParallelOptions::new(CallOptions::UNSET, options, None)));
         Some(lookup)
     }
 
     /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
     pub(crate) fn cache_read_settings(&self) -> Option<&Caching> {
-        let patch = self.extra.as_ref().map(|extra| &extra.patch);
+        let patch = self.rare_fields.as_ref().map(|extra| &extra.overrides);
         let anew = patch.is_some_and(|patch| patch.refresh || patch.options.recurs.is_some());
         self.caching().filter(|_| !anew)
     }
@@ -264,59 +264,59 @@ impl Call {
     /// `submit` return it.
     #[inline]
     pub(crate) fn take_error(&mut self) -> Option<ArgumentError> {
-        self.extra.as_mut().and_then(|extra| extra.error.take())
+        self.rare_fields.as_mut().and_then(|extra| extra.encode_error.take())
     }
 
     /// Arrays that the arguments refer to. They must be kept until the call has ended.
     #[inline]
     pub(crate) fn arrays(&self) -> &[handles::ReferencedArray] {
-        self.extra.as_ref().map_or(&[], |extra| &extra.arrays)
+        self.rare_fields.as_ref().map_or(&[], |extra| &extra.arrays)
     }
 
     /// Executions that the arguments depend on or contain.
     #[inline]
     pub(crate) fn dependencies(&self) -> &[ReferencedExecution] {
-        self.extra.as_ref().map_or(&[], |extra| &extra.dependencies)
+        self.rare_fields.as_ref().map_or(&[], |extra| &extra.dependencies)
     }
 
     /// Bytes of the arrays that the caller has stored for this call. They count towards the limit
     /// on data in flight.
-    pub(crate) fn stored_bytes(&self) -> usize {
-        self.extra.as_ref().map_or(0, |extra| extra.stored_bytes)
+    pub(crate) fn stored_array_bytes(&self) -> usize {
+        self.rare_fields.as_ref().map_or(0, |extra| extra.stored_array_bytes)
     }
 
     /// Takes the cluster that the call is bound to, if any.
     pub(crate) fn take_cluster(&mut self) -> Option<Cluster> {
-        self.extra.as_mut()?.cluster.take()
+        self.rare_fields.as_mut()?.cluster.take()
     }
 
     /// The options set on the call, if any.
-    pub(crate) fn patch(&self) -> Option<&Patch> {
-        self.extra.as_ref().map(|extra| &extra.patch).filter(|patch| !patch.is_empty())
+    pub(crate) fn overrides(&self) -> Option<&CallOverrides> {
+        self.rare_fields.as_ref().map(|extra| &extra.overrides).filter(|patch| !patch.is_empty())
     }
 
     /// The options of the call, to set one.
-    pub(crate) fn patch_mut(&mut self) -> &mut Patch {
-        &mut self.extra.get_or_insert_default().patch
+    pub(crate) fn overrides_mut(&mut self) -> &mut CallOverrides {
+        &mut self.rare_fields.get_or_insert_default().overrides
     }
 
     /// The options that the call runs with: its own override those of its `#[task]`, which
     /// override `defaults`.
-    pub(crate) fn options(&self, defaults: &CallOptions) -> CallOptions {
+    pub(crate) fn effective_options(&self, defaults: &CallOptions) -> CallOptions {
         let mut options = defaults.clone();
         if let Some(task) = state_of(self.entry).task() {
             options = options.overridden_by(&task.options);
         }
-        if let Some(extra) = &self.extra {
-            options = options.overridden_by(&extra.patch.options);
+        if let Some(extra) = &self.rare_fields {
+            options = options.overridden_by(&extra.overrides.options);
         }
         options
     }
 
     /// Rejects options of the call that are invalid, or that contradict its `#[task]`.
     pub(crate) fn check_options(&self) -> Result<(), &'static str> {
-        match self.patch() {
-            Some(_) => self.options(&CallOptions::UNSET).check(),
+        match self.overrides() {
+            Some(_) => self.effective_options(&CallOptions::UNSET).validate(),
             None => Ok(()),
         }
     }
@@ -330,14 +330,14 @@ impl Call {
         // A recurrent call's result has another type than its function's, so it is not cached.
         let mut caching = self.caching().filter(|_| options.recurs.is_none()).cloned();
         if let Some(caching) = &mut caching {
-            caching.refresh |= self.patch().is_some_and(|patch| patch.refresh);
+            caching.refresh |= self.overrides().is_some_and(|patch| patch.refresh);
         }
         options.encode(caching, batch)
     }
 
     /// The policy of the call, on top of `defaults`.
     pub(crate) fn policy(&self, defaults: &CallOptions) -> Policy {
-        self.encode_options(self.options(defaults), BatchOptions::default()).0
+        self.encode_options(self.effective_options(defaults), BatchOptions::default()).0
     }
 
     /// The name by which other processes find the function.
@@ -346,7 +346,7 @@ impl Call {
     /// The function, or a predicate of the call, is not in the executable.
     pub(crate) fn function_name(&self) -> Result<FunctionName, NotInExecutable> {
         let predicates = self
-            .patch()
+            .overrides()
             .into_iter()
             .flat_map(|patch| [patch.options.retry_when, patch.options.recurs]);
         predicates.flatten().try_for_each(|predicate| predicate.name().map(drop))?;
@@ -355,11 +355,11 @@ impl Call {
 
     /// The batch specification for a call that is submitted alone. The variables in `env` come
     /// before the call's own.
-    pub(crate) fn spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
-        let base = self.patch().and_then(|patch| patch.base.as_deref());
+    pub(crate) fn batch_spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
+        let base = self.overrides().and_then(|patch| patch.parallel_options.as_deref());
         let call_options =
-            self.options(base.map_or(&CallOptions::UNSET, |base| &base.call_options));
-        let mut batch = base.map_or_else(BatchOptions::default, |base| base.options.clone());
+            self.effective_options(base.map_or(&CallOptions::UNSET, |base| &base.call_options));
+        let mut batch = base.map_or_else(BatchOptions::default, |base| base.batch_options.clone());
         batch.env.splice(..0, env);
         let (policy, options) = self.encode_options(call_options, batch);
         let label = self.entry.label();
@@ -368,9 +368,9 @@ impl Call {
     }
 
     /// Formats the arguments for an error message.
-    pub(crate) fn debug_text(&self) -> String {
-        let stand_ins = self.arguments.stand_ins();
-        self.arguments.with_slices(|args| self.entry.text(self.codec(), args, stand_ins))
+    pub(crate) fn arguments_text(&self) -> String {
+        let stand_ins = self.arguments.stand_in_mask();
+        self.arguments.with_slices(|args| self.entry.arguments_text(self.codec(), args, stand_ins))
     }
 }
 
@@ -384,9 +384,9 @@ pub(super) fn apply_wait_mask(
     mut needs: Vec<ReferencedExecution>,
     waits: u8,
 ) -> Vec<ReferencedExecution> {
-    for named in &mut needs {
-        if named.need == DependencyKind::Handle && waits & 1 << named.place != 0 {
-            named.need = DependencyKind::End;
+    for dependency in &mut needs {
+        if dependency.need == DependencyKind::Handle && waits & 1 << dependency.place != 0 {
+            dependency.need = DependencyKind::End;
         }
     }
     needs

@@ -13,7 +13,7 @@ use allhands_common::caching::CacheKey;
 use allhands_common::policy::Policy;
 use serde::de::DeserializeOwned;
 
-use crate::function::call::{Call, CallOptions, CallSource, MemorySettings, Patch};
+use crate::function::call::{Call, CallOptions, CallSource, MemoryCacheSettings, CallOverrides};
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
 use crate::function::registry::state_of;
@@ -121,8 +121,8 @@ impl<R: DeserializeOwned> Delayed<R> {
         entry: &'static Entry,
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
     ) -> Self {
-        let mut delayed = Self::unwritten(entry);
-        delayed.call.write(put, false);
+        let mut delayed = Self::without_arguments(entry);
+        delayed.call.encode_arguments(put, false);
         delayed
     }
 
@@ -135,51 +135,51 @@ impl<R: DeserializeOwned> Delayed<R> {
         put: impl Fn(&X, &mut ArgWriter<'_>) -> Result<(), EncodeError>,
         give: impl FnOnce(X, &ArgWriter<'_>),
     ) -> Self {
-        let mut delayed = Self::unwritten(entry);
-        delayed.call.write(|writer| put(&args, writer), true);
-        if delayed.call.arguments.has_external() {
+        let mut delayed = Self::without_arguments(entry);
+        delayed.call.encode_arguments(|writer| put(&args, writer), true);
+        if delayed.call.arguments.has_large_arguments() {
             give(args, &ArgWriter::new(&mut delayed.call.arguments));
         }
         delayed
     }
 
     /// Builds a call whose result is cached with the settings in `memory`.
-    pub(crate) fn with_memory(
+    pub(crate) fn with_caching(
         entry: &'static Entry,
-        memory: &MemorySettings,
+        memory: &MemoryCacheSettings,
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
     ) -> Self {
         let mut delayed = Self::new(entry, &put);
-        delayed.call.cache_in(memory, &put);
+        delayed.call.enable_caching(memory, &put);
         delayed
     }
 
     #[inline(always)]
-    fn unwritten(entry: &'static Entry) -> Self {
+    fn without_arguments(entry: &'static Entry) -> Self {
         Self { call: Call::new(entry), decoder: Decoder::new() }
     }
 }
 
 impl<R> Delayed<R> {
-    pub(crate) fn patched(mut self, change: impl FnOnce(&mut Patch)) -> Self {
-        change(self.call.patch_mut());
+    pub(crate) fn with_overrides(mut self, change: impl FnOnce(&mut CallOverrides)) -> Self {
+        change(self.call.overrides_mut());
         self
     }
 }
 
 impl<R> fmt::Debug for Delayed<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Delayed({} {})", self.call.entry.label(), self.call.debug_text())
+        write!(f, "Delayed({} {})", self.call.entry.label(), self.call.arguments_text())
     }
 }
 
 /// The user's iterator of calls, as a [`CallSource`].
-pub(crate) struct Calls<R, I: Iterator> {
+pub(crate) struct TypedCallSource<R, I: Iterator> {
     calls: Peekable<Fuse<I>>,
     decoder: Option<Decoder<R>>,
 }
 
-impl<R, I: Iterator<Item = Delayed<R>>> Calls<R, I> {
+impl<R, I: Iterator<Item = Delayed<R>>> TypedCallSource<R, I> {
     pub(crate) fn new(calls: I) -> Self {
         Self { calls: calls.fuse().peekable(), decoder: None }
     }
@@ -191,11 +191,11 @@ impl<R, I: Iterator<Item = Delayed<R>>> Calls<R, I> {
         if self.decoder.is_none() {
             self.decoder = self.calls.peek().map(|first| first.decoder);
         }
-        self.decoder.unwrap_or(Decoder::NONE)
+        self.decoder.unwrap_or(Decoder::PLACEHOLDER)
     }
 }
 
-impl<R, I: Iterator<Item = Delayed<R>>> CallSource for Calls<R, I> {
+impl<R, I: Iterator<Item = Delayed<R>>> CallSource for TypedCallSource<R, I> {
     fn next(&mut self) -> Option<Call> {
         let Delayed { call, decoder } = self.calls.next()?;
         self.decoder = Some(decoder);
@@ -236,11 +236,11 @@ pub fn parts<R>(delayed: &Delayed<R>) -> Parts<'_, R> {
         entry: call.entry,
         codec: call.codec(),
         args: call.arguments.iter().take(call.arguments.arity()).collect(),
-        key: call.arguments.key(),
+        key: call.arguments.cache_key(),
         decode: delayed.decoder.0,
         policy,
         label: call.entry.label(),
-        text: call.debug_text(),
+        text: call.arguments_text(),
     }
 }
 

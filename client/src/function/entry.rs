@@ -32,7 +32,7 @@ use crate::error::NotInExecutable;
 use crate::function::predicate::{self, Predicate, RetryWhen};
 use crate::function::registry::{Task, state_of};
 use crate::function::{Args, BadArgument, CapturesNothing, Function, NoCapture, Ret};
-use crate::payload::{ArgWriter, Codec, Echo, stand_ins_text};
+use crate::payload::{ArgWriter, Codec, Echo, format_with_stand_ins};
 
 pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
 
@@ -48,7 +48,7 @@ const RESULT_TYPE_NAME_BYTES_MAX: usize = 256;
 pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 
 /// See [`Args::rewrite`].
-type RewriteFn = fn(Codec, &[&[u8]], u8, &mut ArgWriter<'_>) -> Result<(), BadArgument>;
+type ReencodeFn = fn(Codec, &[&[u8]], u8, &mut ArgWriter<'_>) -> Result<(), BadArgument>;
 
 /// Formats encoded arguments, with the names of their parameters if known.
 pub type TextFn = fn(codec: Codec, args: &[&[u8]], parameter_names: &[&str]) -> String;
@@ -60,12 +60,12 @@ const MAGIC: [u8; 16] = *b"\x7fallhands-entry\x01";
 #[repr(C)]
 pub struct Entry {
     magic: [u8; 16],
-    call: CallFn,
-    rewrite: RewriteFn,
+    trampoline: CallFn,
+    reencode: ReencodeFn,
     /// For each parameter's type, a function that decodes a value and encodes it again.
-    pub(crate) echoes: &'static [Echo],
-    pub(crate) result: ResultType,
-    text: TextFn,
+    pub(crate) argument_round_trips: &'static [Echo],
+    pub(crate) result_type: ResultType,
+    argument_formatter: TextFn,
     /// The names of the parameters. Empty without `#[task]`.
     parameter_names: &'static [&'static str],
     task: Option<&'static Task>,
@@ -77,7 +77,7 @@ pub struct Entry {
 impl Entry {
     /// The trampoline.
     pub const fn call(&self) -> CallFn {
-        self.call
+        self.trampoline
     }
 
     /// The number of arguments.
@@ -92,7 +92,7 @@ impl Entry {
 
     /// The name of the result type.
     pub fn result_type_name(&self) -> &'static str {
-        (self.result.name)()
+        (self.result_type.name)()
     }
 
     /// The name of the result type, cut to the length that a batch's spec allows.
@@ -102,8 +102,8 @@ impl Entry {
     }
 
     /// Formats encoded arguments in parentheses.
-    pub(crate) fn debug_text(&self, codec: Codec, args: &[&[u8]]) -> String {
-        (self.text)(codec, args, self.parameter_names)
+    pub(crate) fn format_values(&self, codec: Codec, args: &[&[u8]]) -> String {
+        (self.argument_formatter)(codec, args, self.parameter_names)
     }
 
     /// The function's type.
@@ -113,25 +113,25 @@ impl Entry {
 
     /// The `#[task]` that generated this entry. For an entry from `delayed`, ask the
     /// [`registry`](crate::function::registry).
-    pub(crate) const fn own_task(&self) -> Option<&'static Task> {
+    pub(crate) const fn generating_task(&self) -> Option<&'static Task> {
         self.task
     }
 
     /// Decodes arguments, and encodes them into `writer`. Skips those whose bit is set in
     /// `skipped`.
-    pub(crate) fn rewrite(
+    pub(crate) fn reencode_arguments(
         &self,
         codec: Codec,
         args: &[&[u8]],
         skipped: u8,
         writer: &mut ArgWriter<'_>,
     ) -> Result<(), BadArgument> {
-        (self.rewrite)(codec, args, skipped, writer)
+        (self.reencode)(codec, args, skipped, writer)
     }
 
     /// The codec of its calls.
     pub(crate) fn codec(&self) -> Codec {
-        if extension::name(self).is_some() { Codec::Bincode } else { Codec::Described }
+        if extension::function_name(self).is_some() { Codec::Bincode } else { Codec::Described }
     }
 
     /// The name by which other processes of this program find the function.
@@ -141,13 +141,13 @@ impl Entry {
     /// The function does not lie in the executable (a plugin, an extension module, a notebook
     /// cell).
     pub fn name(&'static self) -> Result<FunctionName, NotInExecutable> {
-        if let Some(name) = extension::name(self) {
+        if let Some(name) = extension::function_name(self) {
             return Ok(name);
         }
         let refused = || NotInExecutable { function: self.type_name() };
         let program = ElfImage::current().ok_or_else(refused)?;
-        let offset = (&raw const *self).addr().wrapping_sub(program.header) as u64;
-        if !program.contains(offset, size_of::<Self>(), Access::Read) {
+        let offset = (&raw const *self).addr().wrapping_sub(program.header_address) as u64;
+        if !program.contains(offset, size_of::<Self>(), SegmentPermission::Read) {
             return Err(refused());
         }
         Ok(FunctionName { module: 0, offset })
@@ -159,15 +159,15 @@ impl Entry {
     ///
     /// The name is not that of a record of this program.
     pub fn resolve(name: FunctionName) -> Result<&'static Self, UnknownFunction> {
-        extension::find(name).or_else(|| Self::find(name)).ok_or(UnknownFunction { name })
+        extension::find(name).or_else(|| Self::find_in_executable(name)).ok_or(UnknownFunction { name })
     }
 
-    fn find(name: FunctionName) -> Option<&'static Self> {
+    fn find_in_executable(name: FunctionName) -> Option<&'static Self> {
         let program = ElfImage::current().filter(|_| name.module == 0)?;
-        if !program.contains(name.offset, size_of::<Self>(), Access::Read) {
+        if !program.contains(name.offset, size_of::<Self>(), SegmentPermission::Read) {
             return None;
         }
-        let address = program.header + usize::try_from(name.offset).ok()?;
+        let address = program.header_address + usize::try_from(name.offset).ok()?;
         if !address.is_multiple_of(align_of::<Self>()) {
             return None;
         }
@@ -175,11 +175,11 @@ impl Entry {
         // SAFETY: `address` is aligned, and a whole entry at it lies in a readable segment of the
         // program, which is mapped for as long as the process lives.
         let magic = unsafe { record.cast::<[u8; 16]>().read_volatile() };
-        let call = std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, call));
+        let call = std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, trampoline));
         // SAFETY: as above, further on in the record; read as a number, not as a function yet.
         let call = unsafe { call.read_volatile() };
-        let code = call.wrapping_sub(program.header) as u64;
-        if magic != MAGIC || !program.contains(code, 1, Access::Execute) {
+        let code = call.wrapping_sub(program.header_address) as u64;
+        if magic != MAGIC || !program.contains(code, 1, SegmentPermission::Execute) {
             return None;
         }
         // SAFETY: the record is aligned, lies in this program, and has the magic followed by a
@@ -208,11 +208,11 @@ impl Entry {
 
     /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for
     /// each stand-in.
-    pub(crate) fn text(&self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
+    pub(crate) fn arguments_text(&self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
         let args = &args[..args.len().min(usize::from(self.arity()))];
         match stand_ins {
-            0 => self.debug_text(codec, args),
-            _ => stand_ins_text(args, stand_ins),
+            0 => self.format_values(codec, args),
+            _ => format_with_stand_ins(args, stand_ins),
         }
     }
 
@@ -230,7 +230,7 @@ impl std::fmt::Debug for Entry {
 
 impl Callable for Entry {
     fn call(&self) -> CallFn {
-        self.call
+        self.trampoline
     }
 
     fn future_constructor(&'static self) -> Option<FutureConstructor> {
@@ -239,7 +239,7 @@ impl Callable for Entry {
     }
 
     fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
-        Self::text(self, codec, args, stand_ins)
+        Self::arguments_text(self, codec, args, stand_ins)
     }
 }
 
@@ -275,11 +275,11 @@ pub trait Marker {
     /// The names of its parameters.
     const PARAMETERS: &'static [&'static str];
     /// The type and the name of the user's function, if the entry is that of a closure around it.
-    const WRAPS: Option<Wrapped> = None;
+    const WRAPS: Option<WrappedFunction> = None;
 }
 
 /// Functions that return the type id and the name of a wrapped function.
-pub(crate) type Wrapped = (fn() -> TypeId, fn() -> &'static str);
+pub(crate) type WrappedFunction = (fn() -> TypeId, fn() -> &'static str);
 
 /// Marks a function that came through `delayed`.
 #[derive(Debug)]
@@ -300,18 +300,18 @@ where
     M: Marker,
 {
     const ENTRY: &'static Entry = {
-        let (type_id, name): Wrapped = match M::WRAPS {
+        let (type_id, name): WrappedFunction = match M::WRAPS {
             Some(wrapped) => wrapped,
             None => (typeid::of::<F>, type_name::<F>),
         };
         let () = F::CHECKED;
         &Entry {
             magic: MAGIC,
-            call: Self::call,
-            rewrite: A::rewrite,
-            echoes: A::ECHOES,
-            result: ResultType::of::<<F::Ret as Ret<K>>::Value>(),
-            text: A::text,
+            trampoline: Self::call,
+            reencode: A::rewrite,
+            argument_round_trips: A::ECHOES,
+            result_type: ResultType::of::<<F::Ret as Ret<K>>::Value>(),
+            argument_formatter: A::text,
             parameter_names: M::PARAMETERS,
             task: M::TASK,
             type_name: name,
@@ -412,11 +412,11 @@ impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
         );
         &Entry {
             magic: MAGIC,
-            call: Self::call,
-            rewrite: |_, _, _, _| Ok(()),
-            echoes: &[],
-            result: ResultType::of::<bool>(),
-            text: |_, _, _| String::new(),
+            trampoline: Self::call,
+            reencode: |_, _, _, _| Ok(()),
+            argument_round_trips: &[],
+            result_type: ResultType::of::<bool>(),
+            argument_formatter: |_, _, _| String::new(),
             parameter_names: &[],
             task: None,
             type_name: type_name::<F>,
@@ -481,20 +481,20 @@ where
 /// Where the executable's file segments lie in memory.
 struct ElfImage {
     /// Address of its ELF header.
-    header: usize,
-    segments: Vec<Segment>,
+    header_address: usize,
+    segments: Vec<ElfSegment>,
 }
 
-struct Segment {
+struct ElfSegment {
     /// Offset of its first byte from the ELF header, in memory.
     start: u64,
     /// How many of its bytes come from the file.
-    length: u64,
+    file_size: u64,
     flags: u32,
 }
 
 #[derive(Clone, Copy)]
-enum Access {
+enum SegmentPermission {
     Execute = 1,
     Read = 4,
 }
@@ -526,14 +526,14 @@ impl ElfImage {
     }
 
     fn read() -> Option<Self> {
-        let header = (&raw const __ehdr_start).expose_provenance();
-        let bytes = std::ptr::with_exposed_provenance::<u8>(header);
+        let header_address = (&raw const __ehdr_start).expose_provenance();
+        let bytes = std::ptr::with_exposed_provenance::<u8>(header_address);
         // SAFETY: the linker puts the symbol at the module's ELF header, which is part of its first
         // mapped segment.
         let elf = unsafe { std::slice::from_raw_parts(bytes, ELF_HEADER_BYTES) };
         // SAFETY: the function has no precondition; unknown kinds give 0.
         let executable = unsafe { getauxval(AT_PHDR) };
-        let table = header as u64 + u64_at(elf, 32)?;
+        let table = header_address as u64 + u64_at(elf, 32)?;
         if table != executable || usize::from(u16_at(elf, 54)?) != PROGRAM_HEADER_BYTES {
             return None;
         }
@@ -550,23 +550,23 @@ impl ElfImage {
         let first = loads.iter().find(|load| u64_at(load, 8) == Some(0))?;
         let origin = u64_at(first, 16)?;
         let segments = loads.iter().map(|load| {
-            Some(Segment {
+            Some(ElfSegment {
                 start: u64_at(load, 16)?.checked_sub(origin)?,
-                length: u64_at(load, 32)?,
+                file_size: u64_at(load, 32)?,
                 flags: u32_at(load, 4)?,
             })
         });
-        Some(Self { header, segments: segments.collect::<Option<_>>()? })
+        Some(Self { header_address, segments: segments.collect::<Option<_>>()? })
     }
 
     /// Whether the bytes from `offset` on lie in one segment with that access.
-    fn contains(&self, offset: u64, bytes: usize, access: Access) -> bool {
+    fn contains(&self, offset: u64, bytes: usize, access: SegmentPermission) -> bool {
         self.segments.iter().any(|segment| {
             let inside = offset.checked_sub(segment.start);
             segment.flags & access as u32 != 0
                 && inside
                     .and_then(|inside| inside.checked_add(bytes as u64))
-                    .is_some_and(|end| end <= segment.length)
+                    .is_some_and(|end| end <= segment.file_size)
         })
     }
 }

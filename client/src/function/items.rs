@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::delayed::Delayed;
-use super::entry::{self, Entry, Marker, Wrapped};
+use super::entry::{self, Entry, Marker, WrappedFunction};
 use super::registry::{Task, state_of};
 use super::{Arg, Args, CapturesNothing, Ret};
 use crate::payload::{ArgWriter, EncodeError};
@@ -53,11 +53,11 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
     #[track_caller]
     pub fn delayed<F, R, K>(self, f: F) -> impl Iterator<Item = Delayed<R::Value>> + use<I, F, R, K>
     where
-        F: for<'a> Fn(Lent<'a, Self>) -> R + CapturesNothing,
+        F: for<'a> Fn(ItemParameter<'a, Self>) -> R + CapturesNothing,
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        calls::<Self, SameAs<F>, _, R, K>(self, f)
+        calls_for_items::<Self, ForwardsTo<F>, _, R, K>(self, f)
     }
 }
 
@@ -127,10 +127,10 @@ impl<I: Iterator<Item: Lendable>> Items for Borrowed<I> {
 }
 
 /// An item of `I`, as a task's function gets it.
-pub(crate) type Lent<'a, I> = <<I as Items>::Form as Form>::Lent<'a>;
+pub(crate) type ItemParameter<'a, I> = <<I as Items>::Form as Form>::Lent<'a>;
 
 /// An item of `I`, as a task decodes it.
-pub(crate) type Decoded<I> = <<I as Items>::Form as Form>::Decoded;
+pub(crate) type DecodedItem<I> = <<I as Items>::Form as Form>::Decoded;
 
 /// A type that a task can borrow: any argument, `str`, `[T]` or `Path`.
 #[diagnostic::on_unimplemented(
@@ -264,16 +264,16 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByRef
 
 /// Marks a closure that only forwards to the user's function `F`, and so gets the name and the
 /// `#[task]` of `F`.
-pub(crate) struct SameAs<F>(PhantomData<F>);
+pub(crate) struct ForwardsTo<F>(PhantomData<F>);
 
 /// Marks a closure that wraps `F`, and gets only its name. It must not share the cache of `F`,
 /// whose keys cover only the arguments of `F`.
 pub(crate) struct WrapperOf<F>(PhantomData<F>);
 
-impl<F: CapturesNothing> Marker for SameAs<F> {
+impl<F: CapturesNothing> Marker for ForwardsTo<F> {
     const TASK: Option<&'static Task> = None;
     const PARAMETERS: &'static [&'static str] = &[];
-    const WRAPS: Option<Wrapped> = {
+    const WRAPS: Option<WrappedFunction> = {
         // This comes before the check of the closure, so that the error is reported once.
         let () = F::CHECKED;
         Some((typeid::of::<F>, type_name::<F>))
@@ -283,7 +283,7 @@ impl<F: CapturesNothing> Marker for SameAs<F> {
 impl<F: CapturesNothing> Marker for WrapperOf<F> {
     const TASK: Option<&'static Task> = None;
     const PARAMETERS: &'static [&'static str] = &[];
-    const WRAPS: Option<Wrapped> = {
+    const WRAPS: Option<WrappedFunction> = {
         let () = F::CHECKED;
         Some((typeid::of::<Self>, type_name::<F>))
     };
@@ -291,7 +291,7 @@ impl<F: CapturesNothing> Marker for WrapperOf<F> {
 
 /// The entry of `f`, a closure around the user's function that `W` marks.
 #[track_caller]
-pub(crate) fn entry_of<W: Marker, T: Arg, F, R, K>(f: F) -> &'static Entry
+pub(crate) fn wrapper_entry<W: Marker, T: Arg, F, R, K>(f: F) -> &'static Entry
 where
     F: Fn(T) -> R + CapturesNothing,
     R: Ret<K>,
@@ -303,17 +303,17 @@ where
 
 /// The calls of `f` with each item. `W` marks the user's function.
 #[track_caller]
-pub(crate) fn calls<I, W, F, R, K>(
+pub(crate) fn calls_for_items<I, W, F, R, K>(
     items: I,
     f: F,
 ) -> impl Iterator<Item = Delayed<R::Value>> + use<I, W, F, R, K>
 where
     I: Items,
     W: Marker,
-    F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+    F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
     R: Ret<K>,
 {
-    let entry = entry_of::<W, Decoded<I>, _, R, K>(move |item| I::Form::lend(item, f));
+    let entry = wrapper_entry::<W, DecodedItem<I>, _, R, K>(move |item| I::Form::lend(item, f));
     items.into_items().map(move |item| {
         let put = |item: &I::Item, writer: &mut ArgWriter<'_>| {
             writer.set_next_moved(I::GIVES);

@@ -138,7 +138,7 @@ pub(crate) fn parse_failure<'a>(strings: &[&'a [u8]]) -> Option<EncodedFailure<'
 }
 
 /// The trampoline of [`Recurs`].
-pub(crate) fn call_recurs<R: Recurs>(
+pub(crate) fn unwrap_recurrent_result<R: Recurs>(
     codec: Codec,
     strings: &[&[u8]],
     out: &mut Vec<u8>,

@@ -78,7 +78,7 @@ pub const fn type_id_of<F: 'static>(_: &F) -> TypeId {
 }
 
 /// Finds the `#[task]` of the function with this type.
-pub(crate) fn task_of(function: TypeId) -> Option<&'static Task> {
+pub(crate) fn find_task(function: TypeId) -> Option<&'static Task> {
     static BY_TYPE: LazyLock<HashMap<TypeId, &'static Task>> = LazyLock::new(|| {
         let pairs = |task: &'static Task| task.functions.iter().map(move |id| (*id, task));
         TASKS.iter().flat_map(pairs).collect()

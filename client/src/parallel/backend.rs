@@ -30,7 +30,7 @@ const END_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 /// The connection through which a `Parallel` sends its tasks, and the cluster that runs them.
 #[derive(Debug)]
 pub(super) struct Backend {
-    carrier: Arc<dyn Carrier>,
+    transport: Arc<dyn Carrier>,
     /// `None` inside a task.
     cluster: Option<Cluster>,
 }
@@ -40,9 +40,9 @@ impl Backend {
     pub(super) fn open(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
         if executor::is_executor() {
             options
-                .check_in_task()
+                .validate_in_task()
                 .map_err(|wrong| RunError::new(wrong, PartialOutcomes::default()))?;
-            return Ok(Self { carrier: caller_of(None).open(inbox), cluster: None });
+            return Ok(Self { transport: caller_of(None).open(inbox), cluster: None });
         }
         let cluster = match &options.cluster {
             Some(cluster) => cluster.clone(),
@@ -50,11 +50,11 @@ impl Backend {
         };
         let cluster =
             if options.run_name().is_some() { cluster.for_named_runs()? } else { cluster };
-        Ok(Self { carrier: caller_of(Some(&cluster)).open(inbox), cluster: Some(cluster) })
+        Ok(Self { transport: caller_of(Some(&cluster)).open(inbox), cluster: Some(cluster) })
     }
 
     /// Whether the calls are made by this thread's task.
-    pub(super) const fn is_task(&self) -> bool {
+    pub(super) const fn is_inside_task(&self) -> bool {
         self.cluster.is_none()
     }
 
@@ -65,8 +65,8 @@ impl Backend {
 
     /// The store for arrays and large arguments. It is `None` in a task, because the worker stores
     /// the arrays of a task and of its calls.
-    pub(super) fn data(&self) -> Option<&SessionBlobs> {
-        self.cluster.as_ref().map(Cluster::data)
+    pub(super) fn blobs(&self) -> Option<&SessionBlobs> {
+        self.cluster.as_ref().map(Cluster::blobs)
     }
 
     /// Slots of the cluster.
@@ -86,7 +86,7 @@ impl Backend {
 
     /// Tells the carrier about new data in `outbox`, if `notify` asks for that.
     pub(super) fn notify(&self, notify: Notify, outbox: &Arc<Outbox>) {
-        self.carrier.notify(notify, outbox);
+        self.transport.notify(notify, outbox);
     }
 }
 
@@ -94,7 +94,7 @@ impl Run {
     /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly
     /// here.
     pub(crate) fn has_ended(&self) -> bool {
-        if self.backend.is_task() && !self.is_over() {
+        if self.backend.is_inside_task() && !self.is_over() {
             drop(self.wait(WaitCondition::End, Some(END_CHECK_TIMEOUT)));
         }
         self.is_over()
@@ -106,17 +106,17 @@ impl Run {
         wanted: WaitCondition,
         timeout: Option<Duration>,
     ) -> MutexGuard<'_, InboxState> {
-        Arc::clone(&self.backend.carrier).wait(&self.inbox, wanted, timeout)
+        Arc::clone(&self.backend.transport).wait(&self.inbox, wanted, timeout)
     }
 
     /// Registers a waker for `wanted`. Returns `false` if it is met already.
-    pub(crate) fn wake_at(&self, wanted: WaitCondition, waker: &Waker) -> bool {
-        Arc::clone(&self.backend.carrier).wake_at(&self.inbox, wanted, waker)
+    pub(crate) fn wake_when(&self, wanted: WaitCondition, waker: &Waker) -> bool {
+        Arc::clone(&self.backend.transport).wake_at(&self.inbox, wanted, waker)
     }
 
     /// Completes when `wanted` is met.
     pub(super) async fn wait_async(&self, wanted: WaitCondition) {
-        poll_fn(|context| match self.wake_at(wanted, context.waker()) {
+        poll_fn(|context| match self.wake_when(wanted, context.waker()) {
             true => Poll::Pending,
             false => Poll::Ready(()),
         })

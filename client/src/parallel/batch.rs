@@ -8,12 +8,12 @@ use std::task::{Context, Poll};
 use allhands_calls::inbox::WaitCondition;
 use futures_util::Stream;
 
-use crate::error::{PartialOutcomes, Reason, RunError, TaskError};
+use crate::error::{PartialOutcomes, RunFailure, RunError, TaskError};
 use crate::parallel::gather::deliver_outcomes;
-use crate::parallel::sink::{Collector, Sink};
-use crate::parallel::stream::Outcomes;
+use crate::parallel::sink::{Collector, OutcomeSink};
+use crate::parallel::stream::OutcomeStream;
 use crate::parallel::{FailFast, OnError};
-use crate::payload::{Decoder, result_of};
+use crate::payload::{Decoder, decoded_result};
 use crate::progress::ProgressDisplay;
 
 /// Calls that run in the background, from [`Parallel::start`](crate::Parallel::start).
@@ -36,37 +36,37 @@ use crate::progress::ProgressDisplay;
 /// ```
 #[must_use = "dropping a batch cancels it: `.await` it, or `.wait()` for it"]
 pub struct Batch<R, M = FailFast> {
-    stage: Stage<R>,
+    state: BatchState<R>,
     mode: PhantomData<M>,
     display: Option<ProgressDisplay>,
     /// How many more errors the stream may yield before it ends.
     errors_left: Option<u32>,
 }
 
-enum Stage<R> {
+enum BatchState<R> {
     /// The batch was sent to a cluster.
-    Sent(Box<Outcomes>, Decoder<R>),
+    Sent(Box<OutcomeStream>, Decoder<R>),
     /// The batch ran on the caller's thread. Holds the next outcome's index, and the remaining
     /// outcomes.
     RanInline(usize, std::vec::IntoIter<Result<R, TaskError>>),
 }
 
 impl<R, M: OnError> Batch<R, M> {
-    pub(super) fn sent(
-        outcomes: Box<Outcomes>,
+    pub(super) fn on_cluster(
+        outcomes: Box<OutcomeStream>,
         decoder: Decoder<R>,
         mode: M,
         display: Option<ProgressDisplay>,
     ) -> Self {
-        Self::new(Stage::Sent(outcomes, decoder), mode, display)
+        Self::new(BatchState::Sent(outcomes, decoder), mode, display)
     }
 
     pub(crate) fn ran_inline(outcomes: Vec<Result<R, TaskError>>, mode: M) -> Self {
-        Self::new(Stage::RanInline(0, outcomes.into_iter()), mode, None)
+        Self::new(BatchState::RanInline(0, outcomes.into_iter()), mode, None)
     }
 
-    fn new(stage: Stage<R>, mode: M, display: Option<ProgressDisplay>) -> Self {
-        Self { stage, mode: PhantomData, display, errors_left: mode.stop_after() }
+    fn new(state: BatchState<R>, mode: M, display: Option<ProgressDisplay>) -> Self {
+        Self { state, mode: PhantomData, display, errors_left: mode.stop_after() }
     }
 
     /// Blocks until the batch has ended, and returns the same value as
@@ -75,33 +75,33 @@ impl<R, M: OnError> Batch<R, M> {
     /// # Errors
     /// As for [`run`](crate::Parallel::run), or outcomes were already taken from the stream.
     pub fn wait(mut self) -> Result<M::Out<R>, RunError> {
-        let (mut outcomes, decoder) = match self.stage {
-            Stage::Sent(outcomes, decoder) => (outcomes, decoder),
-            Stage::RanInline(at, outcomes) => return collect_inline::<R, M>(at, outcomes),
+        let (mut outcomes, decoder) = match self.state {
+            BatchState::Sent(outcomes, decoder) => (outcomes, decoder),
+            BatchState::RanInline(at, outcomes) => return collect_inline::<R, M>(at, outcomes),
         };
-        outcomes.hold();
-        while !outcomes.collect() {
+        outcomes.buffer_until_end();
+        while !outcomes.receive_outcomes() {
             let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
             drop(outcomes.run.wait(WaitCondition::Outcome, timeout));
             outcomes.run.show_progress(&mut self.display);
         }
-        collect_sent::<R, M>(*outcomes, decoder, self.display)
+        collect_from_cluster::<R, M>(*outcomes, decoder, self.display)
     }
 
     /// Whether the batch has ended, so that `wait` would return at once.
     pub fn is_finished(&self) -> bool {
-        match &self.stage {
-            Stage::Sent(outcomes, _) => outcomes.run.has_ended(),
-            Stage::RanInline(..) => true,
+        match &self.state {
+            BatchState::Sent(outcomes, _) => outcomes.run.has_ended(),
+            BatchState::RanInline(..) => true,
         }
     }
 }
 
 impl<R, M> std::fmt::Debug for Batch<R, M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match &self.stage {
-            Stage::Sent(..) => "Batch(on a cluster)",
-            Stage::RanInline(..) => "Batch(ran in the caller's thread)",
+        f.write_str(match &self.state {
+            BatchState::Sent(..) => "Batch(on a cluster)",
+            BatchState::RanInline(..) => "Batch(ran in the caller's thread)",
         })
     }
 }
@@ -121,19 +121,19 @@ fn collect_inline<R, M: OnError>(
     Ok(out)
 }
 
-fn collect_sent<R, M: OnError>(
-    outcomes: Outcomes,
+fn collect_from_cluster<R, M: OnError>(
+    outcomes: OutcomeStream,
     decoder: Decoder<R>,
     display: Option<ProgressDisplay>,
 ) -> Result<M::Out<R>, RunError> {
     let mut all = Collector::<R, M>::new(decoder);
-    read_all(outcomes, display, &mut all).map(|()| all.out)
+    deliver_all_outcomes(outcomes, display, &mut all).map(|()| all.results)
 }
 
-fn read_all(
-    outcomes: Outcomes,
+fn deliver_all_outcomes(
+    outcomes: OutcomeStream,
     display: Option<ProgressDisplay>,
-    sink: &mut dyn Sink,
+    sink: &mut dyn OutcomeSink,
 ) -> Result<(), RunError> {
     outcomes.run.finish_progress(display);
     if outcomes.has_taken_any() {
@@ -146,12 +146,12 @@ fn read_all(
 fn already_streamed_error() -> RunError {
     let text = "cannot await the whole batch, because some results were already read from it as a \
          stream: read the rest from the stream too";
-    RunError::new(Reason::InvalidOption(text), PartialOutcomes::default())
+    RunError::new(RunFailure::InvalidOption(text), PartialOutcomes::default())
 }
 
 fn already_awaited_error() -> RunError {
     let text = "the batch was already awaited, and its results were taken";
-    RunError::new(Reason::InvalidOption(text), PartialOutcomes::default())
+    RunError::new(RunFailure::InvalidOption(text), PartialOutcomes::default())
 }
 
 impl<R, M: OnError> IntoFuture for Batch<R, M> {
@@ -159,8 +159,8 @@ impl<R, M: OnError> IntoFuture for Batch<R, M> {
     type IntoFuture = Collected<R, M>;
 
     fn into_future(mut self) -> Collected<R, M> {
-        if let Stage::Sent(outcomes, _) = &mut self.stage {
-            outcomes.hold();
+        if let BatchState::Sent(outcomes, _) = &mut self.state {
+            outcomes.buffer_until_end();
         }
         Collected(Some(self))
     }
@@ -179,10 +179,10 @@ impl<R, M: OnError> Future for Collected<R, M> {
     type Output = Result<M::Out<R>, RunError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(Batch { stage: Stage::Sent(outcomes, _), display, .. }) = &mut self.0 {
-            while !outcomes.collect() {
+        if let Some(Batch { state: BatchState::Sent(outcomes, _), display, .. }) = &mut self.0 {
+            while !outcomes.receive_outcomes() {
                 outcomes.run.show_progress(display);
-                if outcomes.run.wake_at(WaitCondition::Outcome, context.waker()) {
+                if outcomes.run.wake_when(WaitCondition::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             }
@@ -190,11 +190,11 @@ impl<R, M: OnError> Future for Collected<R, M> {
         let Some(batch) = self.0.take() else {
             return Poll::Ready(Err(already_awaited_error()));
         };
-        Poll::Ready(match batch.stage {
-            Stage::Sent(outcomes, decoder) => {
-                collect_sent::<R, M>(*outcomes, decoder, batch.display)
+        Poll::Ready(match batch.state {
+            BatchState::Sent(outcomes, decoder) => {
+                collect_from_cluster::<R, M>(*outcomes, decoder, batch.display)
             }
-            Stage::RanInline(at, outcomes) => collect_inline::<R, M>(at, outcomes),
+            BatchState::RanInline(at, outcomes) => collect_inline::<R, M>(at, outcomes),
         })
     }
 }
@@ -206,24 +206,24 @@ impl<R, M: OnError> Stream for Batch<R, M> {
         if self.errors_left == Some(0) {
             return Poll::Ready(None);
         }
-        let Self { stage, display, .. } = &mut *self;
-        let next = match stage {
-            Stage::Sent(outcomes, decoder) => loop {
+        let Self { state, display, .. } = &mut *self;
+        let next = match state {
+            BatchState::Sent(outcomes, decoder) => loop {
                 outcomes.run.show_progress(display);
                 if let (Some((index, read)), value) =
-                    decoder.with_decode(|decode| outcomes.next(decode))
+                    decoder.with_decode_callback(|decode| outcomes.next(decode))
                 {
-                    break Some((index, result_of(read, value)));
+                    break Some((index, decoded_result(read, value)));
                 }
                 if outcomes.is_done() {
                     outcomes.run.finish_progress(display.take());
                     break None;
                 }
-                if outcomes.run.wake_at(WaitCondition::Outcome, context.waker()) {
+                if outcomes.run.wake_when(WaitCondition::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             },
-            Stage::RanInline(at, outcomes) => outcomes.next().map(|outcome| {
+            BatchState::RanInline(at, outcomes) => outcomes.next().map(|outcome| {
                 *at += 1;
                 (*at - 1, outcome)
             }),

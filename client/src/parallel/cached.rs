@@ -12,11 +12,11 @@ use allhands_common::segment::{DONE, STORED};
 
 use super::Options;
 use super::run::Run;
-use crate::error::{PartialOutcomes, Reason, Result, RunError, TaskErrorKind};
+use crate::error::{PartialOutcomes, RunFailure, Result, RunError, TaskErrorKind};
 use crate::execution::UntypedExecution;
 use crate::execution::stale::recompute;
 use crate::function::call::{Call, InputsDigest, ParallelOptions};
-use crate::payload::{Codec, Decode};
+use crate::payload::{Codec, DecodeFn};
 
 /// The state of one run's cached calls.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(super) struct CachedCalls {
     env: Vec<(String, String)>,
     files: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
-    initializer: Option<[u8; 32]>,
+    initializer_digest: Option<[u8; 32]>,
     /// The digest of the settings above. It is computed on first use, because the files may be
     /// large.
     settings_digest: Option<Option<InputsDigest>>,
@@ -45,12 +45,12 @@ impl CachedCalls {
     pub(super) fn new(options: &Options) -> Self {
         let env = options.env.clone();
         let files = options.files.clone();
-        let initializer = options.initializer_digest().copied();
+        let initializer_digest = options.initializer_digest().copied();
         Self {
             env,
             files,
             outputs: options.outputs.clone(),
-            initializer,
+            initializer_digest,
             settings_digest: None,
             has_stale_checks: false,
             stale_checks: Mutex::default(),
@@ -59,37 +59,37 @@ impl CachedCalls {
 
     fn settings_digest(&mut self) -> Result<Option<InputsDigest>> {
         match self.settings_digest {
-            Some(given) => Ok(given),
+            Some(digest) => Ok(digest),
             None => Ok(*self.settings_digest.insert(InputsDigest::compute(
                 &self.env,
                 &self.files,
                 &self.outputs,
-                self.initializer.as_ref(),
+                self.initializer_digest.as_ref(),
             )?)),
         }
     }
 
     /// The environment variable that the tasks need to compute the keys of their own cached calls,
     /// if any.
-    pub(super) fn env_variable(&mut self) -> Result<Option<(String, String)>> {
-        let given = if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
-        Ok(given.as_ref().map(InputsDigest::variable))
+    pub(super) fn digest_env_variable(&mut self) -> Result<Option<(String, String)>> {
+        let digest = if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
+        Ok(digest.as_ref().map(InputsDigest::to_env_variable))
     }
 
     /// Prepares a cached call for sending: adds the run's settings to its key, and schedules a
     /// check if its result may be stale.
     #[cold]
-    pub(super) fn prepare(
+    pub(super) fn prepare_call(
         &mut self,
         call: &mut Call,
         index: usize,
         inbox: &Inbox,
-    ) -> Result<(), Reason> {
+    ) -> Result<(), RunFailure> {
         if call.codec() != Codec::Described {
             return Ok(());
         }
-        if let Some(given) = self.settings_digest().map_err(Reason::Cluster)? {
-            call.add_to_key(&given);
+        if let Some(digest) = self.settings_digest().map_err(RunFailure::Cluster)? {
+            call.add_to_cache_key(&digest);
         }
         if call.may_be_stale() {
             self.add_stale_check(call, index, inbox);
@@ -120,20 +120,20 @@ impl Run {
     /// Checks the cached results that have arrived for `range` of a part. Stale ones are computed
     /// again, all at once.
     pub(super) fn recompute_stale(&self, part: u32, range: TaskRange, outcomes: &Outcomes) {
-        if !self.cached.has_stale_checks {
+        if !self.cached_calls.has_stale_checks {
             return;
         }
         let arrived =
             ArrivedSegment { part, range, outcomes: outcomes.clone(), arguments: Vec::new() };
         let batch = &self.parts[part as usize];
-        let mut stale_checks = self.cached.stale_checks();
-        let rows = batch.indices.rows(range.start..range.end);
-        for (row, index) in rows.iter().flat_map(|run| run.rows()) {
+        let mut stale_checks = self.cached_calls.stale_checks();
+        let rows = batch.call_indices.spans_in(range.start..range.end);
+        for (row, index) in rows.iter().flat_map(|run| run.indexed_rows()) {
             let Some(StaleCheck::Unchecked(call)) = stale_checks.get(&index) else { continue };
             let mut fits = true;
             if let Some((DONE | STORED, _)) = outcomes.value(row) {
-                _ = self.read_arrived(&arrived, row, index, &mut |codec, bytes| {
-                    fits = (call.entry.result.fits)(codec, bytes);
+                _ = self.read_segment_value(&arrived, row, index, &mut |codec, bytes| {
+                    fits = (call.entry.result_type.accepts_value)(codec, bytes);
                     Ok(())
                 });
             }
@@ -143,9 +143,9 @@ impl Run {
                 let mut call_options = batch.defaults.call_options.clone();
                 call_options.fail_after = None;
                 call_options.errors_count = None;
-                let options = batch.defaults.options.clone();
+                let options = batch.defaults.batch_options.clone();
                 let number = Some(self.inbox.call_number());
-                call.patch_mut().base =
+                call.overrides_mut().parallel_options =
                     Some(Arc::new(ParallelOptions::new(call_options, options, number)));
                 stale_checks.insert(
                     index,
@@ -161,14 +161,14 @@ impl Run {
     pub(super) fn read_resubmitted(
         &self,
         index: usize,
-        decode: Decode<'_>,
+        decode: DecodeFn<'_>,
     ) -> Option<Result<(), TaskErrorKind>> {
-        let StaleCheck::Resubmitted(again) = self.cached.stale_checks().remove(&index)? else {
+        let StaleCheck::Resubmitted(again) = self.cached_calls.stale_checks().remove(&index)? else {
             return None;
         };
-        let not_sent = |error| RunError::new(Reason::Cluster(error), PartialOutcomes::default());
+        let not_sent = |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
         Some(match again {
-            Ok(again) => again.wait_decode(decode).map_err(|error| error.kind().clone()),
+            Ok(again) => again.wait_and_decode(decode).map_err(|error| error.kind().clone()),
             Err(error) => Err(TaskErrorKind::Call(Arc::new(not_sent(error)))),
         })
     }

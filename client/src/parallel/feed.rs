@@ -9,7 +9,7 @@ use std::thread::{self, JoinHandle};
 
 use futures_util::{Stream, StreamExt};
 
-use super::gate::Gate;
+use super::gate::FeedGate;
 use super::iter::Results;
 use super::{FailFast, OnError, Parallel};
 use crate::error::TaskError;
@@ -17,7 +17,7 @@ use crate::function::delayed::Delayed;
 
 /// The capacity of the channel from the reading thread. Each call may be large, and a larger
 /// channel would save few wake-ups.
-const WAITING_CALLS_MAX: usize = 16;
+const CALL_CHANNEL_CAPACITY: usize = 16;
 
 impl<M: OnError> Parallel<M> {
     /// Reads calls on a new thread, so that results never wait for a source that blocks: a channel,
@@ -42,9 +42,9 @@ impl<M: OnError> Parallel<M> {
         R: 'static,
         I: IntoIterator<Item = Delayed<R>>,
     {
-        let waiting = self.options.pre_dispatch.map_or(WAITING_CALLS_MAX, |_| 1);
+        let waiting = self.options.pre_dispatch.map_or(CALL_CHANNEL_CAPACITY, |_| 1);
         let (send, receiver) = sync_channel(waiting);
-        let gate = Arc::new(Gate::default());
+        let gate = Arc::new(FeedGate::default());
         let open = OpenGateOnDrop(Arc::clone(&gate));
         let thread = thread::spawn(move || {
             // Dropped in reverse order, also by a panic: the channel is closed before the gate
@@ -71,7 +71,7 @@ impl<M: OnError> Parallel<M> {
 #[must_use = "no call runs until `run_iter` or another method is called"]
 pub struct Feed<R, M = FailFast> {
     parallel: Parallel<M>,
-    gate: Arc<Gate>,
+    gate: Arc<FeedGate>,
     calls: ReceivedCalls<R>,
 }
 
@@ -97,27 +97,27 @@ impl<R, M: OnError> Feed<R, M> {
     }
 
     fn results(self, ordered: bool) -> FeedResults<R, M> {
-        FeedResults { unopened: Some(Box::new(self)), results: None, ordered }
+        FeedResults { unopened_feed: Some(Box::new(self)), results: None, ordered }
     }
 }
 
 /// The outcomes of a [`Feed`]. Its run opens with the first call, which says where the calls run
 /// and how results are read.
 struct FeedResults<R, M> {
-    unopened: Option<Box<Feed<R, M>>>,
+    unopened_feed: Option<Box<Feed<R, M>>>,
     results: Option<Results<R, ReceivedCalls<R>>>,
     ordered: bool,
 }
 
 impl<R, M: OnError> FeedResults<R, M> {
     fn poll(&mut self, waker: Option<&Waker>) -> Poll<Option<(usize, Result<R, TaskError>)>> {
-        while let Some(feed) = self.unopened.as_ref().filter(|feed| !feed.gate.is_ready(0)) {
+        while let Some(feed) = self.unopened_feed.as_ref().filter(|feed| !feed.gate.is_ready(0)) {
             if feed.gate.wait(0, waker, None, &mut |_| true) {
                 return Poll::Pending;
             }
         }
-        if let Some(Feed { parallel, gate, calls }) = self.unopened.take().map(|feed| *feed) {
-            self.results = Some(Results::new(parallel.plan(), calls, self.ordered).with_gate(gate));
+        if let Some(Feed { parallel, gate, calls }) = self.unopened_feed.take().map(|feed| *feed) {
+            self.results = Some(Results::new(parallel.run_config(), calls, self.ordered).with_gate(gate));
         }
         self.results.as_mut().map_or(Poll::Ready(None), |results| results.poll(waker))
     }
@@ -162,7 +162,7 @@ impl<R> Iterator for ReceivedCalls<R> {
     }
 }
 
-struct OpenGateOnDrop(Arc<Gate>);
+struct OpenGateOnDrop(Arc<FeedGate>);
 
 impl Drop for OpenGateOnDrop {
     fn drop(&mut self) {

@@ -10,21 +10,21 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct FeedGate {
     /// The number of calls that the thread has put into the channel, or `usize::MAX` once it has
     /// ended.
-    ready_calls: AtomicUsize,
+    ready_call_count: AtomicUsize,
     waker: AtomicWaker,
 }
 
-impl Gate {
+impl FeedGate {
     /// Whether the call with this index can be read without blocking.
     pub(super) fn is_ready(&self, index: usize) -> bool {
-        self.ready_calls.load(Ordering::Acquire) > index
+        self.ready_call_count.load(Ordering::Acquire) > index
     }
 
     pub(super) fn set_ready_calls(&self, calls: usize) {
-        self.ready_calls.store(calls, Ordering::Release);
+        self.ready_call_count.store(calls, Ordering::Release);
         self.waker.wake();
     }
 
@@ -45,16 +45,16 @@ impl Gate {
         if let Some(waker) = waker {
             return register(waker);
         }
-        if register(&Arc::new(Unpark(thread::current())).into()) {
+        if register(&Arc::new(ThreadWaker(thread::current())).into()) {
             timeout.map_or_else(thread::park, thread::park_timeout);
         }
         false
     }
 }
 
-struct Unpark(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }

@@ -6,106 +6,106 @@
 
 use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 
-use super::inline::{DoneSegments, Inline};
-use super::intake::Intake;
-use super::run::{AppendStatus, Plan, Run};
+use super::inline::{PartialOutcomesBuilder, InlineRunner};
+use super::intake::CallReader;
+use super::run::{AppendStatus, RunConfig, Run};
 use super::run_error;
-use super::sink::Sink;
-use super::stream::Outcomes;
-use crate::error::{Reason, RunError, TaskError};
+use super::sink::OutcomeSink;
+use super::stream::OutcomeStream;
+use crate::error::{RunFailure, RunError, TaskError};
 use crate::function::call::CallSource;
-use crate::indices::IndexRun;
+use crate::indices::IndexSpan;
 use crate::progress::ProgressDisplay;
 
 /// The most argument bytes in flight for one call. It equals a session's limit on uncommitted
 /// bytes, so that one call can use the whole link. It is enough for half a second of the smallest
 /// tasks.
-pub(super) const WINDOW_BYTES: usize = 16 << 20;
+pub(super) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
 /// After the window was full, the caller resumes when a quarter is free: one wake-up for many
 /// segments.
-const RESUME_FREE_BYTES: usize = WINDOW_BYTES / 4;
+const FREE_BYTES_TO_RESUME: usize = IN_FLIGHT_BYTES_MAX / 4;
 
 /// Runs all calls, and gives their outcomes to `sink`.
 pub(super) fn run(
-    plan: Plan<'_>,
+    plan: RunConfig<'_>,
     source: &mut dyn CallSource,
-    sink: &mut dyn Sink,
+    sink: &mut dyn OutcomeSink,
 ) -> Result<(), RunError> {
-    let mut gather = Gather::open(plan, source, true)?;
+    let mut gather = CollectingRun::open(plan, source, true)?;
     gather.send_all(source);
     gather.wait(WaitCondition::End);
     gather.finish(source, sink)
 }
 
 /// A `Parallel` that sends all its calls before any outcome is read.
-pub(super) struct Gather {
-    target: Target,
-    calls: Intake,
-    window: Window,
+pub(super) struct CollectingRun {
+    target: RunTarget,
+    calls: CallReader,
+    window: SendWindow,
     display: Option<ProgressDisplay>,
     /// Why a call could not be sent.
-    send_error: Option<Reason>,
+    send_error: Option<RunFailure>,
 }
 
 /// Where the calls run.
-enum Target {
+enum RunTarget {
     /// There are no calls.
-    Empty,
+    NoCalls,
     /// The calls run on this thread, when the outcomes are read. The second field is the number of
     /// failures that ends the run.
-    Inline(Box<Inline>, Option<u32>),
+    Inline(Box<InlineRunner>, Option<u32>),
     Cluster(Box<Run>),
 }
 
 /// Why sending pauses.
-pub(super) enum Pause {
+pub(super) enum SendPause {
     /// A segment was sent. The caller may show progress, or let other futures run.
     Yield,
     /// The window is full until this condition is met.
-    Full(WaitCondition),
+    WindowFull(WaitCondition),
 }
 
-impl Gather {
+impl CollectingRun {
     /// With `hold`, the outcomes stay in the inbox until [`finish`](Self::finish).
     pub(super) fn open(
-        plan: Plan<'_>,
+        plan: RunConfig<'_>,
         source: &mut dyn CallSource,
         hold: bool,
     ) -> Result<Self, RunError> {
-        let Plan { options, stop_after, .. } = plan;
-        options.check(stop_after).map_err(run_error)?;
-        let calls = Intake::new(source, options.runs_inline());
+        let RunConfig { options, failure_limit, .. } = plan;
+        options.validate(failure_limit).map_err(run_error)?;
+        let calls = CallReader::new(source, options.runs_inline());
         let total = calls.remaining(source);
         let target = match total {
             _ if calls.is_inline() => {
-                Target::Inline(Box::new(Inline::new(plan)), stop_after.filter(|_| hold))
+                RunTarget::Inline(Box::new(InlineRunner::new(plan)), failure_limit.filter(|_| hold))
             }
-            Some(0) => Target::Empty,
+            Some(0) => RunTarget::NoCalls,
             _ => {
                 let mut run = Run::open(plan, hold)?;
                 run.set_total(total);
-                Target::Cluster(Box::new(run))
+                RunTarget::Cluster(Box::new(run))
             }
         };
         let window =
-            Window { tasks: options.pre_dispatch.filter(|_| hold), until_committed: !hold };
-        Ok(Self { target, calls, window, display: options.display(total), send_error: None })
+            SendWindow { max_tasks: options.pre_dispatch.filter(|_| hold), frees_on_commit: !hold };
+        Ok(Self { target, calls, window, display: options.progress_display(total), send_error: None })
     }
 
     /// Sends the calls as the window allows. Returns when all are sent, or the call is over.
     pub(super) fn send_all(&mut self, source: &mut dyn CallSource) {
-        while let Some(pause) = self.send_some(source) {
-            if let Pause::Full(wanted) = pause {
+        while let Some(pause) = self.send_until_pause(source) {
+            if let SendPause::WindowFull(wanted) = pause {
                 self.wait(wanted);
             }
         }
     }
 
     /// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
-    pub(super) fn send_some(&mut self, source: &mut dyn CallSource) -> Option<Pause> {
-        let Target::Cluster(run) = &mut self.target else { return None };
-        let sent = send_some(run, &mut self.calls, source, self.window);
+    pub(super) fn send_until_pause(&mut self, source: &mut dyn CallSource) -> Option<SendPause> {
+        let RunTarget::Cluster(run) = &mut self.target else { return None };
+        let sent = send_until_pause(run, &mut self.calls, source, self.window);
         let pause = sent.map_err(|reason| self.send_error = Some(reason)).ok()??;
         run.show_progress(&mut self.display);
         Some(pause)
@@ -113,12 +113,12 @@ impl Gather {
 
     /// Waits until `wanted` is met, or the call is over.
     fn wait(&mut self, wanted: WaitCondition) {
-        let (Target::Cluster(run), None) = (&self.target, &self.send_error) else { return };
+        let (RunTarget::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         loop {
-            let mail =
+            let inbox_state =
                 run.wait(wanted, self.display.as_ref().map(ProgressDisplay::until_next_update));
-            let is_met = mail.can_stop_waiting(wanted, run.inbox.rules());
-            drop(mail);
+            let is_met = inbox_state.can_stop_waiting(wanted, run.inbox.rules());
+            drop(inbox_state);
             run.show_progress(&mut self.display);
             if is_met {
                 return;
@@ -127,16 +127,16 @@ impl Gather {
     }
 
     /// Completes when sending can go on.
-    pub(super) async fn pause(&mut self, pause: Pause) {
+    pub(super) async fn wait_to_resume(&mut self, pause: SendPause) {
         match (pause, &self.target) {
-            (Pause::Full(wanted), Target::Cluster(run)) => run.wait_async(wanted).await,
+            (SendPause::WindowFull(wanted), RunTarget::Cluster(run)) => run.wait_async(wanted).await,
             _ => tokio::task::yield_now().await,
         }
     }
 
     /// Completes when the call is over.
     pub(super) async fn wait_for_end(&mut self) {
-        let (Target::Cluster(run), None) = (&self.target, &self.send_error) else { return };
+        let (RunTarget::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         while !run.is_over() {
             let wanted = match self.display {
                 // Wake for each outcome, to update the display.
@@ -151,10 +151,10 @@ impl Gather {
     /// Returns the outcome stream and the progress display, if all calls were sent to a cluster.
     /// Otherwise returns `self`, on which the caller must call `finish`.
     #[expect(clippy::result_large_err, reason = "it is no error")]
-    pub(super) fn into_stream(self) -> Result<(Box<Outcomes>, Option<ProgressDisplay>), Self> {
+    pub(super) fn into_stream(self) -> Result<(Box<OutcomeStream>, Option<ProgressDisplay>), Self> {
         match self {
-            Self { target: Target::Cluster(run), send_error: None, display, .. } => {
-                Ok((Box::new(Outcomes::new(*run, false)), display))
+            Self { target: RunTarget::Cluster(run), send_error: None, display, .. } => {
+                Ok((Box::new(OutcomeStream::new(*run, false)), display))
             }
             other => Err(other),
         }
@@ -165,12 +165,12 @@ impl Gather {
     pub(super) fn finish(
         mut self,
         source: &mut dyn CallSource,
-        sink: &mut dyn Sink,
+        sink: &mut dyn OutcomeSink,
     ) -> Result<(), RunError> {
         let (mut inline, stop_after) = match self.target {
-            Target::Empty => return Ok(()),
-            Target::Inline(inline, stop_after) => (inline, stop_after),
-            Target::Cluster(run) => {
+            RunTarget::NoCalls => return Ok(()),
+            RunTarget::Inline(inline, stop_after) => (inline, stop_after),
+            RunTarget::Cluster(run) => {
                 let arrived = std::mem::take(&mut run.inbox.state().arrived);
                 if let Some(reason) = self.send_error {
                     run.mark_failed();
@@ -180,7 +180,7 @@ impl Gather {
                 return deliver_outcomes(&run, arrived.into(), sink);
             }
         };
-        let mut done = DoneSegments::new();
+        let mut done = PartialOutcomesBuilder::new();
         let mut failures = 0;
         let mut first = None;
         while let Some(call) = self.calls.next(source) {
@@ -188,11 +188,11 @@ impl Gather {
             match inline.run(call, &mut |codec, bytes| sink.push_value(codec, bytes)) {
                 Err(reason) => return Err(RunError::new(reason, done.finish())),
                 Ok(Ok(())) => {
-                    let (bytes, named) = inline.encoded_result();
-                    done.push(codec, bytes, named);
+                    let (bytes, arrays) = inline.encoded_result();
+                    done.push(codec, bytes, arrays);
                 }
                 Ok(Err(error)) => {
-                    done.skip();
+                    done.push_failure();
                     failures += 1;
                     let first = first.get_or_insert_with(|| error.clone());
                     if stop_after.is_some_and(|most| failures >= u64::from(most)) {
@@ -205,42 +205,42 @@ impl Gather {
                 }
             }
             if let Some(display) = &mut self.display {
-                display.show(inline.started as u64, failures);
+                display.show(inline.started_count as u64, failures);
             }
         }
         if let Some(display) = self.display {
-            display.finish(inline.started as u64, failures);
+            display.finish(inline.started_count as u64, failures);
         }
         Ok(())
     }
 }
 
 /// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
-fn send_some(
+fn send_until_pause(
     run: &mut Run,
-    calls: &mut Intake,
+    calls: &mut CallReader,
     source: &mut dyn CallSource,
-    window: Window,
-) -> Result<Option<Pause>, Reason> {
+    window: SendWindow,
+) -> Result<Option<SendPause>, RunFailure> {
     if run.poll_finished() {
         run.seal();
         return Ok(None);
     }
     while let Some(mut next) = calls.next(source) {
         let is_stopped = if run.needs_lookup(&next) {
-            let ahead = run.appended - run.finished_at_last_check as usize;
-            let room = window.tasks.map_or(usize::MAX, |tasks| tasks.saturating_sub(ahead));
+            let ahead = run.appended_count - run.finished_at_last_check as usize;
+            let room = window.max_tasks.map_or(usize::MAX, |tasks| tasks.saturating_sub(ahead));
             run.append_after_lookup(next, room, WaitCondition::End, &mut || calls.next(source))? > 0
         } else {
-            let last = run.appended == 0 && calls.remaining(source) == Some(0);
+            let last = run.appended_count == 0 && calls.remaining(source) == Some(0);
             run.append(&mut next, last)? == AppendStatus::Stopped
         };
         if is_stopped {
             break;
         }
         let has_notified = run.take_sent_flag();
-        let full = match window.tasks {
-            Some(tasks) => run.appended as u64 >= run.finished_at_last_check + tasks as u64,
+        let full = match window.max_tasks {
+            Some(tasks) => run.appended_count as u64 >= run.finished_at_last_check + tasks as u64,
             None => has_notified,
         };
         if full
@@ -248,11 +248,11 @@ fn send_some(
             && !has_too_few_in_flight(run)
         {
             run.flush();
-            let wanted = run.complete_ranges().map_or(wanted, WaitCondition::Finished);
-            return Ok(Some(Pause::Full(wanted)));
+            let wanted = run.seal_stalled_parts().map_or(wanted, WaitCondition::Finished);
+            return Ok(Some(SendPause::WindowFull(wanted)));
         }
         if has_notified {
-            return Ok(Some(Pause::Yield));
+            return Ok(Some(SendPause::Yield));
         }
     }
     run.seal();
@@ -263,40 +263,40 @@ fn send_some(
 #[cold]
 fn has_too_few_in_flight(run: &Run) -> bool {
     let least = run.min_in_flight() as u64;
-    least > 0 && run.appended as u64 - run.inbox.state().finished < least
+    least > 0 && run.appended_count as u64 - run.inbox.state().finished < least
 }
 
 /// How far the iterator is consumed ahead.
 #[derive(Debug, Clone, Copy)]
-struct Window {
+struct SendWindow {
     /// The most tasks in flight.
-    tasks: Option<usize>,
+    max_tasks: Option<usize>,
     /// Count uncommitted bytes instead of unfinished ones. Used by `start`, which takes no outcomes
     /// while it sends.
-    until_committed: bool,
+    frees_on_commit: bool,
 }
 
-impl Window {
+impl SendWindow {
     /// The condition to wait for, if the window is full.
     #[cold]
     fn wait_condition(self, run: &Run) -> Option<WaitCondition> {
-        let (enough, wanted) = match self.tasks {
+        let (enough, wanted) = match self.max_tasks {
             // Sending resumes when a quarter of the window is free, as it does for a window of
             // bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
                 // The tasks of an incomplete range would never end.
                 let ahead = ahead.max(run.min_in_flight().saturating_sub(1));
-                let wanted = WaitCondition::Finished(run.appended.saturating_sub(ahead) as u64);
+                let wanted = WaitCondition::Finished(run.appended_count.saturating_sub(ahead) as u64);
                 (wanted, wanted)
             }
-            None if self.until_committed => (
-                WaitCondition::UncommittedBelow(WINDOW_BYTES),
-                WaitCondition::UncommittedBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
+            None if self.frees_on_commit => (
+                WaitCondition::UncommittedBelow(IN_FLIGHT_BYTES_MAX),
+                WaitCondition::UncommittedBelow(IN_FLIGHT_BYTES_MAX - FREE_BYTES_TO_RESUME),
             ),
             None => (
-                WaitCondition::PendingBelow(WINDOW_BYTES),
-                WaitCondition::PendingBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
+                WaitCondition::PendingBelow(IN_FLIGHT_BYTES_MAX),
+                WaitCondition::PendingBelow(IN_FLIGHT_BYTES_MAX - FREE_BYTES_TO_RESUME),
             ),
         };
         (!run.inbox.state().is_met(enough)).then_some(wanted)
@@ -304,8 +304,8 @@ impl Window {
 }
 
 /// Why failures have ended a call.
-fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> Reason {
-    if at_first { Reason::Task(first) } else { Reason::TooManyFailures { failures, first } }
+fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> RunFailure {
+    if at_first { RunFailure::Task(first) } else { RunFailure::TooManyFailures { failures, first } }
 }
 
 /// Gives the outcomes of a finished run to `sink`. If a function's own `Err` has ended the run,
@@ -313,25 +313,25 @@ fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> Reason {
 pub(super) fn deliver_outcomes(
     run: &Run,
     mut arrived: Vec<ArrivedSegment>,
-    sink: &mut dyn Sink,
+    sink: &mut dyn OutcomeSink,
 ) -> Result<(), RunError> {
     let (is_stopped, failures) = {
-        let mail = run.inbox.state();
-        (mail.is_stopped(run.inbox.rules()), mail.failures)
+        let inbox_state = run.inbox.state();
+        (inbox_state.is_stopped(run.inbox.rules()), inbox_state.failures)
     };
     let reason = if let Some(error) = run.cluster_error() {
-        Reason::Cluster(error)
+        RunFailure::Cluster(error)
     } else if is_stopped && let Some((error, at, row)) = run.first_failure(&arrived) {
-        _ = run.read(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
+        _ = run.read_value(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
         stop_reason(run.inbox.rules().stop_after == Some(1), failures, error)
     } else {
-        for it in &arrived {
-            run.recompute_stale(it.part, it.range, &it.outcomes);
+        for segment in &arrived {
+            run.recompute_stale(segment.part, segment.range, &segment.outcomes);
         }
         arrived.sort_unstable_by_key(|arrived| (arrived.part, arrived.range.start));
         match read_in_order(run, &arrived, sink) {
             Ok(()) => return Ok(()),
-            Err(error) => Reason::Task(error),
+            Err(error) => RunFailure::Task(error),
         }
     };
     run.mark_failed();
@@ -339,7 +339,7 @@ pub(super) fn deliver_outcomes(
 }
 
 /// Where the outcomes of neighbouring tasks are.
-enum RowSource<'a> {
+enum OutcomeLocation<'a> {
     Segment(&'a ArrivedSegment),
     /// The outcomes have not arrived. Row 0 stands for task `task` of part `part`.
     Missing {
@@ -352,44 +352,44 @@ enum RowSource<'a> {
 fn read_in_order(
     run: &Run,
     arrived: &[ArrivedSegment],
-    sink: &mut dyn Sink,
+    sink: &mut dyn OutcomeSink,
 ) -> Result<(), TaskError> {
-    let mut pieces = Vec::<(IndexRun, RowSource<'_>)>::new();
+    let mut pieces = Vec::<(IndexSpan, OutcomeLocation<'_>)>::new();
     let mut arrived = arrived.iter().peekable();
     for (part, batch) in (0..).zip(&run.parts) {
         let mut task = 0;
         loop {
             let next = arrived.next_if(|arrived| arrived.part == part);
-            let gap = task..next.map_or_else(|| batch.indices.tasks(), |next| next.range.start);
+            let gap = task..next.map_or_else(|| batch.call_indices.task_count(), |next| next.range.start);
             if !gap.is_empty() {
                 pieces.extend(
                     batch
-                        .indices
-                        .rows(gap)
+                        .call_indices
+                        .spans_in(gap)
                         .into_iter()
-                        .map(|rows| (rows, RowSource::Missing { part, task })),
+                        .map(|rows| (rows, OutcomeLocation::Missing { part, task })),
                 );
             }
             let Some(next) = next else { break };
             task = next.range.end;
             pieces.extend(
                 batch
-                    .indices
-                    .rows(next.range.start..task)
+                    .call_indices
+                    .spans_in(next.range.start..task)
                     .into_iter()
-                    .map(|rows| (rows, RowSource::Segment(next))),
+                    .map(|rows| (rows, OutcomeLocation::Segment(next))),
             );
         }
     }
-    pieces.sort_by_key(|(rows, _)| rows.index);
-    sink.reserve(run.appended);
+    pieces.sort_by_key(|(rows, _)| rows.first_call_index);
+    sink.reserve(run.appended_count);
     for (rows, place) in pieces {
-        for (row, index) in rows.rows() {
+        for (row, index) in rows.indexed_rows() {
             let read = match place {
-                RowSource::Segment(arrived) => {
-                    run.read(arrived, row, index, &mut |codec, bytes| sink.push_value(codec, bytes))
+                OutcomeLocation::Segment(arrived) => {
+                    run.read_value(arrived, row, index, &mut |codec, bytes| sink.push_value(codec, bytes))
                 }
-                RowSource::Missing { part, task } => {
+                OutcomeLocation::Missing { part, task } => {
                     Err(run.missing_outcome_error(part, task + row))
                 }
             };

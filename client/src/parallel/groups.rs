@@ -12,42 +12,42 @@ use super::Options;
 const FIRST_GROUP_SIZE: usize = 16;
 
 /// The largest group when results are taken while calls are sent: a quarter of the calls in flight.
-const STREAMED_GROUP_MAX: usize = 1024;
+const STREAMING_GROUP_SIZE_MAX: usize = 1024;
 
 /// The boundaries between the groups of a task's calls.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Groups {
+pub(super) struct CallGroups {
     /// The total count of calls at which the open group is complete.
-    pub(super) end: usize,
+    pub(super) current_end: usize,
     /// The size of the open group. 0 if calls are not grouped.
-    pub(super) size: usize,
+    pub(super) current_size: usize,
     /// The size of the largest group. Each size is rounded up to a multiple of `multiple_of`.
     max_size: usize,
     multiple_of: usize,
 }
 
-impl Groups {
+impl CallGroups {
     /// No groups, for a program: the session decides when to send.
-    pub(super) const NONE: Self = Self { end: usize::MAX, size: 0, max_size: 0, multiple_of: 1 };
+    pub(super) const DISABLED: Self = Self { current_end: usize::MAX, current_size: 0, max_size: 0, multiple_of: 1 };
 
     /// With `hold`, no results are taken before the end.
     pub(super) fn new(options: &Options, hold: bool) -> Self {
         let max_size = match options.pre_dispatch {
             Some(tasks) => (tasks / 4).max(1),
             None if hold => SEGMENT_TASKS_MAX as usize,
-            None => STREAMED_GROUP_MAX,
+            None => STREAMING_GROUP_SIZE_MAX,
         };
         let multiple_of = options.call_options.batch_size.map_or(1, |tasks| tasks as usize);
-        let size = FIRST_GROUP_SIZE.min(max_size).next_multiple_of(multiple_of);
-        Self { end: size, size, max_size, multiple_of }
+        let current_size = FIRST_GROUP_SIZE.min(max_size).next_multiple_of(multiple_of);
+        Self { current_end: current_size, current_size, max_size, multiple_of }
     }
 
     /// Starts the next group.
-    pub(super) fn next(&mut self) {
-        self.size = (self.end / 2)
+    pub(super) fn start_next(&mut self) {
+        self.current_size = (self.current_end / 2)
             .clamp(FIRST_GROUP_SIZE.min(self.max_size), self.max_size)
             .next_multiple_of(self.multiple_of);
-        self.end += self.size;
+        self.current_end += self.current_size;
     }
 }
 
@@ -57,10 +57,10 @@ mod tests {
     use crate::Parallel;
 
     fn ends(parallel: &Parallel, hold: bool) -> Vec<usize> {
-        let mut groups = Groups::new(&parallel.options, hold);
+        let mut groups = CallGroups::new(&parallel.options, hold);
         let mut next = || {
-            let end = groups.end;
-            groups.next();
+            let end = groups.current_end;
+            groups.start_next();
             end
         };
         (0..8).map(|_| next()).collect()
@@ -69,11 +69,11 @@ mod tests {
     #[test]
     fn parallel_sends_calls_in_groups_that_grow_up_to_a_maximum_size() {
         assert_eq!(ends(&Parallel::new(), true), [16, 32, 48, 72, 108, 162, 243, 364]);
-        let mut groups = Groups::new(&Parallel::new().options, false);
+        let mut groups = CallGroups::new(&Parallel::new().options, false);
         for _ in 0..100 {
-            groups.next();
+            groups.start_next();
         }
-        assert_eq!(groups.size, STREAMED_GROUP_MAX);
+        assert_eq!(groups.current_size, STREAMING_GROUP_SIZE_MAX);
         assert_eq!(ends(&Parallel::new().pre_dispatch(2), true), [1, 2, 3, 4, 5, 6, 7, 8]);
         let whole = Parallel::new().batch_size(10);
         assert!(ends(&whole, true).iter().all(|end| end % 10 == 0), "whole ranges");

@@ -19,11 +19,11 @@ use crate::function::delayed::call;
 use crate::function::into_arg::IntoArgs;
 use crate::function::{Args, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Arguments, compact_form_is_lossy};
-use crate::shared::put::store;
+use crate::shared::put::store_bytes;
 
 /// Arguments above this size are stored as a blob instead of in an environment variable, because
 /// every batch repeats its variables.
-const VARIABLE_BYTES_MAX: usize = 1 << 10;
+const INLINE_ARGUMENT_BYTES_MAX: usize = 1 << 10;
 
 /// The longest name that an error shows.
 const LABEL_BYTES_MAX: usize = 200;
@@ -36,7 +36,7 @@ pub(crate) struct Initializer {
     pub(crate) digest: [u8; 32],
     name: FunctionName,
     label: String,
-    segment: Bytes,
+    encoded_arguments: Bytes,
     /// Arrays that the arguments refer to.
     arrays: Vec<ReferencedArray>,
 }
@@ -68,7 +68,7 @@ impl<M: OnError> Parallel<M> {
         F::Ret: Ret<K>,
         X: IntoArgs<A>,
     {
-        let mut canonical = Arguments::for_key(0);
+        let mut canonical = Arguments::for_cache_key(0);
         let keyed = allhands_calls::promise::referenced::gather(|| {
             arguments.put_all(&mut ArgWriter::new(&mut canonical)).map_err(|why| why.to_string())
         });
@@ -97,8 +97,8 @@ impl Initializer {
         let offset = if path.contains("{{closure}}") { name.offset } else { 0 };
         let mut digest = blake3::Hasher::new_derive_key("allhands 2026 initializer");
         digest.update(path.as_bytes()).update(&[0]).update(&offset.to_le_bytes());
-        digest.update(canonical.canonical());
-        for (place, (bytes, echo)) in (0..).zip(call.arguments.iter().zip(call.entry.echoes)) {
+        digest.update(canonical.canonical_bytes());
+        for (place, (bytes, echo)) in (0..).zip(call.arguments.iter().zip(call.entry.argument_round_trips)) {
             if compact_form_is_lossy(bytes, *echo) {
                 digest.update(&[place]).update(blake3::hash(bytes).as_bytes());
             }
@@ -106,25 +106,25 @@ impl Initializer {
         let digest = digest.finalize().into();
         let mut segment = SegmentBuilder::new(call.codec().byte());
         segment.push(0, call.arguments.iter().take(call.arguments.arity()));
-        Ok(Self { digest, name, label, segment: segment.finish(), arrays: call.arrays().to_vec() })
+        Ok(Self { digest, name, label, encoded_arguments: segment.finish(), arrays: call.arrays().to_vec() })
     }
 
     /// Returns the environment variable that passes the initializer to tasks on `cluster` or, with
     /// `None`, to the calls of a task. Adds the arrays that it needs to `arrays`.
-    pub(super) fn env_variable(
+    pub(super) fn to_env_variable(
         &self,
         cluster: Option<&Cluster>,
         arrays: &mut Vec<ReferencedArray>,
     ) -> Result<(String, String)> {
         for array in &self.arrays {
-            cluster.map_or(Ok(()), |cluster| cluster.data().provide(&array.mapping))?;
+            cluster.map_or(Ok(()), |cluster| cluster.blobs().provide(&array.mapping))?;
             arrays.push(array.clone());
         }
-        let place = match self.segment.len() {
-            ..=VARIABLE_BYTES_MAX => Place::Inline(&self.segment),
+        let place = match self.encoded_arguments.len() {
+            ..=INLINE_ARGUMENT_BYTES_MAX => Place::Inline(&self.encoded_arguments),
             _ => {
-                let mapping = store(&self.segment, cluster)?;
-                let blob = mapping.blob().map_err(Error::data)?;
+                let mapping = store_bytes(&self.encoded_arguments, cluster)?;
+                let blob = mapping.blob().map_err(Error::from_array_error)?;
                 arrays.push(ReferencedArray { mapping, bytes: 0..blob.bytes });
                 Place::Stored(blob)
             }

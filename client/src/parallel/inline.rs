@@ -21,56 +21,56 @@ use allhands_executor::{panics, predicates};
 use bytes::Bytes;
 
 use super::Options;
-use super::run::{MapContext, Plan, Run, check_in_parallel};
-use crate::error::{PartialOutcomes, Reason, TaskError, TaskErrorKind};
+use super::run::{MapContext, RunConfig, Run, check_in_parallel};
+use crate::error::{PartialOutcomes, RunFailure, TaskError, TaskErrorKind};
 use crate::execution::fill;
 use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
-use crate::indices::IndexRun;
-use crate::payload::{Codec, Decode};
+use crate::indices::IndexSpan;
+use crate::payload::{Codec, DecodeFn};
 use crate::shared::put::with_inline_cluster;
 
 /// Runs tasks one after the other.
-pub(super) struct Inline {
+pub(super) struct InlineRunner {
     options: Options,
-    shared: MapContext,
+    map_context: MapContext,
     /// Whether a function's own `Err` counts as a failure.
-    errors_count: bool,
+    err_is_failure: bool,
     /// A made-up batch id for the context, so that it is decoded only once.
     batch: BatchId,
     /// The number of tasks that were started so far.
-    pub(super) started: usize,
+    pub(super) started_count: usize,
     /// Encoded result of the last task.
     last_result: Vec<u8>,
     /// Arrays that the last result refers to.
-    arrays: Vec<Arc<Mapping>>,
+    last_result_arrays: Vec<Arc<Mapping>>,
 }
 
 /// How a task ended. `Ok` means that its value was decoded.
 type TaskResult = Result<(), TaskError>;
 
-impl Inline {
-    pub(super) fn new(Plan { options, errors_count, shared, .. }: Plan<'_>) -> Self {
+impl InlineRunner {
+    pub(super) fn new(RunConfig { options, err_is_failure, map_context, .. }: RunConfig<'_>) -> Self {
         panics::install();
         let batch = context::inline_batch_id();
         Self {
             options: options.clone(),
-            shared,
-            errors_count,
+            map_context,
+            err_is_failure,
             batch,
-            started: 0,
+            started_count: 0,
             last_result: Vec::new(),
-            arrays: Vec::new(),
+            last_result_arrays: Vec::new(),
         }
     }
 
     /// Runs a task, with the retries that its policy allows. `decode` gets its result, even if that
     /// is an `Err` that counts as a failure.
-    pub(super) fn run(&mut self, mut call: Call, decode: Decode<'_>) -> Result<TaskResult, Reason> {
-        let index = self.started;
-        self.started += 1;
+    pub(super) fn run(&mut self, mut call: Call, decode: DecodeFn<'_>) -> Result<TaskResult, RunFailure> {
+        let index = self.started_count;
+        self.started_count += 1;
         if let Some(source) = call.take_error() {
-            return Err(Reason::Argument { index, source });
+            return Err(RunFailure::Argument { index, source });
         }
         check_in_parallel(&call)?;
         let policy = call.policy(&self.options.call_options);
@@ -84,7 +84,7 @@ impl Inline {
         }
         loop {
             tries += 1;
-            let status = self.call(&call, &policy);
+            let status = self.run_once(&call, &policy);
             let again = policy.idempotent && failures < policy.retries;
             match status {
                 Ok(CallStatus::Failed) | Err(Cause::Panicked { .. })
@@ -99,9 +99,9 @@ impl Inline {
                 }
                 // Inline calls are not forwarded: a returned execution is the value.
                 Ok(status @ (CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_))) => {
-                    let failed = self.errors_count && status == CallStatus::Failed;
-                    return Ok(self.read(call.codec(), failed, decode).map_err(|kind| {
-                        self.error(&call, index, kind).with_attempt(None, None, tries)
+                    let failed = self.err_is_failure && status == CallStatus::Failed;
+                    return Ok(self.decode_last_result(call.codec(), failed, decode).map_err(|kind| {
+                        self.task_error(&call, index, kind).with_attempt(None, None, tries)
                     }));
                 }
                 Ok(CallStatus::Stored) => unreachable!("an interpreter runs no call inline"),
@@ -132,36 +132,36 @@ impl Inline {
         &mut self,
         mut call: Call,
         index: usize,
-        decode: Decode<'_>,
-    ) -> Result<TaskResult, Reason> {
-        let Self { options, shared, errors_count, last_result, arrays, .. } = self;
-        call.validate(options.cluster.as_ref());
+        decode: DecodeFn<'_>,
+    ) -> Result<TaskResult, RunFailure> {
+        let Self { options, map_context, err_is_failure, last_result, last_result_arrays, .. } = self;
+        call.validate_cached_result(options.cluster.as_ref());
         let plan =
-            Plan { options, stop_after: None, errors_count: *errors_count, shared: shared.clone() };
-        let mut run = Run::open(plan, true).map_err(|error| Reason::Cluster(error.into()))?;
+            RunConfig { options, failure_limit: None, err_is_failure: *err_is_failure, map_context: map_context.clone() };
+        let mut run = Run::open(plan, true).map_err(|error| RunFailure::Cluster(error.into()))?;
         // Errors show the call's index, but the job expects only one task.
-        run.appended = index;
-        let given = run.append(&mut call, true);
-        run.appended = 1;
-        given?;
+        run.appended_count = index;
+        let append_result = run.append(&mut call, true);
+        run.appended_count = 1;
+        append_result?;
         run.seal();
         while !run
             .wait(WaitCondition::End, None)
             .can_stop_waiting(WaitCondition::End, run.inbox.rules())
         {}
-        run.cluster_error().map_or(Ok(()), |error| Err(Reason::Cluster(error)))?;
+        run.cluster_error().map_or(Ok(()), |error| Err(RunFailure::Cluster(error)))?;
         let arrived = std::mem::take(&mut run.inbox.state().arrived);
         let Some(arrived) = arrived.front() else {
             return Ok(Err(run.missing_outcome_error(0, 0)));
         };
-        arrays.clear();
+        last_result_arrays.clear();
         run.recompute_stale(0, arrived.range, &arrived.outcomes);
-        let read = run.read(arrived, 0, index, &mut |codec, bytes| {
+        let read = run.read_value(arrived, 0, index, &mut |codec, bytes| {
             bytes.clone_into(last_result);
             decode(codec, bytes)
         });
-        let is_failure = *errors_count && matches!(arrived.outcomes.value(0), Some((FAILED, _)));
-        Ok(if is_failure { Err(run.failure(arrived, 0, index)) } else { read })
+        let is_failure = *err_is_failure && matches!(arrived.outcomes.value(0), Some((FAILED, _)));
+        Ok(if is_failure { Err(run.decode_failure(arrived, 0, index)) } else { read })
     }
 
     /// Whether the call's `retry_when` predicate, if any, allows another try.
@@ -172,14 +172,14 @@ impl Inline {
         })
     }
 
-    fn call(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
+    fn run_once(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
         self.last_result.clear();
         let filled = match call.dependencies() {
             [] => None,
             _ => Some(fill::resolve_arguments(call)?),
         };
         // This may itself run inside a task, whose context is restored below.
-        let outer = context::swap(Some((self.shared.context.clone(), self.batch)));
+        let outer = context::swap(Some((self.map_context.context.clone(), self.batch)));
         let run = call.entry.call();
         drop(handles::take());
         // Ignore the executions that the result names: the result does not leave this process.
@@ -201,7 +201,7 @@ impl Inline {
             )
         });
         // Keep the arrays until the result is decoded. These may be the only references.
-        self.arrays = handles::take().into_iter().map(|named| named.mapping).collect();
+        self.last_result_arrays = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
             Some(recurs) => predicates::apply_recurrence(
@@ -216,12 +216,12 @@ impl Inline {
 
     /// The encoded result of the last task, and the arrays that it refers to.
     pub(super) fn encoded_result(&self) -> (&[u8], &[Arc<Mapping>]) {
-        (&self.last_result, &self.arrays)
+        (&self.last_result, &self.last_result_arrays)
     }
 
     /// Reads the result of the last task.
-    fn read(&self, codec: Codec, failed: bool, decode: Decode<'_>) -> Result<(), TaskErrorKind> {
-        match mapping::with_preferred(&self.arrays, || decode(codec, &self.last_result)) {
+    fn decode_last_result(&self, codec: Codec, failed: bool, decode: DecodeFn<'_>) -> Result<(), TaskErrorKind> {
+        match mapping::with_preferred(&self.last_result_arrays, || decode(codec, &self.last_result)) {
             Ok(()) if failed => {
                 Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.last_result), codec))
             }
@@ -231,11 +231,11 @@ impl Inline {
     }
 
     fn fail_with_cause(&self, call: &Call, index: usize, cause: Cause, tries: u32) -> TaskResult {
-        Err(self.error(call, index, TaskErrorKind::Ended(cause)).with_attempt(None, None, tries))
+        Err(self.task_error(call, index, TaskErrorKind::Ended(cause)).with_attempt(None, None, tries))
     }
 
-    fn error(&self, call: &Call, index: usize, kind: TaskErrorKind) -> TaskError {
-        TaskError::new(index, self.shared.label(call.entry), call.debug_text(), kind)
+    fn task_error(&self, call: &Call, index: usize, kind: TaskErrorKind) -> TaskError {
+        TaskError::new(index, self.map_context.label(call.entry), call.arguments_text(), kind)
     }
 }
 
@@ -246,24 +246,24 @@ fn back_off(pause: Duration) {
 
 /// The encoded outcomes so far. They become the partial results of a `RunError` if the run fails
 /// later.
-pub(super) struct DoneSegments {
+pub(super) struct PartialOutcomesBuilder {
     open_segment: SegmentBuilder,
     /// The index in the call of the open segment's first task.
     first_index: usize,
-    tasks: usize,
+    task_count: usize,
     /// Arrays that the open segment refers to.
     arrays: Vec<Arc<Mapping>>,
-    segments: Vec<(Vec<IndexRun>, Outcomes)>,
+    segments: Vec<(Vec<IndexSpan>, Outcomes)>,
 }
 
-impl DoneSegments {
+impl PartialOutcomesBuilder {
     pub(super) fn new() -> Self {
         let open_segment = SegmentBuilder::new(Codec::Described.byte());
-        Self { open_segment, first_index: 0, tasks: 0, arrays: Vec::new(), segments: Vec::new() }
+        Self { open_segment, first_index: 0, task_count: 0, arrays: Vec::new(), segments: Vec::new() }
     }
 
     /// Appends a task's value.
-    pub(super) fn push(&mut self, codec: Codec, value: &[u8], named: &[Arc<Mapping>]) {
+    pub(super) fn push(&mut self, codec: Codec, value: &[u8], arrays: &[Arc<Mapping>]) {
         if self.open_segment.codec() != codec.byte()
             || self.open_segment.bytes() >= SEGMENT_BYTES_TARGET
         {
@@ -271,29 +271,29 @@ impl DoneSegments {
             self.open_segment = SegmentBuilder::new(codec.byte());
         }
         self.open_segment.push(DONE, std::iter::once(value));
-        self.arrays.extend_from_slice(named);
-        self.tasks += 1;
+        self.arrays.extend_from_slice(arrays);
+        self.task_count += 1;
     }
 
     /// Appends a task without a value.
-    pub(super) fn skip(&mut self) {
+    pub(super) fn push_failure(&mut self) {
         self.open_segment.push(ERROR, std::iter::once(&[][..]));
-        self.tasks += 1;
+        self.task_count += 1;
     }
 
     fn close_segment(&mut self) {
-        let tasks = self.open_segment.tasks();
+        let task_count = self.open_segment.tasks();
         if let Ok(segment) = Segment::parse(self.open_segment.finish()) {
-            let rows = vec![IndexRun { first: 0, tasks, index: self.first_index }];
+            let rows = vec![IndexSpan { first_row: 0, task_count, first_call_index: self.first_index }];
             let named = std::mem::take(&mut self.arrays);
             self.segments.push((rows, Outcomes::plain(segment).with_arrays(named)));
         }
-        self.first_index = self.tasks;
+        self.first_index = self.task_count;
     }
 
     /// Returns the outcomes for a `RunError`.
     pub(super) fn finish(mut self) -> PartialOutcomes {
         self.close_segment();
-        PartialOutcomes { tasks: self.tasks, segments: self.segments }
+        PartialOutcomes { task_count: self.task_count, segments: self.segments }
     }
 }

@@ -3,50 +3,50 @@
 
 use std::sync::Arc;
 
-use super::gate::Gate;
+use super::gate::FeedGate;
 use crate::function::call::{Call, CallOptions, CallSource};
 
 /// The position in a source of calls. The source is passed to each method: as a field, it would
 /// keep the user's futures and iterators from being `Send`.
 #[derive(Debug)]
-pub(super) struct Intake {
+pub(super) struct CallReader {
     /// The first call, if it was read to see where the calls run.
-    first: Option<Call>,
-    inline: bool,
+    peeked_call: Option<Call>,
+    is_inline: bool,
     /// Set if another thread reads the source.
-    pub(super) gate: Option<Arc<Gate>>,
+    pub(super) gate: Option<Arc<FeedGate>>,
     /// The number of reads from the source so far.
-    pub(super) reads: usize,
+    pub(super) read_count: usize,
     is_closed: bool,
 }
 
-impl Intake {
+impl CallReader {
     /// `inline` is ignored if the first call needs a cluster.
     pub(super) fn new(source: &mut dyn CallSource, inline: bool) -> Self {
-        let first = if inline { source.next() } else { None };
-        let inline = inline
-            && first
+        let peeked_call = if inline { source.next() } else { None };
+        let is_inline = inline
+            && peeked_call
                 .as_ref()
                 .is_none_or(|first| !first.policy(&CallOptions::UNSET).needs_cluster());
-        Self { first, inline, gate: None, reads: 0, is_closed: false }
+        Self { peeked_call, is_inline, gate: None, read_count: 0, is_closed: false }
     }
 
     /// Whether the calls run in this thread.
     pub(super) const fn is_inline(&self) -> bool {
-        self.inline
+        self.is_inline
     }
 
     /// `false` if [`next`](Self::next) is known to block.
     #[inline]
     pub(super) fn is_ready(&self) -> bool {
-        self.gate.as_ref().is_none_or(|gate| gate.is_ready(self.reads))
+        self.gate.as_ref().is_none_or(|gate| gate.is_ready(self.read_count))
     }
 
     #[inline]
     pub(super) fn next(&mut self, source: &mut dyn CallSource) -> Option<Call> {
-        self.reads += 1;
-        match self.first {
-            Some(_) => self.first.take(),
+        self.read_count += 1;
+        match self.peeked_call {
+            Some(_) => self.peeked_call.take(),
             None if self.is_closed => None,
             None => source.next(),
         }
@@ -54,7 +54,7 @@ impl Intake {
 
     /// Reads no more calls.
     pub(super) fn close(&mut self) {
-        self.first = None;
+        self.peeked_call = None;
         self.gate = None;
         self.is_closed = true;
     }
@@ -66,6 +66,6 @@ impl Intake {
     /// How many calls are left, if the source knows that.
     pub(super) fn remaining(&self, source: &dyn CallSource) -> Option<u64> {
         let (least, most) = source.size_hint();
-        (most == Some(least)).then(|| least.saturating_add(self.first.iter().len()) as u64)
+        (most == Some(least)).then(|| least.saturating_add(self.peeked_call.iter().len()) as u64)
     }
 }

@@ -10,18 +10,18 @@ use std::time::Duration;
 use allhands_calls::inbox::ArrivedSegment;
 use futures_util::Stream;
 
-use super::gate::Gate;
-use super::inline::Inline;
-use super::intake::Intake;
-use super::run::{AppendStatus, Plan, Run};
+use super::gate::FeedGate;
+use super::inline::InlineRunner;
+use super::intake::CallReader;
+use super::run::{AppendStatus, RunConfig, Run};
 use super::run_error;
-use super::stream::{IndexedOutcome, ReadOutcome, call_failed};
+use super::stream::{IndexedOutcome, ReadOutcome, run_failed_error};
 use super::untyped::UntypedRun;
 use super::window::ReadAhead;
-use crate::error::{Reason, RunError, TaskError};
+use crate::error::{RunFailure, RunError, TaskError};
 use crate::function::call::CallSource;
-use crate::function::delayed::{Calls, Delayed};
-use crate::payload::{Decode, result_of};
+use crate::function::delayed::{TypedCallSource, Delayed};
+use crate::payload::{DecodeFn, decoded_result};
 use crate::progress::ProgressDisplay;
 
 /// How often a task checks its [`Gate`] while it waits for an outcome. It must poll, because only
@@ -32,25 +32,25 @@ const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Results<R, I: Iterator> {
     /// This is dropped before `source`, so that the calls are cancelled even if dropping the source
     /// is slow.
-    reader: Box<Reader>,
-    source: Calls<R, I>,
+    reader: Box<OutcomeReader>,
+    source: TypedCallSource<R, I>,
 }
 
 impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
-    pub(super) fn new(plan: Plan<'_>, calls: I, ordered: bool) -> Self {
-        let mut source = Calls::new(calls);
-        Self { reader: Reader::open(plan, &mut source, ordered), source }
+    pub(super) fn new(plan: RunConfig<'_>, calls: I, ordered: bool) -> Self {
+        let mut source = TypedCallSource::new(calls);
+        Self { reader: OutcomeReader::open(plan, &mut source, ordered), source }
     }
 
     /// Reads a call from the source only when `gate` reports that it is ready.
-    pub(super) fn with_gate(mut self, gate: Arc<Gate>) -> Self {
+    pub(super) fn with_gate(mut self, gate: Arc<FeedGate>) -> Self {
         self.reader.calls.gate = Some(gate);
         self
     }
 
     /// Ends the run with `error`. If it is a named run, this process may resume it later.
     pub(super) fn fail(self, error: TaskError) -> RunError {
-        if let Engine::Cluster(cluster) = &self.reader.engine {
+        if let RunEngine::Cluster(cluster) = &self.reader.engine {
             cluster.run.outcomes.run.mark_failed();
         }
         error.into()
@@ -64,8 +64,8 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
     ) -> Poll<Option<(usize, Result<R, TaskError>)>> {
         let decoder = self.source.decoder();
         let (next, value) =
-            decoder.with_decode(|decode| self.reader.poll(&mut self.source, decode, waker));
-        next.map(|next| next.map(|(index, read)| (index, result_of(read, value))))
+            decoder.with_decode_callback(|decode| self.reader.poll(&mut self.source, decode, waker));
+        next.map(|next| next.map(|(index, read)| (index, decoded_result(read, value))))
     }
 }
 
@@ -90,45 +90,45 @@ impl<R, I: Iterator<Item = Delayed<R>> + Unpin> Stream for Results<R, I> {
 }
 
 /// The non-generic part of [`Results`], which works on encoded values.
-struct Reader {
-    engine: Engine,
-    calls: Intake,
+struct OutcomeReader {
+    engine: RunEngine,
+    calls: CallReader,
     display: Option<ProgressDisplay>,
     /// The number of errors yielded so far.
-    failed: u64,
+    failure_count: u64,
     /// How many more errors may be yielded before the iterator ends.
     failures_left: Option<u32>,
     is_finished: bool,
 }
 
-enum Engine {
-    Inline(Box<Inline>),
+enum RunEngine {
+    Inline(Box<InlineRunner>),
     Cluster(Box<ClusterEngine>),
-    Failed(Option<Box<RunError>>),
+    FailedToOpen(Option<Box<RunError>>),
 }
 
 /// Sends calls through a window, and reads their outcomes.
 pub(super) struct ClusterEngine {
     pub(super) run: UntypedRun,
     /// Why a call could not be sent. This error is yielded last.
-    send_error: Option<Reason>,
+    send_error: Option<RunFailure>,
     /// Calls that were read from the iterator, but not sent because the `Parallel` call had ended.
-    unsent: usize,
+    unsent_count: usize,
     /// The number of unsent calls whose errors were yielded.
-    unsent_reported: usize,
+    unsent_errors_yielded: usize,
 }
 
-impl Reader {
-    fn open(plan: Plan<'_>, source: &mut dyn CallSource, ordered: bool) -> Box<Self> {
-        let Plan { options, stop_after, .. } = plan;
-        let calls = Intake::new(source, options.runs_inline());
-        let engine = Engine::new(plan, calls.is_inline(), ordered);
+impl OutcomeReader {
+    fn open(plan: RunConfig<'_>, source: &mut dyn CallSource, ordered: bool) -> Box<Self> {
+        let RunConfig { options, failure_limit, .. } = plan;
+        let calls = CallReader::new(source, options.runs_inline());
+        let engine = RunEngine::new(plan, calls.is_inline(), ordered);
         Box::new(Self {
-            engine: engine.unwrap_or_else(|error| Engine::Failed(Some(Box::new(error)))),
-            display: options.display(calls.remaining(source)),
+            engine: engine.unwrap_or_else(|error| RunEngine::FailedToOpen(Some(Box::new(error)))),
+            display: options.progress_display(calls.remaining(source)),
             calls,
-            failed: 0,
-            failures_left: stop_after,
+            failure_count: 0,
+            failures_left: failure_limit,
             is_finished: false,
         })
     }
@@ -137,11 +137,11 @@ impl Reader {
     fn poll(
         &mut self,
         source: &mut dyn CallSource,
-        decode: Decode<'_>,
+        decode: DecodeFn<'_>,
         waker: Option<&Waker>,
     ) -> Poll<Option<IndexedOutcome>> {
         while !self.is_finished {
-            if let Poll::Ready(next) = self.step(source, decode) {
+            if let Poll::Ready(next) = self.try_advance(source, decode) {
                 return Poll::Ready(self.record_yielded(next));
             }
             if self.wait(waker) {
@@ -155,8 +155,8 @@ impl Reader {
     /// instead.
     fn wait(&mut self, waker: Option<&Waker>) -> bool {
         let mut run = match &mut self.engine {
-            Engine::Cluster(cluster) => Some(&mut cluster.run),
-            Engine::Inline(_) | Engine::Failed(_) => None,
+            RunEngine::Cluster(cluster) => Some(&mut cluster.run),
+            RunEngine::Inline(_) | RunEngine::FailedToOpen(_) => None,
         };
         for run in &run {
             run.outcomes.run.show_progress(&mut self.display);
@@ -174,12 +174,12 @@ impl Reader {
         };
         run.take_if(|run| run.unread() == 0);
         if let Some(run) = run.as_mut().filter(|_| waker.is_none())
-            && run.outcomes.run.backend.is_task()
+            && run.outcomes.run.backend.is_inside_task()
         {
             run.wait(Some(GATE_POLL_INTERVAL));
             return false;
         }
-        gate.wait(self.calls.reads, waker, timeout, &mut |waker| {
+        gate.wait(self.calls.read_count, waker, timeout, &mut |waker| {
             run.as_mut().is_none_or(|run| run.wake_at_outcome(waker))
         })
     }
@@ -187,49 +187,49 @@ impl Reader {
     /// Updates the progress display, and finishes it at the end.
     fn show_progress(&mut self) {
         match &self.engine {
-            Engine::Failed(_) => {}
-            Engine::Inline(inline) => {
-                let done = inline.started as u64;
+            RunEngine::FailedToOpen(_) => {}
+            RunEngine::Inline(inline) => {
+                let done = inline.started_count as u64;
                 if self.is_finished
                     && let Some(display) = self.display.take()
                 {
-                    display.finish(done, self.failed);
+                    display.finish(done, self.failure_count);
                 } else if let Some(display) = &mut self.display {
-                    display.show(done, self.failed);
+                    display.show(done, self.failure_count);
                 }
             }
-            Engine::Cluster(cluster) if self.is_finished => {
+            RunEngine::Cluster(cluster) if self.is_finished => {
                 cluster.run.outcomes.run.finish_progress(self.display.take());
             }
-            Engine::Cluster(cluster) => cluster.run.outcomes.run.show_progress(&mut self.display),
+            RunEngine::Cluster(cluster) => cluster.run.outcomes.run.show_progress(&mut self.display),
         }
     }
 
     /// Advances as far as possible without waiting.
-    fn step(
+    fn try_advance(
         &mut self,
         source: &mut dyn CallSource,
-        decode: Decode<'_>,
+        decode: DecodeFn<'_>,
     ) -> Poll<Option<IndexedOutcome>> {
         Poll::Ready(match &mut self.engine {
-            Engine::Failed(error) => error.take().map(|error| (0, Err(call_failed(0, *error)))),
-            Engine::Inline(_) if !self.calls.is_ready() => return Poll::Pending,
-            Engine::Inline(inline) => self.calls.next(source).map(|call| {
-                let index = inline.started;
+            RunEngine::FailedToOpen(error) => error.take().map(|error| (0, Err(run_failed_error(0, *error)))),
+            RunEngine::Inline(_) if !self.calls.is_ready() => return Poll::Pending,
+            RunEngine::Inline(inline) => self.calls.next(source).map(|call| {
+                let index = inline.started_count;
                 let ran = match inline.run(call, decode) {
                     Ok(ran) => ran,
                     Err(reason) => {
                         self.is_finished = true;
-                        Err(call_failed(index, run_error(reason)))
+                        Err(run_failed_error(index, run_error(reason)))
                     }
                 };
                 (index, ran)
             }),
-            Engine::Cluster(cluster) => {
+            RunEngine::Cluster(cluster) => {
                 let read = &mut |run: &Run, arrived: &ArrivedSegment, row, index| {
-                    run.read(arrived, row, index, decode)
+                    run.read_value(arrived, row, index, decode)
                 };
-                return cluster.step(&mut self.calls, source, read);
+                return cluster.try_advance(&mut self.calls, source, read);
             }
         })
     }
@@ -239,7 +239,7 @@ impl Reader {
         match &next {
             Some((_, Ok(_))) => {}
             Some((_, Err(_))) => {
-                self.failed += 1;
+                self.failure_count += 1;
                 if let Some(left) = &mut self.failures_left {
                     *left = left.saturating_sub(1);
                     self.is_finished |= *left == 0;
@@ -254,29 +254,29 @@ impl Reader {
     }
 }
 
-impl Engine {
-    fn new(plan: Plan<'_>, inline: bool, ordered: bool) -> Result<Self, RunError> {
+impl RunEngine {
+    fn new(plan: RunConfig<'_>, inline: bool, ordered: bool) -> Result<Self, RunError> {
         let options = plan.options;
-        options.check(plan.stop_after).map_err(run_error)?;
+        options.validate(plan.failure_limit).map_err(run_error)?;
         if inline {
-            return Ok(Self::Inline(Box::new(Inline::new(plan))));
+            return Ok(Self::Inline(Box::new(InlineRunner::new(plan))));
         }
         Ok(Self::Cluster(Box::new(ClusterEngine::open(plan, ordered)?)))
     }
 }
 
 impl ClusterEngine {
-    pub(super) fn open(plan: Plan<'_>, ordered: bool) -> Result<Self, RunError> {
+    pub(super) fn open(plan: RunConfig<'_>, ordered: bool) -> Result<Self, RunError> {
         let ahead = ReadAhead::from_options(plan.options);
-        let run = UntypedRun::from_plan(plan, ahead, ordered)?;
-        Ok(Self { run, send_error: None, unsent: 0, unsent_reported: 0 })
+        let run = UntypedRun::from_config(plan, ahead, ordered)?;
+        Ok(Self { run, send_error: None, unsent_count: 0, unsent_errors_yielded: 0 })
     }
 
     /// Reads the next outcome, and sends calls while there is none. Does not wait.
     #[inline]
-    pub(super) fn step(
+    pub(super) fn try_advance(
         &mut self,
-        calls: &mut Intake,
+        calls: &mut CallReader,
         source: &mut dyn CallSource,
         read: &mut impl ReadOutcome,
     ) -> Poll<Option<IndexedOutcome>> {
@@ -295,33 +295,33 @@ impl ClusterEngine {
     /// If the call has ended early, gives the calls that were never sent an outcome too.
     fn report_unsent(
         &mut self,
-        calls: &mut Intake,
+        calls: &mut CallReader,
         source: &mut dyn CallSource,
     ) -> Poll<Option<IndexedOutcome>> {
         if !self.run.is_done() {
             return Poll::Pending;
         }
         let run = &self.run.outcomes.run;
-        if self.unsent > 0 || !calls.is_ready() || calls.next(source).is_some() {
+        if self.unsent_count > 0 || !calls.is_ready() || calls.next(source).is_some() {
             // Do not wait for a source that has no call ready. A single error reports that the run
             // is over.
-            if self.unsent == 0 && !calls.is_ready() {
+            if self.unsent_count == 0 && !calls.is_ready() {
                 calls.close();
             }
-            self.unsent = self.unsent.saturating_sub(1);
-            let index = run.appended + self.unsent_reported;
-            self.unsent_reported += 1;
+            self.unsent_count = self.unsent_count.saturating_sub(1);
+            let index = run.appended_count + self.unsent_errors_yielded;
+            self.unsent_errors_yielded += 1;
             return Poll::Ready(Some((index, Err(run.unsent_error(index)))));
         }
         let refused = self.send_error.take();
         Poll::Ready(
-            refused.map(|reason| (run.appended, Err(call_failed(run.appended, run_error(reason))))),
+            refused.map(|reason| (run.appended_count, Err(run_failed_error(run.appended_count, run_error(reason))))),
         )
     }
 
     /// Sends calls until the window is full. Returns `true` if it has stopped before that, because
     /// outcomes have arrived.
-    pub(super) fn fill_window(&mut self, calls: &mut Intake, source: &mut dyn CallSource) -> bool {
+    pub(super) fn fill_window(&mut self, calls: &mut CallReader, source: &mut dyn CallSource) -> bool {
         if calls.is_closed() {
             return false;
         }
@@ -349,7 +349,7 @@ impl ClusterEngine {
                     .map(|added| usize::from(added == AppendStatus::Stopped))
             };
             match unsent {
-                Ok(unsent) => self.unsent += unsent,
+                Ok(unsent) => self.unsent_count += unsent,
                 // The earlier calls are in flight, and their outcomes come first.
                 Err(reason) => {
                     self.send_error = Some(reason);
@@ -360,7 +360,7 @@ impl ClusterEngine {
             }
         }
         match calls.gate {
-            Some(_) => self.run.outcomes.run.send(),
+            Some(_) => self.run.outcomes.run.send_open_segments(),
             None => self.run.flush(),
         }
         false

@@ -5,12 +5,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use super::iter::Results;
-use super::run::{MapContext, Plan};
+use super::run::{MapContext, RunConfig};
 use super::{OnError, Parallel};
 use crate::error::{RunError, TryError};
 use crate::function::delayed::Delayed;
 use crate::function::entry::Marker;
-use crate::function::items::{Decoded, Form, Items, Lent, SameAs, calls, entry_of};
+use crate::function::items::{DecodedItem, Form, Items, ItemParameter, ForwardsTo, calls_for_items, wrapper_entry};
 use crate::function::{Arg, CapturesNothing, Ret};
 
 impl<M: OnError> Parallel<M> {
@@ -31,11 +31,11 @@ impl<M: OnError> Parallel<M> {
     pub fn map<I, F, R, K>(&self, items: I, f: F) -> Result<M::Out<R::Value>, RunError>
     where
         I: Items,
-        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        self.run(calls::<I, SameAs<F>, F, R, K>(items, f))
+        self.run(calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f))
     }
 
     /// [`with(&context)`](Self::with)`.map(items, f)`, for a context that is owned.
@@ -62,7 +62,7 @@ impl<M: OnError> Parallel<M> {
     where
         C: Arg + 'static,
         I: Items,
-        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K>,
     {
         let () = F::CHECKED;
@@ -83,11 +83,11 @@ impl<M: OnError> Parallel<M> {
     pub fn try_map<I, F, R, K, T, E>(&self, items: I, f: F) -> Result<Vec<T>, TryError<E>>
     where
         I: Items,
-        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K, Value = Result<T, E>>,
     {
         let () = F::CHECKED;
-        self.try_run(calls::<I, SameAs<F>, F, R, K>(items, f))
+        self.try_run(calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f))
     }
 }
 
@@ -103,11 +103,11 @@ impl Parallel {
     pub fn for_each<I, F, R, K>(&self, items: I, f: F) -> Result<(), RunError>
     where
         I: Items,
-        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K, Value = ()>,
     {
         let () = F::CHECKED;
-        self.drain(calls::<I, SameAs<F>, F, R, K>(items, f), MapContext::default())
+        self.run_discarding_results(calls_for_items::<I, ForwardsTo<F>, F, R, K>(items, f), MapContext::default())
     }
 
     /// Runs `f` on each item, and returns the `Some` values in order.
@@ -118,7 +118,7 @@ impl Parallel {
     pub fn filter_map<I, F, R, K, T>(&self, items: I, f: F) -> Result<Vec<T>, RunError>
     where
         I: Items,
-        F: for<'a> Fn(Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K, Value = Option<T>>,
     {
         let () = F::CHECKED;
@@ -140,36 +140,36 @@ impl Parallel {
     pub fn find_any<I, F>(&self, items: I, f: F) -> Result<Option<I::Item>, RunError>
     where
         I: Items,
-        F: for<'a> Fn(&Lent<'a, I>) -> bool + CapturesNothing,
+        F: for<'a> Fn(&ItemParameter<'a, I>) -> bool + CapturesNothing,
     {
         let () = F::CHECKED;
-        self.find::<I, SameAs<F>, F>(items, f, MapContext::default())
+        self.find_any_with_context::<I, ForwardsTo<F>, F>(items, f, MapContext::default())
     }
 
-    pub(super) fn drain(
+    pub(super) fn run_discarding_results(
         &self,
         calls: impl Iterator<Item = Delayed<()>>,
-        shared: MapContext,
+        map_context: MapContext,
     ) -> Result<(), RunError> {
-        let mut results = Results::new(Plan { shared, ..self.plan() }, calls, false);
+        let mut results = Results::new(RunConfig { map_context, ..self.run_config() }, calls, false);
         results.try_for_each(|(_, result)| result).map_err(|error| results.fail(error))
     }
 
     /// Implements `find_any`. The marker type `W` identifies the user's function.
     #[track_caller]
-    pub(super) fn find<I, W, F>(
+    pub(super) fn find_any_with_context<I, W, F>(
         &self,
         items: I,
         f: F,
-        shared: MapContext,
+        map_context: MapContext,
     ) -> Result<Option<I::Item>, RunError>
     where
         I: Items,
         W: Marker,
-        F: for<'a> Fn(&Lent<'a, I>) -> bool + CapturesNothing,
+        F: for<'a> Fn(&ItemParameter<'a, I>) -> bool + CapturesNothing,
     {
-        let test = move |item: Decoded<I>| I::Form::lend(item, |item| f(&item));
-        let entry = entry_of::<W, _, _, bool, _>(test);
+        let test = move |item: DecodedItem<I>| I::Form::lend(item, |item| f(&item));
+        let entry = wrapper_entry::<W, _, _, bool, _>(test);
         // The items stay here while they are tested, so that a reference can be returned.
         let pending = RefCell::new(BTreeMap::new());
         let calls = items.into_items().enumerate().map(|(index, item)| {
@@ -177,7 +177,7 @@ impl Parallel {
             pending.borrow_mut().insert(index, item);
             call
         });
-        let mut results = Results::new(Plan { shared, ..self.plan() }, calls, false);
+        let mut results = Results::new(RunConfig { map_context, ..self.run_config() }, calls, false);
         while let Some((index, result)) = results.next() {
             let item = pending.borrow_mut().remove(&index);
             match result {

@@ -20,11 +20,11 @@ use bytes::Bytes;
 use super::run::MapContext;
 use super::{Options, run_error};
 use crate::cluster::Cluster;
-use crate::error::{Error, Reason, RunError};
+use crate::error::{Error, RunFailure, RunError};
 use crate::function::Arg;
 use crate::function::items::Referent;
 use crate::payload::{
-    Codec, DecodeError, Encode, EncodeError, decode_argument, encode, encoder, locks,
+    Codec, DecodeError, EncodeFn, EncodeError, decode_argument, encode, encoder, locks,
 };
 use crate::shared::put::with_inline_cluster;
 use crate::shared::{Shared, put};
@@ -33,12 +33,12 @@ use crate::shared::{Shared, put};
 const STORED_CONTEXT_TAG: u8 = u8::MAX;
 
 /// Encodes `context`, so that the calls of a `Parallel` with `options` can borrow it.
-pub(super) fn share<C: Referent + ?Sized>(
+pub(super) fn prepare_context<C: Referent + ?Sized>(
     options: &Options,
     context: &C,
 ) -> Result<MapContext, RunError> {
     let canonical = canonical_form(options, &encoder(context))?;
-    let bytes = encode_context(context).map_err(|source| run_error(Reason::Context { source }))?;
+    let bytes = encode_context(context).map_err(|source| run_error(RunFailure::Context { source }))?;
     store_if_large(options, bytes, canonical)
 }
 
@@ -47,33 +47,33 @@ pub(super) fn share<C: Referent + ?Sized>(
 fn store_if_large(
     options: &Options,
     mut context: Bytes,
-    canonical: Vec<u8>,
+    canonical_context: Vec<u8>,
 ) -> Result<MapContext, RunError> {
     if context.len() > options.max_nbytes.unwrap_or(CALL_BYTES_MAX) && !options.runs_inline() {
         context = store_context(&context, options.cluster.as_ref())?;
     }
-    Ok(MapContext { context, arrays: handles::take(), label: None, canonical })
+    Ok(MapContext { context, arrays: handles::take(), label: None, canonical_context })
 }
 
 /// Calls `f` with the running task's context.
 #[inline]
-pub(super) fn in_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R) -> R {
+pub(super) fn with_task_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R) -> R {
     f(Borrow::borrow(&*lend::<C::Owned>()))
 }
 
 /// Encodes a context: a codec byte, then the value.
 fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeError> {
     let mut bytes = vec![Codec::Described.byte()];
-    handles::recording(|| locks::while_sending(|| encode(Codec::Described, context, &mut bytes)))?;
+    handles::recording(|| locks::with_mutability_warning(|| encode(Codec::Described, context, &mut bytes)))?;
     Ok(bytes.into())
 }
 
 /// The canonical form of a context, if the keys of a named run need it.
-fn canonical_form(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError> {
+fn canonical_form(options: &Options, context: EncodeFn<'_>) -> Result<Vec<u8>, RunError> {
     let mut bytes = Vec::new();
     if options.run_name().is_some() {
         context(Codec::Canonical, &mut bytes)
-            .map_err(|source| run_error(Reason::Context { source }))?;
+            .map_err(|source| run_error(RunFailure::Context { source }))?;
     }
     Ok(bytes)
 }
@@ -84,7 +84,7 @@ fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Err
     let stored = with_inline_cluster(cluster, || put(context))?;
     let mut bytes = vec![STORED_CONTEXT_TAG];
     let written = handles::recording(|| encode(Codec::Described, &stored, &mut bytes));
-    written.map_err(Error::data)?;
+    written.map_err(Error::from_array_error)?;
     Ok(bytes.into())
 }
 
@@ -108,11 +108,11 @@ struct DecodedContext {
 /// No task runs on this thread, or the context cannot be read. That fails the task.
 pub fn lend<C: Arg + 'static>() -> Rc<C> {
     let lent = with_context(|bytes, batch| {
-        let kept = LAST_CONTEXT.with_borrow(|kept| {
-            let kept = kept.as_ref().filter(|kept| kept.batch == batch)?;
-            Some((Rc::clone(&kept.context).downcast::<C>().ok()?, kept.file_arrays.clone()))
+        let cached = LAST_CONTEXT.with_borrow(|cached| {
+            let cached = cached.as_ref().filter(|cached| cached.batch == batch)?;
+            Some((Rc::clone(&cached.context).downcast::<C>().ok()?, cached.file_arrays.clone()))
         });
-        if let Some((context, in_place)) = kept {
+        if let Some((context, in_place)) = cached {
             if let Err(cause) = task::record_reuse(&in_place) {
                 let text = cause.to_string();
                 task::fail(Some(cause));
@@ -122,8 +122,8 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
         }
         let (context, file_arrays) = task::track_files(|| decode_or_panic::<C>(bytes));
         let context = Rc::new(context);
-        let kept = Rc::clone(&context) as Rc<dyn Any>;
-        LAST_CONTEXT.set(Some(DecodedContext { batch, context: kept, file_arrays }));
+        let cached = Rc::clone(&context) as Rc<dyn Any>;
+        LAST_CONTEXT.set(Some(DecodedContext { batch, context: cached, file_arrays }));
         context
     });
     match lent {
@@ -134,7 +134,7 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
 
 /// Drops the context of `batch` with its arrays, if this thread has cached it.
 pub(crate) fn forget_context(batch: BatchId) {
-    drop(LAST_CONTEXT.with_borrow_mut(|kept| kept.take_if(|kept| kept.batch == batch)));
+    drop(LAST_CONTEXT.with_borrow_mut(|cached| cached.take_if(|cached| cached.batch == batch)));
 }
 
 /// Decodes the context. Panics if that fails, which fails the task.

@@ -17,8 +17,8 @@ use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::env_settings;
-use crate::error::Reason;
-use crate::function::call::{CallOptions, CallResources, InputsDigest, check_group, millis};
+use crate::error::RunFailure;
+use crate::function::call::{CallOptions, CallResources, InputsDigest, check_group_name, ceil_millis};
 use crate::progress::{Callback, Progress, ProgressDisplay};
 
 /// How many tasks an executor gets at a time.
@@ -38,11 +38,11 @@ impl From<u32> for BatchSize {
 }
 
 /// Arguments beyond this are stored and sent once, as in joblib.
-const MAX_NBYTES: usize = 1 << 20;
+const DEFAULT_MAX_NBYTES: usize = 1 << 20;
 
 /// How long the results of a named run are used, unless it says otherwise: a week, so that they
 /// survive a weekend.
-const DEFAULT_KEEP_MS: u64 = 7 * 24 * 3_600_000;
+const DEFAULT_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
 /// All options except the `OnError` mode.
 #[derive(Clone)]
@@ -56,13 +56,13 @@ pub(crate) struct Options {
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
     /// Whether a Rust program has chosen `Prefer::Threads`. An interpreter leaves this unset, as
     /// its executors have a lower thread limit.
-    pub(super) has_many_threads: bool,
+    pub(super) raises_thread_limit: bool,
     pub(crate) name: Option<String>,
     /// The name under which a later program can resume these calls.
-    pub(crate) resume: Option<String>,
+    pub(crate) resume_name: Option<String>,
     /// Whether the run uses results of other builds, if the program says so.
-    pub(crate) any_build: Option<bool>,
-    pub(crate) keep_ms: u64,
+    pub(crate) resume_any_build: Option<bool>,
+    pub(crate) retention_ms: u64,
     pub(crate) pre_dispatch: Option<usize>,
     pub(crate) max_nbytes: Option<usize>,
     pub(crate) replicas: Option<u8>,
@@ -70,7 +70,7 @@ pub(crate) struct Options {
     pub(crate) progress: Option<Callback>,
     pub(crate) cluster: Option<Cluster>,
     /// Set if other calls count towards the same `n_jobs`.
-    pub(crate) call: Option<CallNumber>,
+    pub(crate) call_number: Option<CallNumber>,
     /// `ALLHANDS_N_JOBS` is set, but is 0 or not an integer.
     is_n_jobs_invalid: bool,
 }
@@ -91,16 +91,16 @@ impl Options {
         }
         Self {
             is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))),
-            ..Self::named(call_options)
+            ..Self::with_env_settings(call_options)
         }
     }
 
     /// Options with the settings from `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`.
-    fn named(call_options: CallOptions) -> Self {
-        let named = env_settings::at_startup();
-        let env = named.env.clone();
-        let outputs = named.outputs.clone();
-        Self { env, files: named.existing_files(), outputs, ..Self::from_policy(call_options) }
+    fn with_env_settings(call_options: CallOptions) -> Self {
+        let settings = env_settings::at_startup();
+        let env = settings.env.clone();
+        let outputs = settings.outputs.clone();
+        Self { env, files: settings.existing_files(), outputs, ..Self::from_call_options(call_options) }
     }
 
     /// The digest of the settings that go into the keys of cached calls. Computing it reads the
@@ -117,14 +117,14 @@ impl Options {
         arrays: &mut Vec<ReferencedArray>,
     ) -> crate::Result<BatchOptions> {
         let mut options = BatchOptions::from(self.env.clone());
-        if let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane()) {
+        if let Some(plane) = cluster.and_then(|cluster| cluster.blobs().data_plane()) {
             env_settings::add_files_and_outputs(&self.files, &self.outputs, &mut options)?;
             plane.complete_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
-            options.env.push(initializer.env_variable(cluster, arrays)?);
+            options.env.push(initializer.to_env_variable(cluster, arrays)?);
         }
-        options.has_many_threads |= self.has_many_threads;
+        options.has_many_threads |= self.raises_thread_limit;
         Ok(options)
     }
 
@@ -134,7 +134,7 @@ impl Options {
         Some(&self.initializer.as_ref()?.as_ref().ok()?.digest)
     }
 
-    pub(crate) const fn from_policy(call_options: CallOptions) -> Self {
+    pub(crate) const fn from_call_options(call_options: CallOptions) -> Self {
         Self {
             is_n_jobs_invalid: false,
             call_options,
@@ -142,30 +142,30 @@ impl Options {
             files: Vec::new(),
             outputs: Vec::new(),
             initializer: None,
-            has_many_threads: false,
+            raises_thread_limit: false,
             name: None,
-            resume: None,
-            any_build: None,
-            keep_ms: DEFAULT_KEEP_MS,
+            resume_name: None,
+            resume_any_build: None,
+            retention_ms: DEFAULT_RETENTION_MS,
             pre_dispatch: None,
-            max_nbytes: Some(MAX_NBYTES),
+            max_nbytes: Some(DEFAULT_MAX_NBYTES),
             replicas: None,
             verbose: 0,
             progress: None,
             cluster: None,
-            call: None,
+            call_number: None,
         }
     }
 
     /// The progress display for a call of `total` tasks, if one is wanted.
-    pub(super) fn display(&self, total: Option<u64>) -> Option<ProgressDisplay> {
+    pub(super) fn progress_display(&self, total: Option<u64>) -> Option<ProgressDisplay> {
         ProgressDisplay::new(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
     }
 
     /// Whether these options let tasks run in the caller's thread. A call's own options may still
     /// require a cluster.
     pub(super) fn runs_inline(&self) -> bool {
-        let is_remote = |cluster: &Cluster| cluster.data().data_plane().is_some();
+        let is_remote = |cluster: &Cluster| cluster.blobs().data_plane().is_some();
         self.call_options.n_jobs == Some(1)
             && !self.call_options.policy().needs_cluster()
             && self.env.is_empty()
@@ -180,63 +180,63 @@ impl Options {
     /// `pre_dispatch` is set.
     pub(super) fn requested_threads(&self) -> usize {
         let wanted = self.call_options.n_jobs.and_then(|n| usize::try_from(n).ok()).unwrap_or(0);
-        if self.has_many_threads && self.pre_dispatch.is_none() { wanted } else { 0 }
+        if self.raises_thread_limit && self.pre_dispatch.is_none() { wanted } else { 0 }
     }
 
     /// The name of the run, if it can be resumed. A run inside a task cannot, because its calls end
     /// with the task.
     pub(super) fn run_name(&self) -> Option<&str> {
-        self.resume.as_deref().filter(|_| !executor::is_executor())
+        self.resume_name.as_deref().filter(|_| !executor::is_executor())
     }
 
     /// Validates the options. Invalid ones fail the call, so that the builder never panics.
-    pub(crate) fn check(&self, stop_after: Option<u32>) -> Result<(), Reason> {
+    pub(crate) fn validate(&self, stop_after: Option<u32>) -> Result<(), RunFailure> {
         let Self { call_options, pre_dispatch, .. } = self;
         if self.is_n_jobs_invalid {
-            return Err(Reason::InvalidOption(
+            return Err(RunFailure::InvalidOption(
                 "the variable ALLHANDS_N_JOBS must be a non-zero integer: the number of tasks \
                  that may run at once, or -1 for all slots",
             ));
         }
         if let Some(Err(why)) = &self.initializer {
-            return Err(Reason::Initializer(why.clone()));
+            return Err(RunFailure::Initializer(why.clone()));
         }
         if executor::is_executor() {
-            self.warn_in_task();
+            self.warn_if_ignored_in_task();
         }
-        call_options.check().map_err(Reason::InvalidOption)?;
+        call_options.validate().map_err(RunFailure::InvalidOption)?;
         if call_options.n_jobs == Some(0) {
-            return Err(Reason::InvalidOption(
+            return Err(RunFailure::InvalidOption(
                 "n_jobs(0) is invalid: use n_jobs(-1) for all slots of the cluster, n_jobs(1) to \
                  run in this thread, or the maximum number of tasks that may run at once",
             ));
         }
         if call_options.batch_size == Some(0) {
-            return Err(Reason::InvalidOption(
+            return Err(RunFailure::InvalidOption(
                 "batch_size(0) is invalid: give the number of tasks that a worker process gets at \
                  a time, or BatchSize::Auto",
             ));
         }
         if *pre_dispatch == Some(0) {
-            return Err(Reason::InvalidOption(
+            return Err(RunFailure::InvalidOption(
                 "pre_dispatch(0) is invalid: at least one task must be dispatched",
             ));
         }
         if let (Some(ahead), Some(size)) = (*pre_dispatch, call_options.batch_size)
             && ahead < size as usize
         {
-            return Err(Reason::InvalidOption(
+            return Err(RunFailure::InvalidOption(
                 "pre_dispatch is less than batch_size, so a batch could never be filled: raise \
                  pre_dispatch or lower batch_size",
             ));
         }
-        if self.resume.as_ref().is_some_and(|name| check_group(name).is_err()) {
-            return Err(Reason::InvalidOption(
+        if self.resume_name.as_ref().is_some_and(|name| check_group_name(name).is_err()) {
+            return Err(RunFailure::InvalidOption(
                 "the name passed to `resume` must be 1 to 128 bytes long",
             ));
         }
         if stop_after == Some(0) {
-            return Err(Reason::InvalidOption(
+            return Err(RunFailure::InvalidOption(
                 "fail_after(0) is invalid: give the number of failures that ends the call, or \
                  use on_error(Collect) to never end it early",
             ));
@@ -246,9 +246,9 @@ impl Options {
 
     /// Warns once about options that have no effect inside a task. Earlier releases accepted them,
     /// so they are not errors.
-    fn warn_in_task(&self) {
+    fn warn_if_ignored_in_task(&self) {
         static WARNED: [Once; 2] = [const { Once::new() }; 2];
-        if self.resume.is_some() {
+        if self.resume_name.is_some() {
             WARNED[0].call_once(|| {
                 executor::tasks::notice(
                     "`resume` has no effect inside a task, whose calls end with the program: set \
@@ -268,9 +268,9 @@ impl Options {
     }
 
     /// Rejects options that are not allowed inside a task.
-    pub(super) fn check_in_task(&self) -> Result<(), Reason> {
+    pub(super) fn validate_in_task(&self) -> Result<(), RunFailure> {
         match self.replicas {
-            Some(_) => Err(Reason::InvalidOption(
+            Some(_) => Err(RunFailure::InvalidOption(
                 "`replicas` cannot be set inside a task: only the main program can choose how \
                  many copies of results are kept",
             )),
@@ -287,7 +287,7 @@ impl fmt::Debug for Options {
             .field("files", &self.files)
             .field("outputs", &self.outputs)
             .field("name", &self.name)
-            .field("resume", &self.resume)
+            .field("resume", &self.resume_name)
             .field("pre_dispatch", &self.pre_dispatch)
             .field("verbose", &self.verbose)
             .field("cluster", &self.cluster)
@@ -321,7 +321,7 @@ impl<M: OnError> Parallel<M> {
     /// worker.
     pub fn prefer(mut self, prefer: Prefer) -> Self {
         self.options.call_options.prefer = Some(prefer);
-        self.options.has_many_threads = prefer == Prefer::Threads;
+        self.options.raises_thread_limit = prefer == Prefer::Threads;
         self
     }
 
@@ -375,20 +375,20 @@ impl<M: OnError> Parallel<M> {
 
     /// Limits how long each task may run, from its start on the executor.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.call_options.timeout_ms = Some(millis(timeout));
+        self.options.call_options.timeout_ms = Some(ceil_millis(timeout));
         self
     }
 
     /// Limits how long the whole call may take.
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.options.call_options.deadline_ms = Some(millis(deadline));
+        self.options.call_options.deadline_ms = Some(ceil_millis(deadline));
         self
     }
 
     /// Limits how long each task may wait for a slot. The time counts from when the task's
     /// dependencies have ended and its delay is over.
     pub fn queue_timeout(mut self, timeout: Duration) -> Self {
-        self.options.call_options.queue_timeout_ms = Some(millis(timeout));
+        self.options.call_options.queue_timeout_ms = Some(ceil_millis(timeout));
         self
     }
 
@@ -508,7 +508,7 @@ impl<M: OnError> Parallel<M> {
     /// The run reports on standard error how many results it has reused, and how many results of
     /// [other builds](Self::resume_any_build) it has ignored.
     pub fn resume(mut self, name: impl Into<String>) -> Self {
-        let name = self.options.resume.insert(name.into());
+        let name = self.options.resume_name.insert(name.into());
         self.options.name.get_or_insert_with(|| name.clone());
         self
     }
@@ -516,7 +516,7 @@ impl<M: OnError> Parallel<M> {
     /// Sets how long the results of a [named run](Self::resume) are used after they were computed.
     /// The default is a week. They are in the result cache, which evicts them sooner if it is full.
     pub fn keep(mut self, time: Duration) -> Self {
-        self.options.keep_ms = millis(time);
+        self.options.retention_ms = ceil_millis(time);
         self
     }
 
@@ -561,7 +561,7 @@ impl<M: OnError> Parallel<M> {
     }
 
     /// [`on_error`](Self::on_error)`(Collect)`.
-    pub(super) fn collecting(&self) -> Parallel<Collect> {
+    pub(super) fn with_collect_mode(&self) -> Parallel<Collect> {
         self.clone().on_error(Collect)
     }
 }

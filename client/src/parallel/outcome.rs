@@ -15,81 +15,81 @@ use allhands_store::map::PrivateMap;
 use bytes::Bytes;
 
 use super::run::{OpenBatch, Run};
-use crate::error::{Error, TaskError, TaskErrorKind, error_of_end};
-use crate::payload::{Codec, Decode};
+use crate::error::{Error, TaskError, TaskErrorKind, batch_end_error};
+use crate::payload::{Codec, DecodeFn};
 
 impl Run {
     /// Gives the value in `row` of a segment to `decode`. `index` is the task's index in the call.
     #[inline]
-    pub(super) fn read(
+    pub(super) fn read_value(
         &self,
         arrived: &ArrivedSegment,
         row: u32,
         index: usize,
-        decode: Decode<'_>,
+        decode: DecodeFn<'_>,
     ) -> Result<(), TaskError> {
-        if self.cached.has_stale_checks()
+        if self.cached_calls.has_stale_checks()
             && let Some(read) = self.read_resubmitted(index, decode)
         {
-            return read.map_err(|kind| self.error(arrived, row, index, kind));
+            return read.map_err(|kind| self.row_error(arrived, row, index, kind));
         }
-        self.read_arrived(arrived, row, index, decode)
+        self.read_segment_value(arrived, row, index, decode)
     }
 
     /// Like [`read`](Self::read), but reads the value that has arrived even if it is stale.
     #[inline]
-    pub(super) fn read_arrived(
+    pub(super) fn read_segment_value(
         &self,
         arrived: &ArrivedSegment,
         row: u32,
         index: usize,
-        decode: Decode<'_>,
+        decode: DecodeFn<'_>,
     ) -> Result<(), TaskError> {
         let outcomes = &arrived.outcomes;
         let read = match (outcomes.value(row), Codec::from_byte(outcomes.codec())) {
             (Some((DONE | FAILED, bytes)), Some(codec)) => outcomes
                 .while_decoding(|| decode(codec, bytes))
-                .map_err(|error| undecodable(&error)),
+                .map_err(|error| undecodable_error(&error)),
             (Some((FORWARDED, bytes)), Some(codec)) => {
                 decode(codec, bytes.get(TASK_ID_BYTES..).unwrap_or_default())
-                    .map_err(|error| undecodable(&error))
+                    .map_err(|error| undecodable_error(&error))
             }
             (Some((STORED, reference)), Some(codec)) => {
-                self.read_stored(arrived, codec, decode, reference)
+                self.read_blob_value(arrived, codec, decode, reference)
             }
-            _ => return Err(self.failure(arrived, row, index)),
+            _ => return Err(self.decode_failure(arrived, row, index)),
         };
-        read.map_err(|kind| self.error(arrived, row, index, kind))
+        read.map_err(|kind| self.row_error(arrived, row, index, kind))
     }
 
     /// Gives the large result that `reference` names to `decode`.
     #[cold]
-    fn read_stored(
+    fn read_blob_value(
         &self,
         arrived: &ArrivedSegment,
         codec: Codec,
-        decode: Decode<'_>,
+        decode: DecodeFn<'_>,
         reference: &[u8],
     ) -> Result<(), TaskErrorKind> {
         let mut decode = |bytes: &[u8]| {
             arrived
                 .outcomes
                 .while_decoding(|| decode(codec, bytes))
-                .map_err(|error| undecodable(&error))
+                .map_err(|error| undecodable_error(&error))
         };
-        if self.backend.is_task() {
+        if self.backend.is_inside_task() {
             return decode(
                 map_encoded_reference(reference).map_err(TaskErrorKind::Ended)?.mapped_bytes(),
             );
         }
-        decode(&arrived.outcomes.map_stored(reference).map_err(|error| undecodable(&error))?)
+        decode(&arrived.outcomes.map_stored(reference).map_err(|error| undecodable_error(&error))?)
     }
 
     /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or
     /// cannot be mapped.
-    pub(super) fn map_stored(&self, arrived: &ArrivedSegment, row: u32) -> Option<PrivateMap> {
+    pub(super) fn map_blob_value(&self, arrived: &ArrivedSegment, row: u32) -> Option<PrivateMap> {
         let (_, reference) = arrived.outcomes.value(row).filter(|(tag, _)| *tag == STORED)?;
-        if self.backend.is_task() {
+        if self.backend.is_inside_task() {
             let lent = map_encoded_reference(reference).ok()?;
             return lent.map_private(&(0..lent.length())).ok();
         }
@@ -98,25 +98,25 @@ impl Run {
 
     /// The error of a row without a value, or with an `Err` that counts as a failure.
     #[cold]
-    pub(super) fn failure(&self, arrived: &ArrivedSegment, row: u32, index: usize) -> TaskError {
+    pub(super) fn decode_failure(&self, arrived: &ArrivedSegment, row: u32, index: usize) -> TaskError {
         let codec = Codec::from_byte(arrived.outcomes.codec());
         match (arrived.outcomes.value(row), codec) {
             (Some((ERROR, bytes)), _) => match codec::decode::<Failed>(bytes) {
                 Ok(Failed { cause, worker, attempt, tries }) => self
-                    .error(arrived, row, index, TaskErrorKind::Ended(cause))
+                    .row_error(arrived, row, index, TaskErrorKind::Ended(cause))
                     .with_attempt(worker, attempt, tries)
                     .with_worker_name(self.worker_name(worker))
                     .with_stack(error_text_of(&arrived.outcomes, row)),
-                Err(error) => self.error(arrived, row, index, undecodable(&error)),
+                Err(error) => self.row_error(arrived, row, index, undecodable_error(&error)),
             },
             (Some((FAILED, bytes)), Some(codec)) => {
                 let bytes = Bytes::copy_from_slice(bytes);
-                self.error(arrived, row, index, TaskErrorKind::failed(bytes, codec))
+                self.row_error(arrived, row, index, TaskErrorKind::failed(bytes, codec))
             }
             _ => {
                 let damaged = "it is damaged, or comes from another release of allhands";
                 let kind = TaskErrorKind::Undecodable { message: damaged.into() };
-                self.error(arrived, row, index, kind)
+                self.row_error(arrived, row, index, kind)
             }
         }
     }
@@ -131,18 +131,18 @@ impl Run {
         for arrived in arrived {
             for (tag, rows) in arrived.outcomes.runs() {
                 let fails = tag == ERROR || (tag == FAILED && errors_count);
-                let indices = &self.parts[arrived.part as usize].indices;
-                let index = indices.index(arrived.range.start + rows.start);
+                let indices = &self.parts[arrived.part as usize].call_indices;
+                let index = indices.call_index(arrived.range.start + rows.start);
                 if fails && first.is_none_or(|(before, ..)| index < before) {
                     first = Some((index, arrived, rows.start));
                 }
             }
         }
-        first.map(|(index, arrived, row)| (self.failure(arrived, row, index), arrived, row))
+        first.map(|(index, arrived, row)| (self.decode_failure(arrived, row, index), arrived, row))
     }
 
     #[cold]
-    fn error(
+    fn row_error(
         &self,
         arrived: &ArrivedSegment,
         row: u32,
@@ -157,11 +157,11 @@ impl Run {
     /// The error of a task that has no outcome, in a part that is over.
     #[cold]
     pub(super) fn missing_outcome_error(&self, part: u32, task: u32) -> TaskError {
-        let mail = self.inbox.state();
-        let end = mail.ends.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
-        let pending = mail.pending.get(part as usize).and_then(|pending| pending.segment_of(task));
-        drop(mail);
-        let index = self.parts[part as usize].indices.index(task);
+        let inbox_state = self.inbox.state();
+        let end = inbox_state.ends.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
+        let pending = inbox_state.pending.get(part as usize).and_then(|pending| pending.segment_of(task));
+        drop(inbox_state);
+        let index = self.parts[part as usize].call_indices.call_index(task);
         let failed = match end {
             Some(BatchEnd::Complete { rest: Some(failed) }) => failed,
             _ => {
@@ -189,19 +189,19 @@ impl Run {
         pending: Option<&PendingSegment>,
         kind: TaskErrorKind,
     ) -> TaskError {
-        let OpenBatch { entries, defaults, .. } = &self.parts[part as usize];
+        let OpenBatch { functions, defaults, .. } = &self.parts[part as usize];
         let found = pending.and_then(|pending| {
             let segment = Segment::parse(pending.arguments.clone()).ok()?;
             let codec = Codec::from_byte(segment.codec())?;
             let mut strings = [&[][..]; ARITY_MAX];
             let (tag, arity) = segment.row(task - pending.range.start, &mut strings)?;
             let (function, stand_ins) = split_argument_tag(tag);
-            let entry = *entries.get(usize::from(function))?;
-            Some((defaults.shared.label(entry), entry.text(codec, &strings[..arity], stand_ins)))
+            let entry = *functions.get(usize::from(function))?;
+            Some((defaults.map_context.label(entry), entry.arguments_text(codec, &strings[..arity], stand_ins)))
         });
         let (function, arguments) = found.unwrap_or_else(|| {
             let label =
-                entries.first().map(|entry| defaults.shared.label(entry)).unwrap_or_default();
+                functions.first().map(|entry| defaults.map_context.label(entry)).unwrap_or_default();
             (label, "(arguments no longer available)".into())
         });
         TaskError::new(index, function, arguments, kind)
@@ -209,11 +209,11 @@ impl Run {
 
     /// The cluster error that ended the whole call, if any.
     pub(super) fn cluster_error(&self) -> Option<Error> {
-        let mail = self.inbox.state();
-        mail.ends.iter().find_map(|(_, end)| error_of_end(end))
+        let inbox_state = self.inbox.state();
+        inbox_state.ends.iter().find_map(|(_, end)| batch_end_error(end))
     }
 }
 
-fn undecodable(error: &dyn std::fmt::Display) -> TaskErrorKind {
+fn undecodable_error(error: &dyn std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: error.to_string() }
 }

@@ -20,8 +20,8 @@ use allhands_session::thread::LEADER_TIMEOUT;
 use super::lookup::LOOKUP_CALLS_MAX;
 use super::{Options, Parallel};
 use crate::cluster::Cluster;
-use crate::error::Reason;
-use crate::function::call::{Call, find};
+use crate::error::RunFailure;
+use crate::function::call::{Call, find_cached_results};
 use crate::function::registry::CacheSettings;
 use crate::payload::Arguments;
 
@@ -38,7 +38,7 @@ impl<M> Parallel<M> {
     /// This build's result is preferred, and then the newest. A function is recognised by its path,
     /// and the closures within a function by the order of their first calls in the run.
     pub fn resume_any_build(mut self, any: bool) -> Self {
-        self.options.any_build = Some(any);
+        self.options.resume_any_build = Some(any);
         self
     }
 }
@@ -47,33 +47,33 @@ impl<M> Parallel<M> {
 #[derive(Debug)]
 pub(super) struct PreviousResults {
     run_name: String,
-    keep_ms: u64,
-    shared_digest: String,
-    any_build: Option<bool>,
+    retention_ms: u64,
+    shared_inputs_digest: String,
+    resume_any_build: Option<bool>,
     /// Whether the run may have results. `None` until the cache was asked.
-    may_exist: Option<bool>,
-    other_builds: Vec<OtherBuild>,
+    may_have_results: Option<bool>,
+    other_builds: Vec<OtherBuildFunction>,
     /// Calls that have a result of this build.
-    reused: u64,
+    reused_count: u64,
     /// Calls that have no result.
-    missing: u64,
+    miss_count: u64,
     /// The keys of calls that were sent without a lookup, and the time when the first such call was
     /// sent.
-    uncounted: Option<(Vec<CacheKey>, Instant)>,
+    uncounted_keys: Option<(Vec<CacheKey>, Instant)>,
 }
 
 /// A function of another build.
 #[derive(Debug)]
-struct OtherBuild {
+struct OtherBuildFunction {
     listing: CachedFunction,
-    cached: Arc<CacheSettings>,
+    cache_settings: Arc<CacheSettings>,
     /// Whether its build has no other function of this name and rank. Release 0.1.1 has recorded no
     /// ranks.
     is_unique: bool,
     /// Whether all its results are too old, so that they are not worth a notice.
     is_expired: bool,
     /// Calls that use its results.
-    reused: u64,
+    reused_count: u64,
 }
 
 /// A call that has just got its key.
@@ -89,7 +89,7 @@ pub(super) struct KeyedCall<'a> {
 }
 
 /// A function's label without the file and line of a closure.
-pub(super) fn plain_name(label: &str) -> &str {
+pub(super) fn strip_location(label: &str) -> &str {
     let has_line = |(_, line): (_, &str)| line.parse::<u32>().is_ok();
     let has_location =
         label.strip_suffix(')').and_then(|it| it.rsplit_once(':')).is_some_and(has_line);
@@ -97,12 +97,12 @@ pub(super) fn plain_name(label: &str) -> &str {
 }
 
 /// Identifies a function across builds, by its name and its rank among the functions of that name.
-fn identity<'a>(function: &'a str, version: &'a str) -> (&'a str, Option<&'a str>) {
-    (plain_name(function), version.split_once('#').map(|(_, rank)| rank))
+fn cross_build_identity<'a>(function: &'a str, version: &'a str) -> (&'a str, Option<&'a str>) {
+    (strip_location(function), version.split_once('#').map(|(_, rank)| rank))
 }
 
 /// Extracts the build id from a function's version. Python's versions have none.
-fn build_of(listed: &CachedFunction) -> Option<&str> {
+fn build_id(listed: &CachedFunction) -> Option<&str> {
     listed.version.split_once('+').map(|(build, _)| build)
 }
 
@@ -111,23 +111,23 @@ impl PreviousResults {
     pub(super) fn new(run: &str, options: &Options, shared: &str) -> Self {
         Self {
             run_name: run.to_owned(),
-            keep_ms: options.keep_ms,
-            shared_digest: shared.to_owned(),
-            any_build: options.any_build,
-            may_exist: None,
+            retention_ms: options.retention_ms,
+            shared_inputs_digest: shared.to_owned(),
+            resume_any_build: options.resume_any_build,
+            may_have_results: None,
             other_builds: Vec::new(),
-            reused: 0,
-            missing: 0,
-            uncounted: None,
+            reused_count: 0,
+            miss_count: 0,
+            uncounted_keys: None,
         }
     }
 
     /// Whether the cache may have results of this run. The cache is queried only once.
-    pub(super) fn may_exist(&mut self, cluster: &Cluster) -> bool {
-        if self.may_exist.is_none() {
-            self.may_exist = Some(self.load_functions(cluster));
+    pub(super) fn may_have_results(&mut self, cluster: &Cluster) -> bool {
+        if self.may_have_results.is_none() {
+            self.may_have_results = Some(self.load_functions(cluster));
         }
-        self.may_exist == Some(true)
+        self.may_have_results == Some(true)
     }
 
     pub(super) const fn has_other_builds(&self) -> bool {
@@ -145,35 +145,35 @@ impl PreviousResults {
         };
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
-        let own = program::own_id().map(|id| id.to_string());
+        let own_build_id = program::own_id().map(|id| id.to_string());
         let is_other =
-            |it: &&CachedFunction| build_of(it).is_some() && build_of(it) != own.as_deref();
+            |it: &&CachedFunction| build_id(it).is_some() && build_id(it) != own_build_id.as_deref();
         for listed in functions.iter().filter(is_other) {
             let CachedFunction { function, version, .. } = listed;
             let is_alike = |it: &&CachedFunction| {
-                build_of(it) == build_of(listed)
-                    && identity(&it.function, &it.version) == identity(function, version)
+                build_id(it) == build_id(listed)
+                    && cross_build_identity(&it.function, &it.version) == cross_build_identity(function, version)
             };
             let is_unique = functions.iter().filter(is_alike).count() == 1;
             let version = version.split('#').next().unwrap_or_default().to_owned();
             let cached = CacheSettings::for_named_run(
                 &self.run_name,
-                self.keep_ms,
+                self.retention_ms,
                 function.clone(),
                 version,
-                &self.shared_digest,
+                &self.shared_inputs_digest,
             );
             // A killed program may have recorded no time.
             let is_expired =
-                listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.keep_ms;
+                listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.retention_ms;
             let listing = listed.clone();
-            let cached = Arc::new(cached);
-            self.other_builds.push(OtherBuild {
+            let cache_settings = Arc::new(cached);
+            self.other_builds.push(OtherBuildFunction {
                 listing,
-                cached,
+                cache_settings,
                 is_unique,
                 is_expired,
-                reused: 0,
+                reused_count: 0,
             });
         }
         more > 0 || !functions.is_empty()
@@ -181,13 +181,13 @@ impl PreviousResults {
 
     /// Whether to use other builds' results. `None` if neither the program nor the variable sets
     /// it.
-    fn any_build_setting(&self) -> Result<Option<bool>, Reason> {
+    fn any_build_setting(&self) -> Result<Option<bool>, RunFailure> {
         let variable = std::env::var_os(RESUME_VARIABLE).filter(|it| !it.is_empty());
-        match variable.filter(|_| self.any_build.is_none()) {
-            None => Ok(self.any_build),
+        match variable.filter(|_| self.resume_any_build.is_none()) {
+            None => Ok(self.resume_any_build),
             Some(it) if it == "any-build" => Ok(Some(true)),
             Some(it) if it == "this-build" => Ok(Some(false)),
-            Some(_) => Err(Reason::InvalidOption(
+            Some(_) => Err(RunFailure::InvalidOption(
                 "the variable ALLHANDS_RESUME must be `any-build`, to use the results of other \
                  builds of this program, or `this-build`",
             )),
@@ -195,10 +195,10 @@ impl PreviousResults {
     }
 
     /// The age of the result under each key, if it is young enough to be used.
-    fn ages(&self, keys: Vec<CacheKey>, cluster: &Cluster) -> Result<Vec<Option<u64>>, Reason> {
-        let found = find(keys, Some(cluster)).map_err(Reason::Cluster)?;
+    fn result_ages(&self, keys: Vec<CacheKey>, cluster: &Cluster) -> Result<Vec<Option<u64>>, RunFailure> {
+        let found = find_cached_results(keys, Some(cluster)).map_err(RunFailure::Cluster)?;
         let ages = found.into_iter().map(|found| found.map(|it| it.age_ms));
-        Ok(ages.map(|age| age.filter(|age| *age <= self.keep_ms)).collect())
+        Ok(ages.map(|age| age.filter(|age| *age <= self.retention_ms)).collect())
     }
 
     /// Counts the calls that have a result. If other builds are allowed, gives each remaining call
@@ -207,21 +207,21 @@ impl PreviousResults {
     ///
     /// # Errors
     /// The cache does not answer.
-    pub(super) fn find(
+    pub(super) fn find_reusable(
         &mut self,
         mut calls: Vec<KeyedCall<'_>>,
         cluster: &Cluster,
         on_reuse: &mut dyn FnMut(&KeyedCall<'_>),
-    ) -> Result<(), Reason> {
+    ) -> Result<(), RunFailure> {
         let any_build = self.any_build_setting()?;
         calls.retain(|it| {
-            it.call.arguments.key().is_some() && it.call.cache_read_settings().is_some()
+            it.call.arguments.cache_key().is_some() && it.call.cache_read_settings().is_some()
         });
-        let keys = calls.iter().filter_map(|it| it.call.arguments.key()).collect();
-        let mut ages = self.ages(keys, cluster)?.into_iter();
+        let keys = calls.iter().filter_map(|it| it.call.arguments.cache_key()).collect();
+        let mut ages = self.result_ages(keys, cluster)?.into_iter();
         let all = calls.len();
         calls.retain(|_| ages.next().flatten().is_none());
-        self.reused += (all - calls.len()) as u64;
+        self.reused_count += (all - calls.len()) as u64;
 
         // For each call with results of other builds: the best of them, which is the newest of a
         // unique function.
@@ -231,8 +231,8 @@ impl PreviousResults {
         {
             let candidates = calls.iter().enumerate();
             let keys: Vec<_> =
-                candidates.filter_map(|(at, it)| Some((at, other.key(it)?))).collect();
-            let ages = self.ages(keys.iter().map(|(_, key)| *key).collect(), cluster)?;
+                candidates.filter_map(|(at, it)| Some((at, other.cache_key_for(it)?))).collect();
+            let ages = self.result_ages(keys.iter().map(|(_, key)| *key).collect(), cluster)?;
             for ((at, key), age) in keys.into_iter().zip(ages) {
                 let Some(age) = age else { continue };
                 let found = (!other.is_unique, age, number, key);
@@ -244,8 +244,8 @@ impl PreviousResults {
                 Some((false, _, number, key)) => {
                     on_reuse(&keyed);
                     // The key replaces one of the same length, so this cannot fail.
-                    _ = keyed.call.arguments.set_key(Some(*key));
-                    self.other_builds[*number].reused += 1;
+                    _ = keyed.call.arguments.set_cache_key(Some(*key));
+                    self.other_builds[*number].reused_count += 1;
                 }
                 _ => self.record_missing(any_build),
             }
@@ -255,25 +255,25 @@ impl PreviousResults {
 
     /// Notes a call that is sent without [`find`](Self::find), so that one lookup can count many.
     #[cold]
-    pub(super) fn count_later(&mut self, call: &Call, cluster: &Cluster) {
-        if self.may_exist(cluster) && call.cache_read_settings().is_some() {
-            let (keys, _) = self.uncounted.get_or_insert_with(|| (Vec::new(), Instant::now()));
-            keys.extend(call.arguments.key());
+    pub(super) fn defer_reuse_count(&mut self, call: &Call, cluster: &Cluster) {
+        if self.may_have_results(cluster) && call.cache_read_settings().is_some() {
+            let (keys, _) = self.uncounted_keys.get_or_insert_with(|| (Vec::new(), Instant::now()));
+            keys.extend(call.arguments.cache_key());
             if keys.len() >= LOOKUP_CALLS_MAX {
-                self.count_reused(cluster);
+                self.update_reuse_count(cluster);
             }
         }
     }
 
     /// Counts how many of the calls from `count_later` have reused a result. Results that are
     /// younger than this run were computed by it, and do not count.
-    pub(super) fn count_reused(&mut self, cluster: &Cluster) {
-        let Some((keys, begun)) = &mut self.uncounted else { return };
-        let found = find(std::mem::take(keys), Some(cluster)).unwrap_or_default();
+    pub(super) fn update_reuse_count(&mut self, cluster: &Cluster) {
+        let Some((keys, begun)) = &mut self.uncounted_keys else { return };
+        let found = find_cached_results(std::mem::take(keys), Some(cluster)).unwrap_or_default();
         let run_ms = begun.elapsed().as_millis() as u64;
         // Both times are rounded to milliseconds.
-        let earlier = run_ms + 2..=run_ms.saturating_add(self.keep_ms);
-        self.reused +=
+        let earlier = run_ms + 2..=run_ms.saturating_add(self.retention_ms);
+        self.reused_count +=
             found.iter().flatten().filter(|it| earlier.contains(&it.age_ms)).count() as u64;
     }
 
@@ -282,8 +282,8 @@ impl PreviousResults {
     fn record_missing(&mut self, any_build: Option<bool>) {
         // A program may use one name for many `Parallel` calls.
         static NOTIFIED_RUNS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-        self.missing += 1;
-        if self.missing == 1
+        self.miss_count += 1;
+        if self.miss_count == 1
             && any_build.is_none()
             && self.other_builds.iter().any(|it| !it.is_expired)
             && NOTIFIED_RUNS
@@ -301,10 +301,10 @@ impl PreviousResults {
     }
 
     /// Returns a text such as "12 results of another build of this program".
-    fn describe_other_builds(&self, which: impl Fn(&OtherBuild) -> bool) -> String {
+    fn describe_other_builds(&self, which: impl Fn(&OtherBuildFunction) -> bool) -> String {
         let mut builds = BTreeMap::<_, u64>::new();
-        for OtherBuild { listing, .. } in self.other_builds.iter().filter(|other| which(other)) {
-            *builds.entry(build_of(listing)).or_default() += listing.results;
+        for OtherBuildFunction { listing, .. } in self.other_builds.iter().filter(|other| which(other)) {
+            *builds.entry(build_id(listing)).or_default() += listing.results;
         }
         let results: u64 = builds.values().sum();
         let plural = if results == 1 { "" } else { "s" };
@@ -315,11 +315,11 @@ impl PreviousResults {
     }
 
     /// Tells the user, once, how many of the run's `calls` have reused a result.
-    pub(super) fn report(&mut self, calls: usize) {
-        let mut reused = std::mem::take(&mut self.reused);
+    pub(super) fn report_reuse(&mut self, calls: usize) {
+        let mut reused = std::mem::take(&mut self.reused_count);
         let mut origins = String::new();
-        for OtherBuild { listing, reused: theirs, .. } in
-            self.other_builds.iter().filter(|it| it.reused > 0)
+        for OtherBuildFunction { listing, reused_count: theirs, .. } in
+            self.other_builds.iter().filter(|it| it.reused_count > 0)
         {
             reused += theirs;
             _ = write!(origins, ", {theirs} from {} of another build", listing.function);
@@ -335,7 +335,7 @@ impl PreviousResults {
                 self.run_name
             ));
         }
-        if self.missing > 0 && matches!(self.any_build_setting(), Ok(Some(true))) {
+        if self.miss_count > 0 && matches!(self.any_build_setting(), Ok(Some(true))) {
             if self.other_builds.iter().any(|other| !other.is_unique) {
                 notice(format_args!(
                     "run `{}`: cannot use {}: they are from several closures of one function, \
@@ -357,17 +357,17 @@ impl PreviousResults {
     }
 }
 
-impl OtherBuild {
+impl OtherBuildFunction {
     /// The key of `keyed` in this build, if it is a call of the same function.
-    fn key(&self, keyed: &KeyedCall<'_>) -> Option<CacheKey> {
+    fn cache_key_for(&self, keyed: &KeyedCall<'_>) -> Option<CacheKey> {
         let Caching { function, version, .. } = keyed.call.caching()?;
-        if identity(function, version) != identity(&self.listing.function, &self.listing.version) {
+        if cross_build_identity(function, version) != cross_build_identity(&self.listing.function, &self.listing.version) {
             return None;
         }
         let mut call = Call::with_arguments(keyed.call.entry, keyed.arguments.clone()?);
         let numbered = &mut |call| super::resume::occurrence_key(call, keyed.occurrence);
-        call.rekey(Arc::clone(&self.cached), numbered).ok()?;
-        call.arguments.key()
+        call.derive_cache_key(Arc::clone(&self.cache_settings), numbered).ok()?;
+        call.arguments.cache_key()
     }
 }
 
@@ -377,10 +377,10 @@ mod tests {
 
     #[test]
     fn functions_of_two_builds_are_matched_without_their_lines() {
-        let of = identity("p::main::{{closure}} (src/main.rs:12)", "ab+10");
-        assert_eq!(of, identity("p::main::{{closure}} (src/main.rs:13)", "cd+20"));
-        assert_eq!(of, identity("p::main::{{closure}}", "cd+20"));
-        assert_ne!(of, identity("p::main::{{closure}} (src/main.rs:12)", "cd+20#2"));
-        assert_eq!(plain_name("p::f<u8, (u8, u16)>"), "p::f<u8, (u8, u16)>");
+        let of = cross_build_identity("p::main::{{closure}} (src/main.rs:12)", "ab+10");
+        assert_eq!(of, cross_build_identity("p::main::{{closure}} (src/main.rs:13)", "cd+20"));
+        assert_eq!(of, cross_build_identity("p::main::{{closure}}", "cd+20"));
+        assert_ne!(of, cross_build_identity("p::main::{{closure}} (src/main.rs:12)", "cd+20#2"));
+        assert_eq!(strip_location("p::f<u8, (u8, u16)>"), "p::f<u8, (u8, u16)>");
     }
 }

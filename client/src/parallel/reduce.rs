@@ -13,7 +13,7 @@ mod merged;
 mod piece;
 mod tree;
 
-pub(super) use tree::Tree;
+pub(super) use tree::ReductionTree;
 
 use self::piece::Piece;
 use super::run::MapContext;
@@ -21,7 +21,7 @@ use super::{OnError, Parallel};
 use crate::error::Result;
 use crate::function::delayed::Delayed;
 use crate::function::entry::{Entry, Marker};
-use crate::function::items::{WrapperOf, entry_of};
+use crate::function::items::{WrapperOf, wrapper_entry};
 use crate::function::{Arg, CapturesNothing, Value};
 
 impl<M: OnError> Parallel<M> {
@@ -66,7 +66,7 @@ impl<M: OnError> Parallel<M> {
     ) -> Result<Option<R>> {
         let () = F::CHECKED;
         let join = combiner_entry::<WrapperOf<F>, R, F>(f);
-        Tree::new(self, MapContext::default())?.reduce(calls.into_iter(), join)
+        ReductionTree::new(self, MapContext::default())?.reduce(calls.into_iter(), join)
     }
 
     /// Runs all calls, and folds their results on the workers. Returns `identity` if there are no
@@ -107,7 +107,7 @@ impl<M: OnError> Parallel<M> {
     {
         let () = F::CHECKED;
         let () = C::CHECKED;
-        let fold = entry_of::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
+        let fold = wrapper_entry::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
             run.1.into_iter().map(Piece::unwrap_in_task).fold(run.0, f)
         });
         let call = |pieces: Vec<Piece<R>>| {
@@ -115,7 +115,7 @@ impl<M: OnError> Parallel<M> {
             Delayed::new(fold, |writer| writer.put(&run))
         };
         let join = combiner_entry::<WrapperOf<C>, A, C>(combine);
-        let tree = Tree::new(self, MapContext::default())?;
+        let tree = ReductionTree::new(self, MapContext::default())?;
         Ok(tree.fold(calls.into_iter(), &call, join)?.unwrap_or(identity))
     }
 }
@@ -127,7 +127,7 @@ pub(super) fn combiner_entry<W: Marker, R: Arg, F>(f: F) -> &'static Entry
 where
     F: Fn(R, R) -> R + CapturesNothing,
 {
-    entry_of::<W, _, _, R, Value>(move |pieces: Vec<Piece<R>>| {
+    wrapper_entry::<W, _, _, R, Value>(move |pieces: Vec<Piece<R>>| {
         pieces.into_iter().map(Piece::unwrap_in_task).reduce(f).expect("a group is never empty")
     })
 }

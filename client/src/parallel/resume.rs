@@ -17,9 +17,9 @@ use allhands_session::data_plane::trees::digest_files;
 use allhands_session::program;
 
 use super::Options;
-use super::previous_results::{PreviousResults, plain_name};
+use super::previous_results::{PreviousResults, strip_location};
 use crate::cluster::Cluster;
-use crate::error::Reason;
+use crate::error::RunFailure;
 use crate::function::call::Call;
 use crate::function::entry::Entry;
 use crate::function::registry::CacheSettings;
@@ -31,7 +31,7 @@ type Occurrence = ([u8; 16], u32);
 /// because its result may be random.
 static OCCURRENCES: Mutex<BTreeSet<Occurrence>> = Mutex::new(BTreeSet::new());
 
-fn occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
+fn lock_occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
     OCCURRENCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -42,7 +42,7 @@ fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
     static OFFSETS_BY_NAME: Mutex<BTreeMap<(String, String), Vec<u64>>> =
         Mutex::new(BTreeMap::new());
     let mut used = OFFSETS_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
-    let used = used.entry((run.to_owned(), plain_name(function).to_owned())).or_default();
+    let used = used.entry((run.to_owned(), strip_location(function).to_owned())).or_default();
     if !used.contains(&offset) {
         used.push(offset);
     }
@@ -60,18 +60,18 @@ pub(super) fn occurrence_key(call: CacheKey, number: u32) -> CacheKey {
 
 /// Gives the calls of one named run their keys.
 #[derive(Debug)]
-pub(super) struct RunKeys {
+pub(super) struct NamedRunKeys {
     name: String,
-    keep_ms: u64,
+    retention_ms: u64,
     /// A digest of what all calls get beside their arguments.
-    shared_digest: String,
+    shared_inputs_digest: String,
     /// The settings of the last call, with its function and label.
     last_settings: Option<(&'static Entry, Option<String>, Arc<CacheSettings>)>,
     occurrences: Vec<Occurrence>,
-    pub(super) previous: PreviousResults,
+    pub(super) previous_results: PreviousResults,
 }
 
-impl RunKeys {
+impl NamedRunKeys {
     /// `None` unless `options` name a run. `context` is that of `map_with`, in canonical form.
     pub(super) fn new(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
         let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };
@@ -91,19 +91,19 @@ impl RunKeys {
         // An interpreter has put its variables into the keys already.
         if program::SCRIPT.get().is_none() {
             let assigned = BTreeSet::from_iter(variables::assigned());
-            for one in &assigned {
-                shared.update(format!("{one:?}").as_bytes());
+            for variable in &assigned {
+                shared.update(format!("{variable:?}").as_bytes());
             }
         }
-        let shared_digest = shared.finalize().to_string();
-        let previous = PreviousResults::new(&name, options, &shared_digest);
+        let shared_inputs_digest = shared.finalize().to_string();
+        let previous_results = PreviousResults::new(&name, options, &shared_inputs_digest);
         Ok(Some(Self {
             name,
-            keep_ms: options.keep_ms,
-            shared_digest,
+            retention_ms: options.retention_ms,
+            shared_inputs_digest,
             last_settings: None,
             occurrences: Vec::new(),
-            previous,
+            previous_results,
         }))
     }
 
@@ -113,11 +113,11 @@ impl RunKeys {
     }
 
     /// Tells the user how many results were reused.
-    pub(super) fn report(&mut self, cluster: Option<&Cluster>) {
+    pub(super) fn report_reuse(&mut self, cluster: Option<&Cluster>) {
         if let Some(cluster) = cluster {
-            self.previous.count_reused(cluster);
+            self.previous_results.update_reuse_count(cluster);
         }
-        self.previous.report(self.occurrences.len());
+        self.previous_results.report_reuse(self.occurrences.len());
     }
 
     /// Makes `call` a cached one, unless it is already.
@@ -127,7 +127,7 @@ impl RunKeys {
         call: &mut Call,
         label: &Option<String>,
         index: usize,
-    ) -> Result<(), Reason> {
+    ) -> Result<(), RunFailure> {
         if call.caching().is_some() {
             return Ok(());
         }
@@ -138,12 +138,12 @@ impl RunKeys {
             }
             _ => {
                 let function = label.clone().unwrap_or_else(|| entry.label());
-                let name = entry.name().map_err(|source| Reason::Function { index, source })?;
-                let (version, rank) = match call.arguments.key() {
+                let name = entry.name().map_err(|source| RunFailure::Function { index, source })?;
+                let (version, rank) = match call.arguments.cache_key() {
                     // An interpreter has put its function into the key already.
                     Some(_) => Default::default(),
                     None => {
-                        let build = program::own_id().ok_or(Reason::InvalidOption(
+                        let build = program::own_id().ok_or(RunFailure::InvalidOption(
                             "cannot resume the run: /proc/self/exe is unreadable, so a changed \
                              program would not be noticed; mount /proc, or leave out `resume`",
                         ))?;
@@ -153,23 +153,23 @@ impl RunKeys {
                 };
                 let mut cached = CacheSettings::for_named_run(
                     &self.name,
-                    self.keep_ms,
+                    self.retention_ms,
                     function,
                     version,
-                    &self.shared_digest,
+                    &self.shared_inputs_digest,
                 );
                 cached.caching.version.push_str(&rank);
                 let cached = Arc::new(cached);
                 Arc::clone(&self.last_settings.insert((entry, label.clone(), cached)).2)
             }
         };
-        let keyed = call.rekey(cached, &mut |call| self.next_occurrence_key(call));
-        keyed.map_err(|source| Reason::Argument { index, source })
+        let keyed = call.derive_cache_key(cached, &mut |call| self.next_occurrence_key(call));
+        keyed.map_err(|source| RunFailure::Argument { index, source })
     }
 
     fn next_occurrence_key(&mut self, call: CacheKey) -> CacheKey {
         let half = std::array::from_fn(|at| call.0[at]);
-        let mut taken = occurrences();
+        let mut taken = lock_occurrences();
         let before = taken.range((half, 0)..=(half, u32::MAX)).next_back();
         let number = before.map_or(0, |(_, last)| last + 1);
         taken.insert((half, number));
@@ -180,7 +180,7 @@ impl RunKeys {
 
     /// Releases the keys of a failed run, so that this process can resume it.
     pub(super) fn release(&self) {
-        let mut taken = occurrences();
+        let mut taken = lock_occurrences();
         for turn in &self.occurrences {
             taken.remove(turn);
         }

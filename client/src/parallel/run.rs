@@ -28,13 +28,13 @@ use bytes::Bytes;
 use super::Options;
 use super::backend::Backend;
 use super::cached::CachedCalls;
-use super::groups::Groups;
-use super::resume::RunKeys;
-use crate::error::{PartialOutcomes, Reason, RunError};
-use crate::function::call::{Call, CallOptions, Patch};
+use super::groups::CallGroups;
+use super::resume::NamedRunKeys;
+use crate::error::{PartialOutcomes, RunFailure, RunError};
+use crate::function::call::{Call, CallOptions, CallOverrides};
 use crate::function::entry::Entry;
 use crate::function::registry::function_spec;
-use crate::indices::Indices;
+use crate::indices::CallIndices;
 use crate::payload::Codec;
 use crate::prepare::{Offloader, PreparedCall};
 use crate::progress::ProgressDisplay;
@@ -49,14 +49,14 @@ pub(crate) struct Run {
     pub(super) inbox: Arc<Inbox>,
     pub(super) parts: Vec<OpenBatch>,
     /// The target of the last task without options of its own.
-    last_plain: Option<Target>,
+    last_default_target: Option<AppendTarget>,
     /// The options and target of the last task with options of its own.
-    last_patched: Option<(Patch, Target)>,
+    last_override_target: Option<(CallOverrides, AppendTarget)>,
     /// The defaults of the next task.
     defaults: Arc<PartDefaults>,
     started_at: Instant,
     /// The number of tasks that were taken from the iterator.
-    pub(super) appended: usize,
+    pub(super) appended_count: usize,
     /// Tasks that had ended at the last check of the window.
     pub(super) finished_at_last_check: u64,
     /// Keeps the arrays and executions that unfinished tasks refer to.
@@ -65,27 +65,27 @@ pub(crate) struct Run {
     /// How many of the inbox's segments were already released from `keep_alives`.
     released_segments: usize,
     /// Whether segments were sent since the last call of [`take_sent_flag`](Self::take_sent_flag).
-    has_sent: bool,
-    groups: Groups,
+    has_sent_segments: bool,
+    groups: CallGroups,
     /// How many threaded calls may wait for each other, and so must be in flight whatever their
     /// size.
-    threads: usize,
+    requested_threads: usize,
     /// This run's share of the job's expected task count. `None` in a task, and once all tasks are
     /// appended.
     expected_total: Option<plan::Plan>,
     /// The cache keys of a named run. `None` for other runs.
-    pub(super) keys: Option<Box<RunKeys>>,
-    pub(super) cached: CachedCalls,
+    pub(super) resume_keys: Option<Box<NamedRunKeys>>,
+    pub(super) cached_calls: CachedCalls,
 }
 
 /// How a `Parallel` is to run.
-pub(super) struct Plan<'a> {
+pub(super) struct RunConfig<'a> {
     pub(super) options: &'a Options,
     /// After how many failures it ends.
-    pub(super) stop_after: Option<u32>,
+    pub(super) failure_limit: Option<u32>,
     /// Whether a function's own `Err` counts as a failure.
-    pub(super) errors_count: bool,
-    pub(super) shared: MapContext,
+    pub(super) err_is_failure: bool,
+    pub(super) map_context: MapContext,
 }
 
 /// The settings of a part, unless its calls override them. Calls with other defaults go to other
@@ -94,9 +94,9 @@ pub(super) struct Plan<'a> {
 pub(super) struct PartDefaults {
     pub(super) call_options: CallOptions,
     /// The variables and files of the batch.
-    pub(super) options: BatchOptions,
+    pub(super) batch_options: BatchOptions,
     name: Option<String>,
-    pub(super) shared: MapContext,
+    pub(super) map_context: MapContext,
 }
 
 /// What `map_with` adds to a call.
@@ -109,7 +109,7 @@ pub(super) struct MapContext {
     /// The display name of an interpreter's function, which has no entry of its own.
     pub(super) label: Option<String>,
     /// The context in canonical form. Empty unless the run is named.
-    pub(super) canonical: Vec<u8>,
+    pub(super) canonical_context: Vec<u8>,
 }
 
 impl MapContext {
@@ -126,19 +126,19 @@ pub(super) struct OpenBatch {
     encoded_options: (Policy, BatchOptions),
     pub(super) defaults: Arc<PartDefaults>,
     /// The part's functions, indexed by their number.
-    pub(super) entries: Vec<&'static Entry>,
-    pub(super) indices: Indices,
+    pub(super) functions: Vec<&'static Entry>,
+    pub(super) call_indices: CallIndices,
     /// Whether the batch is closed to new tasks.
     sealed: bool,
 }
 
 /// The part that a function's tasks go to.
 #[derive(Clone, Copy)]
-struct Target {
+struct AppendTarget {
     entry: &'static Entry,
-    part: usize,
+    part_index: usize,
     /// The function's number in the part.
-    function: u8,
+    function_number: u8,
 }
 
 /// The result of adding a task to the call.
@@ -153,36 +153,36 @@ pub(super) enum AppendStatus {
 impl Run {
     /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being
     /// taken one by one.
-    pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
-        let Plan { options, stop_after, errors_count, mut shared } = plan;
+    pub(super) fn open(plan: RunConfig<'_>, hold: bool) -> Result<Self, RunError> {
+        let RunConfig { options, failure_limit, err_is_failure, mut map_context } = plan;
         let mut call_options = options.call_options.clone();
-        let unreadable = |error| RunError::new(Reason::Cluster(error), PartialOutcomes::default());
-        let keys = RunKeys::new(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
+        let unreadable = |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
+        let resume_keys = NamedRunKeys::new(options, &map_context.canonical_context).map_err(unreadable)?.map(Box::new);
         // The cluster must not stop a named run on failures, since the run may outlive its program.
         // Only the program stops it.
-        call_options.fail_after = stop_after.filter(|_| keys.is_none());
-        call_options.errors_count = Some(errors_count);
-        let stop_after = stop_after.map(u64::from);
+        call_options.fail_after = failure_limit.filter(|_| resume_keys.is_none());
+        call_options.errors_count = Some(err_is_failure);
+        let stop_after = failure_limit.map(u64::from);
         let replicas = options.replicas;
-        let rules = OutcomeRules { hold, stop_after, errors_count, replicas };
-        let inbox = Arc::new(Inbox::new(rules, options.call.clone().unwrap_or_default()));
+        let rules = OutcomeRules { hold, stop_after, errors_count: err_is_failure, replicas };
+        let inbox = Arc::new(Inbox::new(rules, options.call_number.clone().unwrap_or_default()));
         let backend = Backend::open(options, &inbox)?;
-        let (groups, max_nbytes) = match backend.is_task() {
-            false => (Groups::NONE, options.max_nbytes),
-            true => (Groups::new(options, hold), None),
+        let (groups, max_nbytes) = match backend.is_inside_task() {
+            false => (CallGroups::DISABLED, options.max_nbytes),
+            true => (CallGroups::new(options, hold), None),
         };
-        let is_remote = backend.data().is_some_and(|data| data.data_plane().is_some());
+        let is_remote = backend.blobs().is_some_and(|data| data.data_plane().is_some());
         if is_remote {
             inbox.state().slots = backend.slots();
         }
-        let mut cached = CachedCalls::new(options);
+        let mut cached_calls = CachedCalls::new(options);
         let mut batch_options =
-            options.batch_options(backend.cluster(), &mut shared.arrays).map_err(unreadable)?;
-        batch_options.env.extend(cached.env_variable().map_err(unreadable)?);
+            options.batch_options(backend.cluster(), &mut map_context.arrays).map_err(unreadable)?;
+        batch_options.env.extend(cached_calls.digest_env_variable().map_err(unreadable)?);
         batch_options.env.splice(..0, environment::executor_variables(is_remote));
         let name = options.name.clone();
         let defaults =
-            Arc::new(PartDefaults { call_options, options: batch_options, name, shared });
+            Arc::new(PartDefaults { call_options, batch_options: batch_options, name, map_context });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
         for planned in &mut expected_total {
             planned.set(None);
@@ -191,27 +191,27 @@ impl Run {
             backend,
             inbox,
             parts: Vec::new(),
-            last_plain: None,
-            last_patched: None,
+            last_default_target: None,
+            last_override_target: None,
             defaults,
             started_at: Instant::now(),
-            appended: 0,
+            appended_count: 0,
             finished_at_last_check: 0,
             keep_alives: KeepAlives::default(),
             offloader: Offloader::new(max_nbytes),
             released_segments: 0,
-            has_sent: false,
+            has_sent_segments: false,
             groups,
-            threads: options.requested_threads(),
+            requested_threads: options.requested_threads(),
             expected_total,
-            keys,
-            cached,
+            resume_keys,
+            cached_calls,
         })
     }
 
     /// Records that the run has failed. If it is a named run, this process may resume it later.
     pub(super) fn mark_failed(&self) {
-        for keys in &self.keys {
+        for keys in &self.resume_keys {
             keys.release();
         }
     }
@@ -225,10 +225,10 @@ impl Run {
 
     /// Sets the total to the number of tasks so far, since no more will follow.
     fn finalize_total(&mut self) {
-        self.set_total(Some(self.appended as u64));
+        self.set_total(Some(self.appended_count as u64));
         self.expected_total = None;
-        for keys in &mut self.keys {
-            keys.report(self.backend.cluster());
+        for keys in &mut self.resume_keys {
+            keys.report_reuse(self.backend.cluster());
         }
     }
 
@@ -247,8 +247,8 @@ impl Run {
     pub(super) fn set_defaults(&mut self, defaults: &Arc<PartDefaults>) {
         if !Arc::ptr_eq(&self.defaults, defaults) {
             self.defaults = Arc::clone(defaults);
-            self.last_plain = None;
-            self.last_patched = None;
+            self.last_default_target = None;
+            self.last_override_target = None;
         }
     }
 
@@ -264,20 +264,20 @@ impl Run {
 
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
-    pub(super) fn append(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, Reason> {
-        self.complete_key(call, self.appended)?;
+    pub(super) fn append(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, RunFailure> {
+        self.finalize_cache_key(call, self.appended_count)?;
         self.append_keyed(call, last)
     }
 
     /// Gives the call with this `index` its final key in the cache, if it needs one. This must
     /// happen only once.
     #[inline]
-    pub(super) fn complete_key(&mut self, call: &mut Call, index: usize) -> Result<(), Reason> {
-        if call.arguments.has_key() {
-            self.cached.prepare(call, index, &self.inbox)?;
+    pub(super) fn finalize_cache_key(&mut self, call: &mut Call, index: usize) -> Result<(), RunFailure> {
+        if call.arguments.has_cache_key() {
+            self.cached_calls.prepare_call(call, index, &self.inbox)?;
         }
-        if let Some(keys) = &mut self.keys {
-            keys.assign_key(call, &self.defaults.shared.label, index)?;
+        if let Some(keys) = &mut self.resume_keys {
+            keys.assign_key(call, &self.defaults.map_context.label, index)?;
             if index == 0
                 && let Some(cluster) = self.backend.cluster()
             {
@@ -293,48 +293,48 @@ impl Run {
         &mut self,
         call: &mut Call,
         last: bool,
-    ) -> Result<AppendStatus, Reason> {
-        let target = match self.last_plain {
-            Some(target) if ptr::eq(target.entry, call.entry) && call.patch().is_none() => target,
+    ) -> Result<AppendStatus, RunFailure> {
+        let target = match self.last_default_target {
+            Some(target) if ptr::eq(target.entry, call.entry) && call.overrides().is_none() => target,
             _ => self.find_target(call)?,
         };
         if let Some(source) = call.take_error() {
-            return Err(Reason::Argument { index: self.appended, source });
+            return Err(RunFailure::Argument { index: self.appended_count, source });
         }
-        let bytes = call.arguments.bytes();
+        let bytes = call.arguments.total_bytes();
         if bytes > self.offloader.threshold().min(CALL_BYTES_MAX)
             || !call.arrays().is_empty()
             || !call.dependencies().is_empty()
         {
-            return self.append_with_data(call, target, last);
+            return self.append_with_references(call, target, last);
         }
-        let tag = argument_tag(target.function, 0);
-        Ok(self.push(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
+        let tag = argument_tag(target.function_number, 0);
+        Ok(self.push_to_outbox(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
     }
 
     /// Adds a task whose only argument is `string`, without building a [`Call`]. Returns `None` if
     /// a `Call` is needed: the argument is large, the run is named, or the function differs from
     /// the last task's.
     #[inline]
-    pub(super) fn append_string(&mut self, entry: &Entry, string: &[u8]) -> Option<AppendStatus> {
-        let target = self.last_plain.filter(|target| ptr::eq(target.entry, entry))?;
+    pub(super) fn try_append_encoded(&mut self, entry: &Entry, string: &[u8]) -> Option<AppendStatus> {
+        let target = self.last_default_target.filter(|target| ptr::eq(target.entry, entry))?;
         let is_small = string.len() <= self.offloader.threshold().min(CALL_BYTES_MAX);
-        let tag = argument_tag(target.function, 0);
+        let tag = argument_tag(target.function_number, 0);
         let strings = ([string].into_iter(), &[][..]);
-        (is_small && self.keys.is_none())
-            .then(|| self.push(Codec::Bincode, target, tag, (string.len(), 0), strings, false))
+        (is_small && self.resume_keys.is_none())
+            .then(|| self.push_to_outbox(Codec::Bincode, target, tag, (string.len(), 0), strings, false))
     }
 
     /// Adds a task that has large arguments, or refers to arrays or executions.
     #[cold]
-    fn append_with_data(
+    fn append_with_references(
         &mut self,
         call: &Call,
-        target: Target,
+        target: AppendTarget,
         last: bool,
-    ) -> Result<AppendStatus, Reason> {
+    ) -> Result<AppendStatus, RunFailure> {
         let cluster = self.backend.cluster();
-        let index = Some(self.appended);
+        let index = Some(self.appended_count);
         // Consecutive calls often use slices of the same array, which is provided only once.
         let mut prepared =
             PreparedCall::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
@@ -343,50 +343,50 @@ impl Run {
             call.dependencies().iter().map(|named| Arc::clone(&named.promise) as KeepAlive),
         );
         if let Some(maps) = prepared.chunk_needs.take() {
-            self.parts[target.part].outbox.set_next_needs(maps, held.clone());
+            self.parts[target.part_index].outbox.set_next_needs(maps, held.clone());
         }
         if !held.is_empty() {
-            self.keep_alives.keep(self.appended, held);
+            self.keep_alives.keep(self.appended_count, held);
         }
-        let tag = argument_tag(target.function, prepared.stand_ins());
+        let tag = argument_tag(target.function_number, prepared.stand_in_mask());
         let bytes =
-            (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_WEIGHT_DIVISOR);
-        Ok(self.push(
+            (prepared.encoded_bytes, prepared.weighted_stored_bytes() + call.stored_array_bytes() / STORED_WEIGHT_DIVISOR);
+        Ok(self.push_to_outbox(
             call.codec(),
             target,
             tag,
             bytes,
-            (prepared.strings(), call.dependencies()),
+            (prepared.row_strings(), call.dependencies()),
             last,
         ))
     }
 
     #[inline]
-    fn push<'a>(
+    fn push_to_outbox<'a>(
         &mut self,
         codec: Codec,
-        target: Target,
+        target: AppendTarget,
         tag: u16,
         bytes: (usize, usize),
         strings: (impl ExactSizeIterator<Item = &'a [u8]>, &[ReferencedExecution]),
         last: bool,
     ) -> AppendStatus {
-        let part = &mut self.parts[target.part];
+        let part = &mut self.parts[target.part_index];
         match part.outbox.push(codec.byte(), tag, bytes, strings, last) {
             Notify::Stopped => return AppendStatus::Stopped,
             Notify::NotNeeded => {}
             Notify::Needed => {
                 self.backend.notify(Notify::Needed, &part.outbox);
-                self.has_sent = true;
+                self.has_sent_segments = true;
             }
         }
-        part.indices.push(self.appended);
-        if part.indices.tasks() == PART_TASKS_MAX {
-            self.last_plain = None;
-            self.last_patched = None;
+        part.call_indices.push(self.appended_count);
+        if part.call_indices.task_count() == PART_TASKS_MAX {
+            self.last_default_target = None;
+            self.last_override_target = None;
         }
-        self.appended += 1;
-        if self.appended == self.groups.end {
+        self.appended_count += 1;
+        if self.appended_count == self.groups.current_end {
             self.end_group();
         }
         AppendStatus::Accepted
@@ -395,13 +395,13 @@ impl Run {
     /// Ends the current group, and sends the open segments of all parts.
     #[cold]
     fn end_group(&mut self) {
-        self.groups.next();
-        self.send();
-        self.has_sent = true;
+        self.groups.start_next();
+        self.send_open_segments();
+        self.has_sent_segments = true;
     }
 
     /// Sends the open segments, even in a task.
-    pub(super) fn send(&self) {
+    pub(super) fn send_open_segments(&self) {
         for part in &self.parts {
             self.backend.notify(part.outbox.flush(), &part.outbox);
         }
@@ -410,34 +410,34 @@ impl Run {
     /// Finds or creates the part and the function number for a task whose function or options
     /// differ from the last one's.
     #[cold]
-    fn find_target(&mut self, call: &Call) -> Result<Target, Reason> {
-        if let (Some((last_patch, target)), Some(patch)) = (&self.last_patched, call.patch())
+    fn find_target(&mut self, call: &Call) -> Result<AppendTarget, RunFailure> {
+        if let (Some((last_patch, target)), Some(patch)) = (&self.last_override_target, call.overrides())
             && ptr::eq(target.entry, call.entry)
             && last_patch == patch
         {
             return Ok(*target);
         }
-        let index = self.appended;
+        let index = self.appended_count;
         let entry = call.entry;
-        let name = call.function_name().map_err(|source| Reason::Function { index, source })?;
+        let name = call.function_name().map_err(|source| RunFailure::Function { index, source })?;
         check_in_parallel(call)?;
-        let mut call_options = call.options(&self.defaults.call_options);
-        call_options.check().map_err(Reason::InvalidOption)?;
+        let mut call_options = call.effective_options(&self.defaults.call_options);
+        call_options.validate().map_err(RunFailure::InvalidOption)?;
         // `memo` and `defer` in `#[task]` apply only to submitted calls.
         call_options.equal_calls = None;
         // Once encoded, an option that is set to its default equals one that is not set.
         let encoded_options = call.encode_options(call_options.clone(), BatchOptions::default());
-        let shared = &self.defaults.shared;
+        let shared = &self.defaults.map_context;
         let function = || function_spec(entry, name, shared.label(entry));
         for (place, part) in self.parts.iter_mut().enumerate() {
             let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults)
                 && part.encoded_options == encoded_options;
-            if !is_alike || part.sealed || part.indices.tasks() == PART_TASKS_MAX {
+            if !is_alike || part.sealed || part.call_indices.task_count() == PART_TASKS_MAX {
                 continue;
             }
-            let number = match part.entries.iter().position(|other| ptr::eq(*other, entry)) {
+            let number = match part.functions.iter().position(|other| ptr::eq(*other, entry)) {
                 Some(number) => u8::try_from(number).ok(),
-                None => part.outbox.add_function(function()).inspect(|_| part.entries.push(entry)),
+                None => part.outbox.add_function(function()).inspect(|_| part.functions.push(entry)),
             };
             if let Some(number) = number {
                 return Ok(self.cache_target(call, place, number));
@@ -448,60 +448,60 @@ impl Run {
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
         call_options.deadline_ms =
             call_options.deadline_ms.map(|limit| limit.saturating_sub(passed));
-        let (policy, options) = call.encode_options(call_options, self.defaults.options.clone());
+        let (policy, options) = call.encode_options(call_options, self.defaults.batch_options.clone());
         let spec = BatchSpec {
-            name: self.defaults.name.clone().unwrap_or_else(|| self.defaults.shared.label(entry)),
+            name: self.defaults.name.clone().unwrap_or_else(|| self.defaults.map_context.label(entry)),
             functions: vec![function()],
             policy,
             options,
         };
         let bytes = spec_bytes(&spec);
         if bytes > SPEC_BYTES_MAX {
-            return Err(Reason::SpecTooLarge { bytes, limit: SPEC_BYTES_MAX });
+            return Err(RunFailure::SpecTooLarge { bytes, limit: SPEC_BYTES_MAX });
         }
         let place = self.parts.len();
         let number = u32::try_from(place).unwrap_or(u32::MAX);
         let inbox = Arc::clone(&self.inbox);
         self.inbox.state().parts = number + 1;
-        let outbox = Outbox::new(spec, self.defaults.shared.context.clone(), inbox, number);
-        let data = self.backend.data();
-        let named = &self.defaults.shared.arrays;
+        let outbox = Outbox::new(spec, self.defaults.map_context.context.clone(), inbox, number);
+        let data = self.backend.blobs();
+        let context_arrays = &self.defaults.map_context.arrays;
         if let Some(data) = data {
-            named
+            context_arrays
                 .iter()
                 .try_for_each(|named| data.provide(&named.mapping))
                 .map_err(cluster_reason)?;
         }
         let data_plane = data.and_then(SessionBlobs::data_plane);
         if let Some(data_plane) = data_plane {
-            data_plane.session().persist(named, (&[], &[])).map_err(cluster_reason)?;
+            data_plane.session().persist(context_arrays, (&[], &[])).map_err(cluster_reason)?;
         }
         if data_plane.is_some() || data.is_none() {
             let keep_alives =
-                named.iter().map(|named| Arc::clone(&named.mapping) as KeepAlive).collect();
-            outbox.set_common_needs(ChunkNeeds::of(named, []), keep_alives);
+                context_arrays.iter().map(|named| Arc::clone(&named.mapping) as KeepAlive).collect();
+            outbox.set_common_needs(ChunkNeeds::of(context_arrays, []), keep_alives);
         }
         let outbox = Arc::new(outbox);
-        let entries = vec![entry];
-        let indices = Indices::default();
+        let functions = vec![entry];
+        let call_indices = CallIndices::default();
         let defaults = Arc::clone(&self.defaults);
         self.parts.push(OpenBatch {
             outbox,
             encoded_options,
             defaults,
-            entries,
-            indices,
+            functions,
+            call_indices,
             sealed: false,
         });
         Ok(self.cache_target(call, place, 0))
     }
 
-    fn cache_target(&mut self, call: &Call, part: usize, function: u8) -> Target {
-        let target = Target { entry: call.entry, part, function };
+    fn cache_target(&mut self, call: &Call, part_index: usize, function_number: u8) -> AppendTarget {
+        let target = AppendTarget { entry: call.entry, part_index, function_number };
         // One task's own options do not apply to the next task.
-        match call.patch() {
-            None => self.last_plain = Some(target),
-            Some(patch) => self.last_patched = Some((patch.clone(), target)),
+        match call.overrides() {
+            None => self.last_default_target = Some(target),
+            Some(patch) => self.last_override_target = Some((patch.clone(), target)),
         }
         target
     }
@@ -509,8 +509,8 @@ impl Run {
     /// Sends the open segments before the caller waits. Does nothing in a task, where only whole
     /// groups are sent.
     pub(super) fn flush(&self) {
-        if self.groups.size == 0 {
-            self.send();
+        if self.groups.current_size == 0 {
+            self.send_open_segments();
         }
     }
 
@@ -536,8 +536,8 @@ impl Run {
 
     /// Whether the call has ended, or was stopped by failures.
     pub(crate) fn is_over(&self) -> bool {
-        let mail = self.inbox.state();
-        mail.is_over() || mail.is_stopped(self.inbox.rules())
+        let inbox_state = self.inbox.state();
+        inbox_state.is_over() || inbox_state.is_stopped(self.inbox.rules())
     }
 
     /// The fewest tasks that must be in flight before the caller may wait. With a fixed
@@ -545,51 +545,51 @@ impl Run {
     /// the caller for it. In a task it is at least one group.
     pub(super) fn min_in_flight(&self) -> usize {
         let size = self.defaults.call_options.batch_size.map_or(0, |size| size as usize);
-        size.saturating_mul(self.parts.len().max(1)).max(self.groups.size + self.threads)
+        size.saturating_mul(self.parts.len().max(1)).max(self.groups.current_size + self.requested_threads)
     }
 
     /// Prevents a deadlock before the caller waits. With several parts and a fixed `batch_size`,
     /// the caller may wait for a range that is never filled. Once nothing else is in flight, this
     /// seals such parts, so that their short ranges run. Until then it returns the count of ended
     /// tasks at which to call it again. In a task, every group is complete.
-    pub(super) fn complete_ranges(&mut self) -> Option<u64> {
+    pub(super) fn seal_stalled_parts(&mut self) -> Option<u64> {
         let size = self.defaults.call_options.batch_size?;
-        if self.parts.len() < 2 || self.groups.size > 0 {
+        if self.parts.len() < 2 || self.groups.current_size > 0 {
             return None;
         }
-        let tail = |part: &OpenBatch| if part.sealed { 0 } else { part.indices.tasks() % size };
+        let tail = |part: &OpenBatch| if part.sealed { 0 } else { part.call_indices.task_count() % size };
         let tails: u64 = self.parts.iter().map(|part| u64::from(tail(part))).sum();
-        let others_end = (self.appended as u64).saturating_sub(tails);
+        let others_end = (self.appended_count as u64).saturating_sub(tails);
         if tails == 0 || self.inbox.state().finished < others_end {
             return (tails > 0).then_some(others_end);
         }
         self.seal_parts(|part| tail(part) > 0);
-        self.last_plain = None;
-        self.last_patched = None;
+        self.last_default_target = None;
+        self.last_override_target = None;
         None
     }
 
     /// Updates the count of ended tasks, and releases their data. Returns whether the call is over.
     pub(super) fn poll_finished(&mut self) -> bool {
         self.finished_at_last_check = self.inbox.state().finished;
-        self.release_ended();
+        self.release_finished_tasks();
         self.is_over()
     }
 
     /// Releases the data of tasks whose outcomes are held in the inbox until the end.
-    fn release_ended(&mut self) {
-        if self.keep_alives.is_empty() && !self.cached.has_stale_checks() {
+    fn release_finished_tasks(&mut self) {
+        if self.keep_alives.is_empty() && !self.cached_calls.has_stale_checks() {
             return;
         }
-        let mail = self.inbox.state();
-        let arrived = mail.arrived.iter().skip(self.released_segments);
+        let inbox_state = self.inbox.state();
+        let arrived = inbox_state.arrived.iter().skip(self.released_segments);
         let arrived: Vec<_> = arrived.map(|it| (it.part, it.range, it.outcomes.clone())).collect();
-        drop(mail);
+        drop(inbox_state);
         self.released_segments += arrived.len();
         for (part, range, outcomes) in arrived {
             self.recompute_stale(part, range, &outcomes);
-            let indices = &self.parts[part as usize].indices;
-            for (_, index) in indices.rows(range.start..range.end).iter().flat_map(|run| run.rows())
+            let indices = &self.parts[part as usize].call_indices;
+            for (_, index) in indices.spans_in(range.start..range.end).iter().flat_map(|run| run.indexed_rows())
             {
                 self.keep_alives.release(index);
             }
@@ -599,7 +599,7 @@ impl Run {
     /// Updates the progress display, if there is one.
     pub(crate) fn show_progress(&self, display: &mut Option<ProgressDisplay>) {
         if let Some(display) = display {
-            let (finished, failures) = self.counts();
+            let (finished, failures) = self.progress_counts();
             display.show(finished, failures);
         }
     }
@@ -607,20 +607,20 @@ impl Run {
     /// Shows the final progress.
     pub(crate) fn finish_progress(&self, display: Option<ProgressDisplay>) {
         if let Some(display) = display {
-            let (finished, failures) = self.counts();
+            let (finished, failures) = self.progress_counts();
             display.finish(finished, failures);
         }
     }
 
-    fn counts(&self) -> (u64, u64) {
-        let mail = self.inbox.state();
-        (mail.finished, mail.failures)
+    fn progress_counts(&self) -> (u64, u64) {
+        let inbox_state = self.inbox.state();
+        (inbox_state.finished, inbox_state.failures)
     }
 
     /// Whether segments were sent since the last call. If so, the caller should check the window.
     #[inline]
     pub(super) const fn take_sent_flag(&mut self) -> bool {
-        std::mem::replace(&mut self.has_sent, false)
+        std::mem::replace(&mut self.has_sent_segments, false)
     }
 
     /// Collects the finished outcomes for the call's error.
@@ -629,11 +629,11 @@ impl Run {
         arrived: impl IntoIterator<Item = ArrivedSegment>,
     ) -> PartialOutcomes {
         let segment = |arrived: ArrivedSegment| {
-            let indices = &self.parts[arrived.part as usize].indices;
-            (indices.rows(arrived.range.start..arrived.range.end), arrived.outcomes)
+            let indices = &self.parts[arrived.part as usize].call_indices;
+            (indices.spans_in(arrived.range.start..arrived.range.end), arrived.outcomes)
         };
         PartialOutcomes {
-            tasks: self.appended,
+            task_count: self.appended_count,
             segments: arrived.into_iter().map(segment).collect(),
         }
     }
@@ -643,14 +643,14 @@ impl Drop for Run {
     /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
         self.finalize_total();
-        let mail = self.inbox.state();
+        let inbox_state = self.inbox.state();
         let hold = self.inbox.rules().hold;
         let over = |outbox: &Outbox| {
-            let ended = || mail.ends.iter().any(|(ended, _)| *ended == outbox.part);
+            let ended = || inbox_state.ends.iter().any(|(ended, _)| *ended == outbox.part);
             (hold || outbox.is_shared()) && ended()
         };
         let left: Vec<&OpenBatch> = self.parts.iter().filter(|part| !over(&part.outbox)).collect();
-        drop(mail);
+        drop(inbox_state);
         for part in left {
             let notify = part.outbox.cancel("the caller no longer needs the result");
             self.backend.notify(notify, &part.outbox);
@@ -659,10 +659,10 @@ impl Drop for Run {
 }
 
 /// Rejects options of a call that are invalid, or not allowed in a `Parallel`.
-pub(super) fn check_in_parallel(call: &Call) -> Result<(), Reason> {
-    call.check_options().map_err(Reason::InvalidOption)?;
-    if call.patch().is_some_and(|patch| patch.options.equal_calls.is_some()) {
-        return Err(Reason::InvalidOption(
+pub(super) fn check_in_parallel(call: &Call) -> Result<(), RunFailure> {
+    call.check_options().map_err(RunFailure::InvalidOption)?;
+    if call.overrides().is_some_and(|patch| patch.options.equal_calls.is_some()) {
+        return Err(RunFailure::InvalidOption(
             "`memo` and `defer` cannot be used in a `Parallel`, which never skips duplicate \
              calls: remove the option, or submit the calls one by one, as in \
              `f::delayed(x).memo().submit()`",
@@ -671,6 +671,6 @@ pub(super) fn check_in_parallel(call: &Call) -> Result<(), Reason> {
     Ok(())
 }
 
-fn cluster_reason(error: ClusterError) -> Reason {
-    Reason::Cluster(error.into())
+fn cluster_reason(error: ClusterError) -> RunFailure {
+    RunFailure::Cluster(error.into())
 }

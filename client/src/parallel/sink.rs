@@ -5,7 +5,7 @@ use crate::error::TaskError;
 use crate::payload::{Codec, DecodeError, Decoder};
 
 /// Collects outcomes, in order.
-pub(super) trait Sink {
+pub(super) trait OutcomeSink {
     /// Makes room for `tasks` outcomes. Called at most once, before the first.
     fn reserve(&mut self, tasks: usize);
 
@@ -19,27 +19,27 @@ pub(super) trait Sink {
 /// The [`Sink`] that builds what `run` returns.
 pub(super) struct Collector<R, M: OnError> {
     decoder: Decoder<R>,
-    pub(super) out: M::Out<R>,
+    pub(super) results: M::Out<R>,
 }
 
 impl<R, M: OnError> Collector<R, M> {
     pub(super) fn new(decoder: Decoder<R>) -> Self {
-        Self { decoder, out: M::with_capacity(0) }
+        Self { decoder, results: M::with_capacity(0) }
     }
 }
 
-impl<R, M: OnError> Sink for Collector<R, M> {
+impl<R, M: OnError> OutcomeSink for Collector<R, M> {
     fn reserve(&mut self, tasks: usize) {
-        self.out = M::with_capacity(tasks);
+        self.results = M::with_capacity(tasks);
     }
 
     fn push_value(&mut self, codec: Codec, bytes: &[u8]) -> Result<(), DecodeError> {
         // `push` fails only for an `Err`, so its result can be ignored.
-        _ = M::push(&mut self.out, Ok((self.decoder.0)(codec, bytes)?));
+        _ = M::push(&mut self.results, Ok((self.decoder.0)(codec, bytes)?));
         Ok(())
     }
 
     fn push_error(&mut self, error: TaskError) -> Result<(), TaskError> {
-        M::push(&mut self.out, Err(error))
+        M::push(&mut self.results, Err(error))
     }
 }

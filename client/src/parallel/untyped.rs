@@ -15,12 +15,12 @@ use allhands_common::caching::CacheKey;
 use allhands_session::blobs::SessionBlobs;
 use serde::Serialize;
 
-use super::gather::WINDOW_BYTES;
-use super::run::{AppendStatus, MapContext, PartDefaults, Plan, Run};
-use super::stream::Outcomes;
-use super::window::Window;
+use super::gather::IN_FLIGHT_BYTES_MAX;
+use super::run::{AppendStatus, MapContext, PartDefaults, RunConfig, Run};
+use super::stream::OutcomeStream;
+use super::window::ReadAheadWindow;
 use super::{Options, run_error};
-use crate::error::{Reason, RunError, TaskError};
+use crate::error::{RunFailure, RunError, TaskError};
 use crate::function::call::Call;
 use crate::function::entry::Entry;
 use crate::payload::{Codec, encode};
@@ -30,14 +30,14 @@ pub use super::window::ReadAhead;
 
 /// Calls on a cluster, and their outcomes.
 pub struct UntypedRun {
-    pub(super) outcomes: Outcomes,
-    window: Window,
+    pub(super) outcomes: OutcomeStream,
+    window: ReadAheadWindow,
     /// The defaults of all parts, from the run's options.
-    base: Arc<PartDefaults>,
+    base_defaults: Arc<PartDefaults>,
     is_sealed: bool,
     /// Calls that were appended after the run had stopped, and whose errors are not read yet. They
     /// are numbered from the first such call.
-    refused: Range<usize>,
+    refused_calls: Range<usize>,
 }
 
 /// A function with what all its calls share. The calls of one part form one batch.
@@ -60,35 +60,35 @@ pub type MapValue<'a> = &'a dyn Fn() -> Option<SharedMut<[u8]>>;
 impl UntypedRun {
     /// Outcomes are read as they arrive. No failure ends the other calls: the reader decides.
     pub(crate) fn open(options: &Options, ahead: ReadAhead) -> Result<Self, RunError> {
-        options.check(None).map_err(run_error)?;
-        let shared = MapContext::default();
-        Self::from_plan(
-            Plan { options, stop_after: None, errors_count: false, shared },
+        options.validate(None).map_err(run_error)?;
+        let map_context = MapContext::default();
+        Self::from_config(
+            RunConfig { options, failure_limit: None, err_is_failure: false, map_context },
             ahead,
             false,
         )
     }
 
-    pub(super) fn from_plan(
-        plan: Plan<'_>,
+    pub(super) fn from_config(
+        plan: RunConfig<'_>,
         ahead: ReadAhead,
         ordered: bool,
     ) -> Result<Self, RunError> {
-        let window = Window::new(ahead, &plan.options.call_options.policy());
-        let run = Run::open(Plan { stop_after: None, ..plan }, false)?;
-        let base = Arc::clone(run.defaults());
+        let window = ReadAheadWindow::new(ahead, &plan.options.call_options.policy());
+        let run = Run::open(RunConfig { failure_limit: None, ..plan }, false)?;
+        let base_defaults = Arc::clone(run.defaults());
         Ok(Self {
-            outcomes: Outcomes::new(run, ordered),
+            outcomes: OutcomeStream::new(run, ordered),
             window,
-            base,
+            base_defaults,
             is_sealed: false,
-            refused: 0..0,
+            refused_calls: 0..0,
         })
     }
 
     /// A part whose tasks run `entry`, are shown as `label`, and have `context` and the further
     /// variables `env`.
-    pub(crate) fn part(
+    pub(crate) fn new_part(
         &self,
         entry: &'static Entry,
         label: String,
@@ -99,14 +99,14 @@ impl UntypedRun {
         let written = handles::recording(|| encode(Codec::Bincode, context, &mut bytes));
         let context = bytes.into();
         let arrays = handles::take();
-        let shared = MapContext { context, arrays, label: Some(label), canonical: Vec::new() };
-        written.map_err(|source| run_error(Reason::Context { source }))?;
-        let mut defaults = PartDefaults::clone(&self.base);
-        let plane = self.outcomes.run.backend.data().and_then(SessionBlobs::data_plane);
-        defaults.options.extend(env);
-        let persisted = plane.map(|plane| plane.complete_trees(&mut defaults.options.trees));
-        persisted.transpose().map_err(|error| run_error(Reason::Cluster(error.into())))?;
-        defaults.shared = shared;
+        let shared = MapContext { context, arrays, label: Some(label), canonical_context: Vec::new() };
+        written.map_err(|source| run_error(RunFailure::Context { source }))?;
+        let mut defaults = PartDefaults::clone(&self.base_defaults);
+        let plane = self.outcomes.run.backend.blobs().and_then(SessionBlobs::data_plane);
+        defaults.batch_options.extend(env);
+        let persisted = plane.map(|plane| plane.complete_trees(&mut defaults.batch_options.trees));
+        persisted.transpose().map_err(|error| run_error(RunFailure::Cluster(error.into())))?;
+        defaults.map_context = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 
@@ -137,7 +137,7 @@ impl UntypedRun {
 
     /// How many more calls fit into the window, ignoring their size.
     pub const fn room(&self) -> usize {
-        self.window.tasks.saturating_sub(self.unread())
+        self.window.max_tasks.saturating_sub(self.unread())
     }
 
     /// Whether the window has grown, because the calls are quick.
@@ -147,12 +147,12 @@ impl UntypedRun {
 
     /// How many calls were appended.
     pub const fn appended(&self) -> usize {
-        self.outcomes.run.appended + self.refused.end
+        self.outcomes.run.appended_count + self.refused_calls.end
     }
 
     /// How many appended calls have an outcome that was not read yet.
     pub const fn unread(&self) -> usize {
-        self.appended() - self.outcomes.taken - self.refused.start
+        self.appended() - self.outcomes.taken_count - self.refused_calls.start
     }
 
     /// Sends a call. If the run has stopped, the call's outcome says why.
@@ -166,7 +166,7 @@ impl UntypedRun {
             || self.append_without_lookup(&mut call.call).map_err(run_error)?
                 == AppendStatus::Stopped
         {
-            self.refused.end += 1;
+            self.refused_calls.end += 1;
         }
         Ok(())
     }
@@ -179,7 +179,7 @@ impl UntypedRun {
     pub fn append_string(&mut self, part: &Part, string: &[u8]) -> Result<(), RunError> {
         let run = &mut self.outcomes.run;
         run.set_defaults(&part.defaults);
-        if !self.is_sealed && run.append_string(part.entry, string) == Some(AppendStatus::Accepted)
+        if !self.is_sealed && run.try_append_encoded(part.entry, string) == Some(AppendStatus::Accepted)
         {
             self.after_append(AppendStatus::Accepted);
             return Ok(());
@@ -197,12 +197,12 @@ impl UntypedRun {
         &mut self,
         call: &mut Call,
         last: bool,
-    ) -> Result<AppendStatus, Reason> {
+    ) -> Result<AppendStatus, RunFailure> {
         self.outcomes.run.append(call, last).inspect(|added| self.after_append(*added))
     }
 
     #[inline]
-    fn append_without_lookup(&mut self, call: &mut Call) -> Result<AppendStatus, Reason> {
+    fn append_without_lookup(&mut self, call: &mut Call) -> Result<AppendStatus, RunFailure> {
         self.outcomes.run.append_without_lookup(call).inspect(|added| self.after_append(*added))
     }
 
@@ -211,7 +211,7 @@ impl UntypedRun {
         &mut self,
         first: Call,
         more: &mut dyn FnMut() -> Option<Call>,
-    ) -> Result<usize, Reason> {
+    ) -> Result<usize, RunFailure> {
         let room = self.room();
         let unsent =
             self.outcomes.run.append_after_lookup(first, room, WaitCondition::Outcome, more)?;
@@ -229,7 +229,7 @@ impl UntypedRun {
     fn after_append(&mut self, added: AppendStatus) {
         let run = &mut self.outcomes.run;
         if run.take_sent_flag() {
-            self.window.is_at_byte_limit |= run.inbox.state().pending_bytes() >= WINDOW_BYTES;
+            self.window.is_at_byte_limit |= run.inbox.state().pending_bytes() >= IN_FLIGHT_BYTES_MAX;
         }
         if added == AppendStatus::Stopped {
             self.seal();
@@ -256,27 +256,27 @@ impl UntypedRun {
     ) -> Option<(usize, Result<(), TaskError>)> {
         let sent =
             self.outcomes.next_with(&mut |run: &Run, arrived: &ArrivedSegment, row, index| {
-                run.read(arrived, row, index, &mut |_, bytes| {
+                run.read_value(arrived, row, index, &mut |_, bytes| {
                     let shape = || vec![bytes.len()];
                     take(bytes, &|| {
-                        Some(SharedMut::from_map(run.map_stored(arrived, row)?, shape()))
+                        Some(SharedMut::from_map(run.map_blob_value(arrived, row)?, shape()))
                     });
                     Ok(())
                 })
             });
-        sent.or_else(|| self.read_refused())
+        sent.or_else(|| self.next_refused_error())
     }
 
     #[cold]
-    fn read_refused(&mut self) -> Option<(usize, Result<(), TaskError>)> {
+    fn next_refused_error(&mut self) -> Option<(usize, Result<(), TaskError>)> {
         let run = &self.outcomes.run;
-        let index = run.appended + self.outcomes.is_done().then(|| self.refused.next())??;
+        let index = run.appended_count + self.outcomes.is_done().then(|| self.refused_calls.next())??;
         Some((index, Err(run.unsent_error(index))))
     }
 
     /// Whether the run has ended, and all outcomes were read.
     pub fn is_done(&self) -> bool {
-        self.outcomes.is_done() && self.refused.is_empty()
+        self.outcomes.is_done() && self.refused_calls.is_empty()
     }
 
     /// Waits until an outcome can be read, or `timeout` has passed. May return early. Returns
@@ -291,13 +291,13 @@ impl UntypedRun {
     /// Registers `waker` for when there is something to read. Returns `false` if there is already.
     pub fn wake_at_outcome(&mut self, waker: &Waker) -> bool {
         self.prepare_wait();
-        self.outcomes.run.wake_at(WaitCondition::Outcome, waker)
+        self.outcomes.run.wake_when(WaitCondition::Outcome, waker)
     }
 
     fn prepare_wait(&mut self) {
-        self.window.starved = true;
+        self.window.has_caller_waited = true;
         self.outcomes.acknowledge_buffered();
-        self.outcomes.run.complete_ranges();
+        self.outcomes.run.seal_stalled_parts();
     }
 }
 
@@ -321,7 +321,7 @@ impl UntypedCall {
     #[must_use]
     pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
         if let Some(digest) = digest {
-            self.call.set_digest(CacheKey(digest));
+            self.call.set_key_digest(CacheKey(digest));
         }
         self
     }

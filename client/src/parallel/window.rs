@@ -7,12 +7,12 @@ use allhands_common::policy::{Policy, Prefer};
 use allhands_store::scratch::usable_bytes;
 
 use super::Options;
-use super::gather::WINDOW_BYTES;
-use super::stream::Outcomes;
+use super::gather::IN_FLIGHT_BYTES_MAX;
+use super::stream::OutcomeStream;
 
 /// The largest window, in tasks. A task may take no bytes but its index, so the byte limit is not
 /// enough.
-const TASKS_MAX: usize = 1 << 20;
+const WINDOW_TASKS_MAX: usize = 1 << 20;
 
 /// With fewer free bytes than this for temporary files, the window starts small: the size of
 /// results is not known yet.
@@ -20,8 +20,8 @@ const LOW_DISK_BYTES: u64 = 1 << 30;
 
 /// A *lap* is the time in which one window of calls is completed. The window grows if a lap is
 /// shorter than the target duration of this many ranges, plus `LAP_ROUND_TRIPS` round trips.
-const LAP_RANGES: u64 = 5;
-const LAP_ROUND_TRIPS: u32 = 3;
+const FAST_LAP_RANGES: u64 = 5;
+const FAST_LAP_ROUND_TRIPS: u32 = 3;
 
 /// The size at which a window starts.
 #[derive(Debug, Clone, Copy)]
@@ -45,11 +45,11 @@ impl ReadAhead {
     }
 }
 
-pub(super) struct Window {
-    initial: ReadAhead,
+pub(super) struct ReadAheadWindow {
+    initial_size: ReadAhead,
     policy: Policy,
     /// The most tasks in flight.
-    pub(super) tasks: usize,
+    pub(super) max_tasks: usize,
     /// Whether it has grown because calls are quick, and not only because the cluster is large.
     pub(super) has_grown: bool,
     /// This many tasks are sent regardless of their size, because every slot needs one.
@@ -59,45 +59,45 @@ pub(super) struct Window {
     /// Bytes that results may take among the temporary files.
     disk_budget: u64,
     /// Whether the caller had to wait for an outcome in this lap.
-    pub(super) starved: bool,
+    pub(super) has_caller_waited: bool,
     lap_started_at: Option<Instant>,
     /// The count of taken outcomes at which this lap ends.
-    lap_end: usize,
+    lap_end_count: usize,
 }
 
-impl Window {
-    pub(super) fn new(initial: ReadAhead, policy: &Policy) -> Self {
+impl ReadAheadWindow {
+    pub(super) fn new(initial_size: ReadAhead, policy: &Policy) -> Self {
         Self {
-            initial,
+            initial_size,
             policy: policy.clone(),
-            tasks: 0,
+            max_tasks: 0,
             has_grown: false,
             min_tasks: 0,
             is_at_byte_limit: false,
             disk_budget: usable_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2,
-            starved: false,
+            has_caller_waited: false,
             lap_started_at: None,
-            lap_end: 0,
+            lap_end_count: 0,
         }
     }
 
     /// Limits only the bytes in flight from now on.
     pub(super) const fn remove_task_limit(&mut self) {
-        self.initial = ReadAhead { per_slot: 0, calls: usize::MAX, grows: false };
+        self.initial_size = ReadAhead { per_slot: 0, calls: usize::MAX, grows: false };
     }
 
     /// Whether another call may be sent.
     #[inline]
-    pub(super) fn has_room(&self, outcomes: &Outcomes) -> bool {
-        let ahead = outcomes.run.appended - outcomes.taken;
-        ahead < self.tasks && (!self.is_at_byte_limit || ahead < self.min_tasks)
+    pub(super) fn has_room(&self, outcomes: &OutcomeStream) -> bool {
+        let ahead = outcomes.run.appended_count - outcomes.taken_count;
+        ahead < self.max_tasks && (!self.is_at_byte_limit || ahead < self.min_tasks)
             || ahead < outcomes.run.min_in_flight()
     }
 
     /// Adapts the window to the slots, the pace of the tasks, and the bytes in flight.
-    pub(super) fn update(&mut self, outcomes: &Outcomes) {
+    pub(super) fn update(&mut self, outcomes: &OutcomeStream) {
         let run = &outcomes.run;
-        let ReadAhead { per_slot, calls, grows } = self.initial;
+        let ReadAhead { per_slot, calls, grows } = self.initial_size;
         // Workers may have joined.
         let slots = run.slots().max(1);
         let usable = match self.policy.prefer {
@@ -106,30 +106,30 @@ impl Window {
         } as usize;
         let is_disk_low = grows && self.disk_budget < LOW_DISK_BYTES;
         let initial = if is_disk_low { usable + 1 } else { (usable * per_slot).max(calls) };
-        self.tasks = self.tasks.max(initial);
+        self.max_tasks = self.max_tasks.max(initial);
         if grows {
-            self.grow(outcomes.taken, usable as u32, run.backend.round_trip());
-            let fitting_results = usize::try_from(self.disk_budget / outcomes.largest_bytes.max(1))
+            self.grow(outcomes.taken_count, usable as u32, run.backend.round_trip());
+            let fitting_results = usize::try_from(self.disk_budget / outcomes.largest_result_bytes.max(1))
                 .unwrap_or(usize::MAX);
-            self.tasks = self.tasks.min(fitting_results.max(1));
+            self.max_tasks = self.max_tasks.min(fitting_results.max(1));
         }
-        self.min_tasks = if run.backend.is_task() { 1 } else { usable + 1 };
-        let mail = run.inbox.state();
+        self.min_tasks = if run.backend.is_inside_task() { 1 } else { usable + 1 };
+        let inbox_state = run.inbox.state();
         self.is_at_byte_limit =
-            outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
+            outcomes.buffered_bytes + inbox_state.arrived_bytes + inbox_state.pending_bytes() >= IN_FLIGHT_BYTES_MAX;
     }
 
     /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once
     /// per lap.
     fn grow(&mut self, taken: usize, slots: u32, round_trip: Duration) {
-        if taken < self.lap_end {
+        if taken < self.lap_end_count {
             return;
         }
         let lap_of =
-            |range| Duration::from_millis(LAP_RANGES * range) + LAP_ROUND_TRIPS * round_trip;
+            |range| Duration::from_millis(FAST_LAP_RANGES * range) + FAST_LAP_ROUND_TRIPS * round_trip;
         let now = Instant::now();
         let fast = lap_of(range_ms(slots));
-        if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.starved) {
+        if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.has_caller_waited) {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
                 // The calls have hardly waited for a slot.
@@ -139,11 +139,11 @@ impl Window {
             };
             // Growth counts as due to quick calls only if a lap of two calls for each slot would be
             // fast on a small cluster too.
-            self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.tasks as u32;
-            self.tasks = (factor * self.tasks).min(TASKS_MAX);
+            self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.max_tasks as u32;
+            self.max_tasks = (factor * self.max_tasks).min(WINDOW_TASKS_MAX);
         }
         self.lap_started_at = Some(now);
-        self.starved = false;
-        self.lap_end = taken + self.tasks;
+        self.has_caller_waited = false;
+        self.lap_end_count = taken + self.max_tasks;
     }
 }

@@ -3,13 +3,13 @@
 
 use std::iter;
 
-use super::map::{in_context, share};
-use super::reduce::{Tree, combiner_entry};
+use super::map::{with_task_context, prepare_context};
+use super::reduce::{ReductionTree, combiner_entry};
 use super::run::MapContext;
 use super::{FailFast, OnError, Parallel};
 use crate::error::{Result, RunError, TryError};
 use crate::function::delayed::Delayed;
-use crate::function::items::{Decoded, Form, Items, Lent, Referent, WrapperOf, calls, entry_of};
+use crate::function::items::{DecodedItem, Form, Items, ItemParameter, Referent, WrapperOf, calls_for_items, wrapper_entry};
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
 /// The size of a `fold` task is the number of earlier items divided by this. Thus a small input
@@ -17,7 +17,7 @@ use crate::function::{Arg, CapturesNothing, Ret, Value};
 const FOLD_SIZE_DIVISOR: usize = 64;
 
 /// The most items in a task of `fold`. More would save little, and make the last tasks long.
-const FOLDED_ITEMS_MAX: usize = 1024;
+const FOLD_TASK_ITEMS_MAX: usize = 1024;
 
 impl<M: OnError> Parallel<M> {
     /// Shares `context` with all tasks. Each function that you pass to the methods of [`With`] gets
@@ -52,10 +52,10 @@ fn calls_with_context<C, I, F, R, K>(items: I, f: F) -> impl Iterator<Item = Del
 where
     C: Referent + ?Sized,
     I: Items,
-    F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+    F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
     R: Ret<K>,
 {
-    calls::<I, WrapperOf<F>, _, R, K>(items, move |item| in_context(|context| f(context, item)))
+    calls_for_items::<I, WrapperOf<F>, _, R, K>(items, move |item| with_task_context(|context| f(context, item)))
 }
 
 impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
@@ -64,11 +64,11 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     pub fn map<I, F, R, K>(&self, items: I, f: F) -> Result<M::Out<R::Value>, RunError>
     where
         I: Items,
-        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        self.parallel.gather(calls_with_context::<C, I, F, R, K>(items, f), self.share()?)
+        self.parallel.run_with_context(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
     }
 
     /// As [`Parallel::try_map`].
@@ -76,11 +76,11 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     pub fn try_map<I, F, R, K, T, E>(&self, items: I, f: F) -> Result<Vec<T>, TryError<E>>
     where
         I: Items,
-        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K, Value = Result<T, E>>,
     {
         let () = F::CHECKED;
-        self.parallel.try_gather(calls_with_context::<C, I, F, R, K>(items, f), self.share()?)
+        self.parallel.try_run_with_context(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
     }
 
     /// Runs `f` on each item, and combines the results as [`Parallel::reduce`] does.
@@ -96,13 +96,13 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     pub fn reduce<I, F, R, G>(&self, items: I, f: F, combine: G) -> Result<Option<R>>
     where
         I: Items,
-        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Arg,
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
         let () = F::CHECKED;
         let () = G::CHECKED;
-        self.combine(calls_with_context::<C, I, F, R, Value>(items, f), combine)
+        self.reduce_calls(calls_with_context::<C, I, F, R, Value>(items, f), combine)
     }
 
     /// Folds runs of neighbouring items with `f`, each from a clone of `identity`, and combines the
@@ -127,41 +127,41 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     where
         I: Items,
         A: Arg + Clone,
-        F: for<'a> Fn(&C, A, Lent<'a, I>) -> A + CapturesNothing,
+        F: for<'a> Fn(&C, A, ItemParameter<'a, I>) -> A + CapturesNothing,
         G: Fn(&C, A, A) -> A + CapturesNothing,
     {
         let () = F::CHECKED;
         let () = G::CHECKED;
-        let entry = entry_of::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Decoded<I>>)| {
+        let entry = wrapper_entry::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<DecodedItem<I>>)| {
             let step = |context: &C, all, item| I::Form::lend(item, |item| f(context, all, item));
-            in_context(|context| {
+            with_task_context(|context| {
                 run.1.into_iter().fold(run.0, |all, item| step(context, all, item))
             })
         });
         let mut items = items.into_items().fuse();
         let mut taken = 0;
         let calls = iter::from_fn(|| {
-            let size = (taken / FOLD_SIZE_DIVISOR).clamp(1, FOLDED_ITEMS_MAX);
+            let size = (taken / FOLD_SIZE_DIVISOR).clamp(1, FOLD_TASK_ITEMS_MAX);
             let run = (&identity, items.by_ref().take(size).collect::<Vec<_>>());
             taken += size;
             (!run.1.is_empty()).then(|| Delayed::new(entry, |writer| writer.put(&run)))
         });
-        Ok(self.combine(calls, combine)?.unwrap_or(identity))
+        Ok(self.reduce_calls(calls, combine)?.unwrap_or(identity))
     }
 
     #[track_caller]
-    fn combine<R: Arg, G>(&self, calls: impl Iterator<Item = Delayed<R>>, g: G) -> Result<Option<R>>
+    fn reduce_calls<R: Arg, G>(&self, calls: impl Iterator<Item = Delayed<R>>, g: G) -> Result<Option<R>>
     where
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
         let join = combiner_entry::<WrapperOf<G>, R, _>(move |a, b| {
-            in_context(|context| g(context, a, b))
+            with_task_context(|context| g(context, a, b))
         });
-        Tree::new(&self.parallel, self.share()?)?.reduce(calls, join)
+        ReductionTree::new(&self.parallel, self.prepare_context()?)?.reduce(calls, join)
     }
 
-    fn share(&self) -> Result<MapContext, RunError> {
-        share(&self.parallel.options, self.context)
+    fn prepare_context(&self) -> Result<MapContext, RunError> {
+        prepare_context(&self.parallel.options, self.context)
     }
 }
 
@@ -171,11 +171,11 @@ impl<C: Referent + ?Sized> With<'_, C> {
     pub fn for_each<I, F, R, K>(&self, items: I, f: F) -> Result<(), RunError>
     where
         I: Items,
-        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K, Value = ()>,
     {
         let () = F::CHECKED;
-        self.parallel.drain(calls_with_context::<C, I, F, R, K>(items, f), self.share()?)
+        self.parallel.run_discarding_results(calls_with_context::<C, I, F, R, K>(items, f), self.prepare_context()?)
     }
 
     /// As [`Parallel::filter_map`].
@@ -183,7 +183,7 @@ impl<C: Referent + ?Sized> With<'_, C> {
     pub fn filter_map<I, F, R, K, T>(&self, items: I, f: F) -> Result<Vec<T>, RunError>
     where
         I: Items,
-        F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
+        F: for<'a> Fn(&C, ItemParameter<'a, I>) -> R + CapturesNothing,
         R: Ret<K, Value = Option<T>>,
     {
         let () = F::CHECKED;
@@ -195,10 +195,10 @@ impl<C: Referent + ?Sized> With<'_, C> {
     pub fn find_any<I, F>(&self, items: I, f: F) -> Result<Option<I::Item>, RunError>
     where
         I: Items,
-        F: for<'a> Fn(&C, &Lent<'a, I>) -> bool + CapturesNothing,
+        F: for<'a> Fn(&C, &ItemParameter<'a, I>) -> bool + CapturesNothing,
     {
         let () = F::CHECKED;
-        let shared = self.share()?;
-        self.parallel.find::<I, WrapperOf<F>, _>(items, move |it| in_context(|c| f(c, it)), shared)
+        let shared = self.prepare_context()?;
+        self.parallel.find_any_with_context::<I, WrapperOf<F>, _>(items, move |it| with_task_context(|c| f(c, it)), shared)
     }
 }

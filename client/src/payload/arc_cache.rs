@@ -13,93 +13,93 @@ use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
 use allhands_os::buffer::allocate_buffer;
 
-use super::described::rows::{self, Row};
-use super::{Arg, Codec, DecodeError, Encode, EncodeError, decode_argument};
+use super::described::rows::{self, NumberRow};
+use super::{Arg, Codec, DecodeError, EncodeFn, EncodeError, decode_argument};
 
 /// Smaller values are encoded each time, which is as fast as the lookup.
 const CACHED_BYTES_MIN: usize = 64 << 10;
 
 /// How many recently decoded values an executor keeps.
-const DECODED_MAX: usize = 4;
+const DECODED_CACHE_CAPACITY: usize = 4;
 
 /// A large argument, with its encoded, canonical and stored forms.
 pub(crate) struct LargeArgument {
-    bytes: OnceLock<Vec<u8>>,
+    encoded: OnceLock<Vec<u8>>,
     /// The encoded length, known even before encoding.
-    length: usize,
+    encoded_len: usize,
     /// The canonical form, once a cache key has needed it.
-    canonical: OnceLock<Vec<u8>>,
+    canonical_form: OnceLock<Vec<u8>>,
     /// The hash of the encoded value, once the key of a named run has needed it.
     digest: OnceLock<[u8; 32]>,
     /// The blob that holds the encoded value, while that blob is in use.
-    stored: Mutex<Option<Weak<Stored>>>,
-    value: OnceLock<Original>,
+    stored_blob: Mutex<Option<Weak<Stored>>>,
+    value: OnceLock<OriginalValue>,
 }
 
 /// The original value.
-enum Original {
+enum OriginalValue {
     /// A clone of the `Arc`. It keeps the address from being reused for another value.
     Arc(#[expect(dead_code, reason = "it is held")] Box<dyn Any + Send + Sync>),
     /// A vector of numbers that was moved here. It is encoded when its call is sent.
-    Row(Box<dyn Any + Send + Sync>),
+    MovedVector(Box<dyn Any + Send + Sync>),
 }
 
 impl LargeArgument {
-    /// A placeholder for a vector whose encoding will have `length` bytes.
-    pub(super) fn placeholder(length: usize) -> Self {
-        let bytes = OnceLock::new();
-        let canonical = OnceLock::new();
+    /// A placeholder for a vector whose encoding will have `encoded_len` bytes.
+    pub(super) fn placeholder(encoded_len: usize) -> Self {
+        let encoded = OnceLock::new();
+        let canonical_form = OnceLock::new();
         let digest = OnceLock::new();
-        Self { bytes, length, canonical, digest, stored: Mutex::default(), value: OnceLock::new() }
+        Self { encoded, encoded_len, canonical_form, digest, stored_blob: Mutex::default(), value: OnceLock::new() }
     }
 
     /// Fills the placeholder with the numbers of `vector`.
     pub(super) fn fill(&self, vector: &mut dyn Any) {
-        if let Some(row) = rows::take(vector) {
-            _ = self.value.set(Original::Row(row));
+        if let Some(row) = rows::take_number_vec(vector) {
+            _ = self.value.set(OriginalValue::MovedVector(row));
         }
     }
 
     /// The value, encoded.
-    pub(crate) fn bytes(&self) -> &[u8] {
-        self.bytes.get_or_init(|| {
+    pub(crate) fn encoded(&self) -> &[u8] {
+        self.encoded.get_or_init(|| {
             let row = match self.value.get() {
-                Some(Original::Row(vector)) => Row::of_any(&**vector),
-                Some(Original::Arc(_)) | None => None,
+                Some(OriginalValue::MovedVector(vector)) => NumberRow::from_any(&**vector),
+                Some(OriginalValue::Arc(_)) | None => None,
             };
             debug_assert!(row.is_some(), "what is not written is here");
-            row.map(Row::encoded).unwrap_or_default()
+            row.map(NumberRow::encoded).unwrap_or_default()
         })
     }
 
     /// The hash of the encoded value. It is numbers or text, which have only one encoding.
     pub(crate) fn digest(&self) -> &[u8; 32] {
-        self.digest.get_or_init(|| blake3::hash(self.bytes()).into())
+        self.digest.get_or_init(|| blake3::hash(self.encoded()).into())
     }
 
     /// Whether the value is behind an `Arc`, and so may be in many calls.
     pub(crate) fn is_shared(&self) -> bool {
-        matches!(self.value.get(), Some(Original::Arc(_)))
+        matches!(self.value.get(), Some(OriginalValue::Arc(_)))
     }
 
     /// The encoded length.
-    pub(super) const fn length(&self) -> usize {
-        self.length
+    pub(super) const fn encoded_len(&self) -> usize {
+        self.encoded_len
     }
 
     /// Appends the canonical form to `out`. The first call computes it.
     pub(super) fn put_canonical(
         &self,
-        encode: Encode<'_>,
+        encode: EncodeFn<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), EncodeError> {
-        if self.canonical.get().is_none() {
+        if self.canonical_form.get().is_none() {
             let mut canonical = Vec::new();
             encode(Codec::Canonical, &mut canonical)?;
             // Another thread may have set the same bytes already.
-            _ = self.canonical.set(canonical);
+            _ = self.canonical_form.set(canonical);
         }
-        out.extend_from_slice(self.canonical.get().map_or(&[], Vec::as_slice));
+        out.extend_from_slice(self.canonical_form.get().map_or(&[], Vec::as_slice));
         Ok(())
     }
 
@@ -110,13 +110,13 @@ impl LargeArgument {
         cluster: ClusterId,
         store: impl FnOnce(&[u8]) -> Result<Arc<Stored>, E>,
     ) -> Result<(Arc<Stored>, bool), E> {
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = self.stored_blob.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(existing) = stored.as_ref().and_then(Weak::upgrade)
             && existing.cluster() == cluster
         {
             return Ok((existing, false));
         }
-        let new = store(self.bytes())?;
+        let new = store(self.encoded())?;
         *stored = Some(Arc::downgrade(&new));
         Ok((new, true))
     }
@@ -124,7 +124,7 @@ impl LargeArgument {
 
 impl std::fmt::Debug for LargeArgument {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Once({} bytes)", self.length)
+        write!(f, "Once({} bytes)", self.encoded_len)
     }
 }
 
@@ -135,7 +135,7 @@ struct Recognised {
     clone: Box<dyn Any + Send + Sync>,
 }
 
-fn recognise(value: &dyn Any) -> Option<Recognised> {
+fn as_cacheable_arc(value: &dyn Any) -> Option<Recognised> {
     let kind = value.type_id();
     macro_rules! arcs {
         ($value:ident: $($arc:ty),*) => {$(
@@ -158,10 +158,10 @@ fn recognise(value: &dyn Any) -> Option<Recognised> {
 }
 
 /// The identity of an encoded value: its `Arc`'s address and type, and the codec.
-type Key = (usize, TypeId, Codec);
+type EncodingKey = (usize, TypeId, Codec);
 
 /// Encoded values that a call may still hold.
-static ENCODED: Mutex<Vec<(Key, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
+static ENCODED_CACHE: Mutex<Vec<(EncodingKey, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
 
 /// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is
 /// small or of another type. For the canonical codec, this only finds an existing encoding, in any
@@ -169,19 +169,19 @@ static ENCODED: Mutex<Vec<(Key, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
 pub(super) fn get_or_encode(
     codec: Codec,
     value: &dyn Any,
-    encode: Encode<'_>,
+    encode: EncodeFn<'_>,
 ) -> Result<Option<Arc<LargeArgument>>, EncodeError> {
     let Some(recognised) =
-        recognise(value).filter(|recognised| recognised.bytes >= CACHED_BYTES_MIN)
+        as_cacheable_arc(value).filter(|recognised| recognised.bytes >= CACHED_BYTES_MIN)
     else {
         return Ok(None);
     };
     let key = (recognised.address, value.type_id(), codec);
-    let mut written = ENCODED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut written = ENCODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     written.retain(|(_, argument)| argument.strong_count() > 0);
     let is_for_key = codec == Codec::Canonical;
     let matches_key =
-        |other: &Key| *other == key || is_for_key && (other.0, other.1) == (key.0, key.1);
+        |other: &EncodingKey| *other == key || is_for_key && (other.0, other.1) == (key.0, key.1);
     let found = written.iter().find(|(other, _)| matches_key(other));
     if let Some(argument) = found.and_then(|(_, argument)| argument.upgrade()) {
         return Ok(Some(argument));
@@ -192,19 +192,19 @@ pub(super) fn get_or_encode(
     }
     let mut bytes = allocate_buffer(recognised.bytes + 16);
     encode(codec, &mut bytes)?;
-    let length = bytes.len();
-    let canonical = OnceLock::new();
-    let stored = Mutex::default();
-    let value = Original::Arc(recognised.clone).into();
+    let encoded_len = bytes.len();
+    let canonical_form = OnceLock::new();
+    let stored_blob = Mutex::default();
+    let value = OriginalValue::Arc(recognised.clone).into();
     let argument = Arc::new(LargeArgument {
-        bytes: bytes.into(),
-        length,
-        canonical,
+        encoded: bytes.into(),
+        encoded_len,
+        canonical_form,
         digest: OnceLock::new(),
-        stored,
+        stored_blob,
         value,
     });
-    let mut written = ENCODED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut written = ENCODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     written.push((key, Arc::downgrade(&argument)));
     Ok(Some(argument))
 }
@@ -223,20 +223,20 @@ impl DecodedValue {
 }
 
 /// Recently decoded values, the newest last.
-static DECODED: Mutex<Vec<DecodedValue>> = Mutex::new(Vec::new());
+static DECODED_CACHE: Mutex<Vec<DecodedValue>> = Mutex::new(Vec::new());
 
 /// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry
 /// the blob share one value.
 #[inline]
 pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     match content_of_argument(bytes) {
-        Some(content) => read_blob(content, codec, bytes),
+        Some(content) => decode_blob_cached(content, codec, bytes),
         None => decode_argument(codec, bytes),
     }
 }
 
 #[cold]
-fn read_blob<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
+fn decode_blob_cached<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     if let Some(value) =
         find_decoded(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
     {
@@ -253,21 +253,21 @@ fn find_decoded(
     codec: Codec,
     kind: TypeId,
 ) -> Option<Box<dyn Any + Send + Sync>> {
-    let mut all = DECODED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     let at = all.iter().position(|read| read.matches(content, codec, kind))?;
     all[at..].rotate_left(1);
-    Some(recognise(&*all.last()?.value)?.clone)
+    Some(as_cacheable_arc(&*all.last()?.value)?.clone)
 }
 
 /// Keeps a handle on `value`, if it is a supported `Arc`.
 fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
-    let Some(recognised) = recognise(value) else { return };
-    let mut all = DECODED.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(recognised) = as_cacheable_arc(value) else { return };
+    let mut all = DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     // Another thread may have decoded the same value meanwhile.
     if all.iter().any(|read| read.matches(content, codec, value.type_id())) {
         return;
     }
-    let oldest = (all.len() >= DECODED_MAX).then(|| all.remove(0));
+    let oldest = (all.len() >= DECODED_CACHE_CAPACITY).then(|| all.remove(0));
     all.push(DecodedValue { content, codec, value: recognised.clone });
     // Freeing a large value takes time, so release the lock first.
     drop(all);
@@ -276,7 +276,7 @@ fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
 
 /// Drops the decoded values at the end of a batch: they are unlikely to be needed again.
 pub(crate) fn clear_decoded() {
-    let forgotten = std::mem::take(&mut *DECODED.lock().unwrap_or_else(PoisonError::into_inner));
+    let forgotten = std::mem::take(&mut *DECODED_CACHE.lock().unwrap_or_else(PoisonError::into_inner));
     drop(forgotten);
 }
 
@@ -300,7 +300,7 @@ mod tests {
         let first = write(Codec::Described, &array).unwrap().unwrap();
         let again = write(Codec::Described, &Arc::clone(&array)).unwrap().unwrap();
         assert!(Arc::ptr_eq(&first, &again));
-        assert_eq!(decode::<Vec<u64>>(Codec::Described, first.bytes()).unwrap(), *array);
+        assert_eq!(decode::<Vec<u64>>(Codec::Described, first.encoded()).unwrap(), *array);
         let other = write(Codec::Bincode, &array).unwrap().unwrap();
         assert!(!Arc::ptr_eq(&first, &other));
         let equal = write(Codec::Described, &Arc::new(vec![7u64; 10_000])).unwrap().unwrap();
@@ -344,7 +344,7 @@ mod tests {
         let first = stored(one);
         let again = stored(one);
         assert!(Arc::ptr_eq(&first, &again));
-        assert_eq!((first.reference().bytes, times.get()), (argument.bytes().len() as u64, 1));
+        assert_eq!((first.reference().bytes, times.get()), (argument.encoded().len() as u64, 1));
         stored(other);
         assert_eq!(times.get(), 2, "another cluster has its own");
     }
@@ -357,7 +357,7 @@ mod tests {
             let array: Arc<[u64]> = vec![number; 10_000].into();
             let argument = write(Codec::Described, &array).unwrap().unwrap();
             drop(array);
-            let read = decode::<Vec<u64>>(Codec::Described, argument.bytes()).unwrap();
+            let read = decode::<Vec<u64>>(Codec::Described, argument.encoded()).unwrap();
             assert_eq!(read[9_999], number);
             last = (number % 3 == 0).then_some(argument);
         }

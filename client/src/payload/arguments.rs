@@ -17,8 +17,8 @@ use serde::Serialize;
 
 use super::Arg;
 use super::arc_cache::{self, LargeArgument};
-use super::described::rows::{self, Row};
-use super::{Codec, Encode, EncodeError, canonical, encoder, locks};
+use super::described::rows::{self, NumberRow};
+use super::{Codec, EncodeFn, EncodeError, canonical, encoder, locks};
 
 /// The most arguments that a function may have.
 const ARGUMENTS_MAX: usize = 8;
@@ -29,14 +29,14 @@ const INLINE_BYTES_MAX: usize = 64;
 
 /// An argument of this size is not copied out of the buffer that it was written in: copying it
 /// costs more than allocating the next buffer.
-const MOVED_BYTES_MIN: usize = 4 << 10;
+const TAKE_SCRATCH_BYTES_MIN: usize = 4 << 10;
 
 /// From this size on, an argument's buffer is allocated in advance: growing it would copy it.
 const PREALLOCATE_BYTES_MIN: usize = 1 << 20;
 
 /// Spare capacity after a large argument, so that a few small ones and the key fit without a
 /// reallocation.
-const SPARE_BYTES: usize = 256;
+const SPARE_CAPACITY_BYTES: usize = 256;
 
 /// The largest scratch buffer that a thread keeps for its next argument.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
@@ -44,23 +44,23 @@ const SCRATCH_BYTES_MAX: usize = 64 << 10;
 /// The arguments of a call: their byte strings concatenated, and the offset at which each ends.
 #[derive(Clone)]
 pub(crate) struct Arguments {
-    buffer: Buffer,
-    ends: [u32; ARITY_MAX],
+    buffer: SmallBuffer,
+    end_offsets: [u32; ARITY_MAX],
     /// The number of byte strings: the arguments, and the key if there is one.
-    count: u8,
-    has_key: bool,
+    string_count: u8,
+    has_cache_key: bool,
     codec: Codec,
     /// A bit for each argument that is a placeholder for the outcomes of executions. In canonical
     /// form, the bits mark ignored arguments instead.
-    stand_ins: u8,
+    stand_in_mask: u8,
     /// Arguments that are encoded once for many calls, or when the call is sent. Their strings in
     /// `buffer` are placeholders.
-    external: Option<Box<[Option<Arc<LargeArgument>>; ARGUMENTS_MAX]>>,
+    large_arguments: Option<Box<[Option<Arc<LargeArgument>>; ARGUMENTS_MAX]>>,
 }
 
 /// Bytes that are stored inline until they outgrow it, then on the heap.
 #[derive(Clone)]
-struct Buffer {
+struct SmallBuffer {
     inline: [u8; INLINE_BYTES_MAX],
     inline_len: u8,
     /// Holds all bytes once they have outgrown `inline`. Until then it is empty, and has no
@@ -68,7 +68,7 @@ struct Buffer {
     heap: Vec<u8>,
 }
 
-impl Buffer {
+impl SmallBuffer {
     #[inline]
     fn bytes(&self) -> &[u8] {
         if self.heap.is_empty() { &self.inline[..usize::from(self.inline_len)] } else { &self.heap }
@@ -83,7 +83,7 @@ impl Buffer {
     }
 
     #[cold]
-    fn spill(&mut self, bytes: &[u8]) {
+    fn spill_to_heap(&mut self, bytes: &[u8]) {
         self.heap.reserve(2 * INLINE_BYTES_MAX + bytes.len());
         self.heap.extend_from_slice(&self.inline[..usize::from(self.inline_len)]);
         self.heap.extend_from_slice(bytes);
@@ -101,7 +101,7 @@ impl Buffer {
                 place.copy_from_slice(bytes);
                 self.inline_len += bytes.len() as u8;
             }
-            None => self.spill(bytes),
+            None => self.spill_to_heap(bytes),
         }
     }
 }
@@ -114,7 +114,7 @@ thread_local! {
 /// Allocates the buffer in advance for a large array of `bytes` bytes and its length prefix.
 fn preallocate(scratch: &mut Vec<u8>, bytes: usize) {
     if bytes >= PREALLOCATE_BYTES_MIN && scratch.capacity() < bytes {
-        *scratch = allocate_buffer(size_of::<u64>() + bytes + SPARE_BYTES);
+        *scratch = allocate_buffer(size_of::<u64>() + bytes + SPARE_CAPACITY_BYTES);
     }
 }
 
@@ -123,9 +123,9 @@ fn preallocate(scratch: &mut Vec<u8>, bytes: usize) {
 fn encode_in_scratch(
     codec: Codec,
     place: u8,
-    encode: Encode<'_>,
+    encode: EncodeFn<'_>,
     size: usize,
-    buffer: &mut Buffer,
+    buffer: &mut SmallBuffer,
 ) -> Result<(), EncodeError> {
     // If a `Serialize` builds another call, that call finds the cell empty and allocates its own
     // buffer.
@@ -133,10 +133,10 @@ fn encode_in_scratch(
     scratch.clear();
     preallocate(&mut scratch, size);
     handles::recording(|| {
-        referenced::recording(place, || locks::while_sending(|| encode(codec, &mut scratch)))
+        referenced::recording(place, || locks::with_mutability_warning(|| encode(codec, &mut scratch)))
     })?;
-    if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
-        scratch.shrink_to(scratch.len() + SPARE_BYTES);
+    if scratch.len() >= TAKE_SCRATCH_BYTES_MIN && buffer.bytes().is_empty() {
+        scratch.shrink_to(scratch.len() + SPARE_CAPACITY_BYTES);
         buffer.heap = scratch;
     } else {
         buffer.extend(&scratch);
@@ -151,9 +151,9 @@ impl Arguments {
     /// An empty list.
     #[inline(always)]
     pub(crate) const fn new(codec: Codec) -> Self {
-        let buffer = Buffer { inline: [0; INLINE_BYTES_MAX], inline_len: 0, heap: Vec::new() };
-        let ends = [0; ARITY_MAX];
-        Self { buffer, ends, count: 0, has_key: false, codec, stand_ins: 0, external: None }
+        let buffer = SmallBuffer { inline: [0; INLINE_BYTES_MAX], inline_len: 0, heap: Vec::new() };
+        let end_offsets = [0; ARITY_MAX];
+        Self { buffer, end_offsets, string_count: 0, has_cache_key: false, codec, stand_in_mask: 0, large_arguments: None }
     }
 
     /// A list of one argument that is already encoded.
@@ -165,39 +165,39 @@ impl Arguments {
 
     /// An empty list for the canonical form. `ignored` has a bit for each argument that is left out
     /// of the key.
-    pub(crate) const fn for_key(ignored: u8) -> Self {
+    pub(crate) const fn for_cache_key(ignored: u8) -> Self {
         let mut arguments = Self::new(Codec::Canonical);
-        arguments.stand_ins = ignored;
+        arguments.stand_in_mask = ignored;
         arguments
     }
 
     /// The canonical form of all arguments, from which the key is computed.
-    pub(crate) fn canonical(&self) -> &[u8] {
-        debug_assert!(self.codec == Codec::Canonical && self.external.is_none());
+    pub(crate) fn canonical_bytes(&self) -> &[u8] {
+        debug_assert!(self.codec == Codec::Canonical && self.large_arguments.is_none());
         self.buffer.bytes()
     }
 
     /// Sets the cache key, which is the last byte string. `None` is stored as an empty string.
-    pub(crate) fn set_key(&mut self, key: Option<CacheKey>) -> Result<(), EncodeError> {
-        if self.has_key {
-            self.count -= 1;
-            let end = usize::from(self.count).checked_sub(1).map_or(0, |last| self.ends[last]);
+    pub(crate) fn set_cache_key(&mut self, key: Option<CacheKey>) -> Result<(), EncodeError> {
+        if self.has_cache_key {
+            self.string_count -= 1;
+            let end = usize::from(self.string_count).checked_sub(1).map_or(0, |last| self.end_offsets[last]);
             self.buffer.truncate(end as usize);
         }
-        self.has_key = true;
+        self.has_cache_key = true;
         self.buffer.extend(key.as_ref().map_or(&[], |key| &key.0));
         ArgWriter::new(self).end_argument(type_name::<CacheKey>())
     }
 
     /// Whether the last byte string is a cache key, which may be empty.
     #[inline]
-    pub(crate) const fn has_key(&self) -> bool {
-        self.has_key
+    pub(crate) const fn has_cache_key(&self) -> bool {
+        self.has_cache_key
     }
 
     /// The key of the call, if it has one.
-    pub(crate) fn key(&self) -> Option<CacheKey> {
-        let last = self.string(self.count().checked_sub(1).filter(|_| self.has_key)?);
+    pub(crate) fn cache_key(&self) -> Option<CacheKey> {
+        let last = self.string_at(self.string_count().checked_sub(1).filter(|_| self.has_cache_key)?);
         Some(CacheKey(last.try_into().ok()?))
     }
 
@@ -207,41 +207,41 @@ impl Arguments {
 
     /// A bit for each argument that is a stand-in.
     #[inline]
-    pub(crate) const fn stand_ins(&self) -> u8 {
-        self.stand_ins
+    pub(crate) const fn stand_in_mask(&self) -> u8 {
+        self.stand_in_mask
     }
 
     /// The number of byte strings, including the key.
-    const fn count(&self) -> usize {
-        self.count as usize
+    const fn string_count(&self) -> usize {
+        self.string_count as usize
     }
 
     /// The number of arguments, without the key.
     pub(crate) const fn arity(&self) -> usize {
-        self.count as usize - self.has_key as usize
+        self.string_count as usize - self.has_cache_key as usize
     }
 
     /// The call's row in a segment: one byte string per argument, then the key if there is one.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        (0..self.count()).map(|place| self.string(place))
+        (0..self.string_count()).map(|place| self.string_at(place))
     }
 
     /// The byte string at index `place`.
     #[inline]
-    pub(crate) fn string(&self, place: usize) -> &[u8] {
-        if let Some(external) = self.external(place) {
-            return external.bytes();
+    pub(crate) fn string_at(&self, place: usize) -> &[u8] {
+        if let Some(external) = self.large_argument(place) {
+            return external.encoded();
         }
-        let start = place.checked_sub(1).map_or(0, |before| self.ends[before]);
-        &self.buffer.bytes()[start as usize..self.ends[place] as usize]
+        let start = place.checked_sub(1).map_or(0, |before| self.end_offsets[before]);
+        &self.buffer.bytes()[start as usize..self.end_offsets[place] as usize]
     }
 
     /// The total length of all byte strings.
     #[inline]
-    pub(crate) fn bytes(&self) -> usize {
-        let external = self.external.as_ref().map_or(0, |all| {
-            let lengths = all.iter().flatten().map(|external| external.length());
+    pub(crate) fn total_bytes(&self) -> usize {
+        let external = self.large_arguments.as_ref().map_or(0, |all| {
+            let lengths = all.iter().flatten().map(|external| external.encoded_len());
             lengths.sum::<usize>()
         });
         self.buffer.bytes().len() + external
@@ -249,14 +249,14 @@ impl Arguments {
 
     /// Whether any argument is stored outside the buffer.
     #[inline]
-    pub(crate) const fn has_external(&self) -> bool {
-        self.external.is_some()
+    pub(crate) const fn has_large_arguments(&self) -> bool {
+        self.large_arguments.is_some()
     }
 
     /// The argument at index `place`, if it is stored outside the buffer.
     #[inline]
-    pub(crate) fn external(&self, place: usize) -> Option<&Arc<LargeArgument>> {
-        self.external.as_ref()?.get(place)?.as_ref()
+    pub(crate) fn large_argument(&self, place: usize) -> Option<&Arc<LargeArgument>> {
+        self.large_arguments.as_ref()?.get(place)?.as_ref()
     }
 
     /// Calls `run` with the byte strings as a slice of slices, as a function's entry takes them.
@@ -292,7 +292,7 @@ impl<'a> ArgWriter<'a> {
 
     /// A writer that postpones the encoding of large vectors of numbers. The caller must pass them
     /// to [`move_in`](Self::move_in) afterwards.
-    pub(crate) const fn deferring(arguments: &'a mut Arguments) -> Self {
+    pub(crate) const fn with_deferred_encoding(arguments: &'a mut Arguments) -> Self {
         Self { arguments, is_moved: true, is_next_moved: false }
     }
 
@@ -304,7 +304,7 @@ impl<'a> ArgWriter<'a> {
 
     /// Moves `value` into the call, if the encoding of argument `place` was postponed.
     pub(crate) fn move_in<T: 'static>(&self, place: usize, mut value: T) {
-        if let Some(deferred) = self.arguments.external(place) {
+        if let Some(deferred) = self.arguments.large_argument(place) {
             deferred.fill(&mut value);
         }
     }
@@ -318,7 +318,7 @@ impl<'a> ArgWriter<'a> {
 
     /// The index of the next argument.
     pub(crate) const fn position(&self) -> u8 {
-        self.arguments.count
+        self.arguments.string_count
     }
 
     /// Encodes `value` as the next argument.
@@ -338,25 +338,25 @@ impl<'a> ArgWriter<'a> {
 
     pub(crate) fn put_encoded(
         &mut self,
-        encode: Encode<'_>,
+        encode: EncodeFn<'_>,
         size: usize,
         type_name: &'static str,
     ) -> Result<(), EncodeError> {
-        let Arguments { codec, count, buffer, .. } = &mut *self.arguments;
+        let Arguments { codec, string_count, buffer, .. } = &mut *self.arguments;
         if *codec == Codec::Canonical {
             return self.put_canonical(|out| encode(Codec::Canonical, out));
         }
-        encode_in_scratch(*codec, *count, encode, size, buffer)?;
+        encode_in_scratch(*codec, *string_count, encode, size, buffer)?;
         self.end_argument(type_name)
     }
 
     #[inline]
     fn end_argument(&mut self, type_name: &'static str) -> Result<(), EncodeError> {
         let Ok(end) = u32::try_from(self.arguments.buffer.bytes().len()) else {
-            return Err(too_large(type_name));
+            return Err(too_large_error(type_name));
         };
-        self.arguments.ends[usize::from(self.arguments.count)] = end;
-        self.arguments.count += 1;
+        self.arguments.end_offsets[usize::from(self.arguments.string_count)] = end;
+        self.arguments.string_count += 1;
         Ok(())
     }
 
@@ -380,7 +380,7 @@ impl<'a> ArgWriter<'a> {
     fn put_maybe_large(
         &mut self,
         value: &dyn Any,
-        encode: Encode<'_>,
+        encode: EncodeFn<'_>,
         type_name: &'static str,
     ) -> Result<(), EncodeError> {
         if size_of_val(value) <= size_of::<Arc<str>>()
@@ -388,14 +388,14 @@ impl<'a> ArgWriter<'a> {
         {
             return self.put_arc(external, encode);
         }
-        let row = Row::of_any(value).filter(|row| row.bytes.len() >= PREALLOCATE_BYTES_MIN);
+        let row = NumberRow::from_any(value).filter(|row| row.bytes.len() >= PREALLOCATE_BYTES_MIN);
         match (row, self.arguments.codec) {
             (Some(row), Codec::Canonical) => {
-                return self.put_canonical(|out| canonical::encode_row(row.number, row.bytes, out));
+                return self.put_canonical(|out| canonical::encode_number_array(row.number, row.bytes, out));
             }
             (Some(row), Codec::Described) if self.is_moved && self.is_next_moved => {
                 return self
-                    .put_external(Arc::new(LargeArgument::placeholder(row.encoded_length())));
+                    .put_large_argument(Arc::new(LargeArgument::placeholder(row.encoded_length())));
             }
             _ => {}
         }
@@ -409,7 +409,7 @@ impl<'a> ArgWriter<'a> {
         &mut self,
         write: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
     ) -> Result<(), EncodeError> {
-        if self.arguments.stand_ins & 1 << self.arguments.count != 0 {
+        if self.arguments.stand_in_mask & 1 << self.arguments.string_count != 0 {
             return self.put_ignored();
         }
         let mut scratch = SCRATCH.take();
@@ -423,7 +423,7 @@ impl<'a> ArgWriter<'a> {
     }
 
     fn put_ignored(&mut self) -> Result<(), EncodeError> {
-        self.arguments.buffer.extend(&[canonical::IGNORED]);
+        self.arguments.buffer.extend(&[canonical::IGNORED_ARGUMENT_TAG]);
         self.end_argument(type_name::<()>())
     }
 
@@ -433,13 +433,13 @@ impl<'a> ArgWriter<'a> {
     /// # Errors
     ///
     /// As [`put`](Self::put).
-    pub(crate) fn put_filling(&mut self, filling: Filling) -> Result<(), EncodeError> {
+    pub(crate) fn put_stand_in(&mut self, filling: Filling) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
             // Only an ignored argument gets here: otherwise a call that depends on outcomes has no
             // key.
             return self.put_ignored();
         }
-        self.arguments.stand_ins |= 1 << self.arguments.count;
+        self.arguments.stand_in_mask |= 1 << self.arguments.string_count;
         self.arguments.buffer.extend(&StandIn::Outcomes(filling).to_bytes());
         self.end_argument(type_name::<Filling>())
     }
@@ -448,25 +448,25 @@ impl<'a> ArgWriter<'a> {
     fn put_arc(
         &mut self,
         external: Arc<LargeArgument>,
-        encode: Encode<'_>,
+        encode: EncodeFn<'_>,
     ) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
             return self.put_canonical(|out| external.put_canonical(encode, out));
         }
-        self.put_external(external)
+        self.put_large_argument(external)
     }
 
-    fn put_external(&mut self, external: Arc<LargeArgument>) -> Result<(), EncodeError> {
-        let place = usize::from(self.arguments.count);
+    fn put_large_argument(&mut self, external: Arc<LargeArgument>) -> Result<(), EncodeError> {
+        let place = usize::from(self.arguments.string_count);
         // A placeholder among the byte strings.
         self.put_bytes(&[])?;
-        self.arguments.external.get_or_insert_default()[place] = Some(external);
+        self.arguments.large_arguments.get_or_insert_default()[place] = Some(external);
         Ok(())
     }
 }
 
 #[cold]
-fn too_large(type_name: &'static str) -> EncodeError {
+fn too_large_error(type_name: &'static str) -> EncodeError {
     EncodeError::new(
         type_name,
         &"the arguments of one call have more than 4 GiB: send large data once with `Shared`",
@@ -516,11 +516,11 @@ mod tests {
         let vector = vec![1.5f64; PREALLOCATE_BYTES_MIN / 8];
         let [mut plain, mut postponed] = [const { Arguments::new(Codec::Described) }; 2];
         ArgWriter::new(&mut plain).put_owned(&vector).unwrap();
-        let mut writer = ArgWriter::deferring(&mut postponed);
+        let mut writer = ArgWriter::with_deferred_encoding(&mut postponed);
         writer.set_next_moved(true);
         writer.put_owned(&vector).unwrap();
         writer.move_in(0, vector);
-        assert!(postponed.has_external() && postponed.bytes() == plain.bytes());
+        assert!(postponed.has_large_arguments() && postponed.total_bytes() == plain.total_bytes());
         assert!(postponed.iter().eq(plain.iter()));
     }
 }

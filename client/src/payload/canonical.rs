@@ -84,15 +84,15 @@ use serde::ser::{
 };
 
 use super::EncodeError;
-use super::described::with_stack;
+use super::described::with_depth_limit;
 use array::NumberType;
-use maps::{Entries, UnknownMap, has_no_order};
+use maps::{EntryCollector, UntypedMapSerializer, is_unordered_collection};
 
 /// A longer text is replaced by its blob id.
-const TEXT_BYTES_MAX: usize = 1 << 10;
+const UNHASHED_TEXT_BYTES_MAX: usize = 1 << 10;
 
 /// When a sequence's elements reach this size, they are replaced by a hash.
-const PAGE_BYTES: usize = 64 << 10;
+const HASHED_PAGE_BYTES: usize = 64 << 10;
 
 /// The tag before each value. Only add tags: changing one would invalidate cached results.
 #[derive(Debug, Clone, Copy)]
@@ -134,7 +134,7 @@ enum Kind {
     StructVariant = 0x20,
     Field = 0x21,
     /// A hash that replaces `PAGE_BYTES` or more of elements.
-    Page = 0x22,
+    HashedPage = 0x22,
     OrderedMap = 0x23,
     End = 0xff,
 }
@@ -147,7 +147,7 @@ thread_local! {
 
 /// Whether this thread is writing a canonical form. A handle then serialises its content's
 /// identity, not its location.
-pub(crate) fn is_being_written() -> bool {
+pub(crate) fn is_encoding_canonical() -> bool {
     DEPTH_LEFT.get().is_some()
 }
 
@@ -160,7 +160,7 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     value: &T,
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
-    encode_with(&|out| value.serialize(Canonical(out)), out)
+    encode_with(&|out| value.serialize(CanonicalSerializer(out)), out)
         .map_err(|why| EncodeError::new(type_name::<T>(), &why))
 }
 
@@ -178,7 +178,7 @@ fn encode_with(
     let _restore = RestoreDepth(DEPTH_LEFT.get());
     let start = out.len();
     let mut written = Ok(());
-    let is_shallow = with_stack(&mut |levels| {
+    let is_shallow = with_depth_limit(&mut |levels| {
         out.truncate(start);
         DEPTH_LEFT.set(Some(levels.into()));
         written = write(out);
@@ -195,14 +195,14 @@ fn write_nested<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(
     if levels.is_some_and(|levels| levels <= 0) {
         return Err(Refused(String::new()));
     }
-    value.serialize(Canonical(out))?;
+    value.serialize(CanonicalSerializer(out))?;
     DEPTH_LEFT.set(levels);
     Ok(())
 }
 
 /// Appends the canonical form of a vector of numbers, given as the name of their type and their
 /// bytes.
-pub(super) fn encode_row(
+pub(super) fn encode_number_array(
     number: &'static str,
     bytes: &[u8],
     out: &mut Vec<u8>,
@@ -211,12 +211,12 @@ pub(super) fn encode_row(
     let number =
         NumberType::from_type_name(number).ok_or_else(|| refused(Refused("no number".into())))?;
     array::hash_bytes(number, bytes)
-        .and_then(|array| array.serialize(Canonical(out)))
+        .and_then(|array| array.serialize(CanonicalSerializer(out)))
         .map_err(refused)
 }
 
 /// The canonical form of an ignored argument.
-pub(super) const IGNORED: u8 = Kind::Ignored as u8;
+pub(super) const IGNORED_ARGUMENT_TAG: u8 = Kind::Ignored as u8;
 
 /// Why a value cannot be written.
 #[derive(Debug)]
@@ -237,23 +237,23 @@ impl serde::ser::Error for Refused {
 }
 
 /// Writes one value.
-struct Canonical<'a>(&'a mut Vec<u8>);
+struct CanonicalSerializer<'a>(&'a mut Vec<u8>);
 
-impl<'a> Canonical<'a> {
+impl<'a> CanonicalSerializer<'a> {
     fn kind(&mut self, kind: Kind) {
         self.0.push(kind as u8);
     }
 
     /// Writes the name of a type, field or variant. The terminator `ff` cannot occur in UTF-8.
-    fn name(&mut self, name: &str) {
+    fn write_name(&mut self, name: &str) {
         self.0.extend_from_slice(name.as_bytes());
         self.kind(Kind::End);
     }
 
-    fn string(&mut self, kind: Kind, bytes: &[u8]) -> Result<(), Refused> {
+    fn write_string(&mut self, kind: Kind, bytes: &[u8]) -> Result<(), Refused> {
         self.kind(kind);
         self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
-        if bytes.len() <= TEXT_BYTES_MAX {
+        if bytes.len() <= UNHASHED_TEXT_BYTES_MAX {
             self.0.extend_from_slice(bytes);
         } else {
             let manifest = Manifest::of(bytes).map_err(serde::ser::Error::custom)?;
@@ -266,7 +266,7 @@ impl<'a> Canonical<'a> {
     fn begin_compound(mut self, kind: Kind, names: &[&str]) -> Compound<'a> {
         self.kind(kind);
         for name in names {
-            self.name(name);
+            self.write_name(name);
         }
         Compound { page_start: self.0.len(), out: self.0 }
     }
@@ -283,14 +283,14 @@ macro_rules! numbers {
     )*};
 }
 
-impl<'a> Serializer for Canonical<'a> {
+impl<'a> Serializer for CanonicalSerializer<'a> {
     type Ok = ();
     type Error = Refused;
     type SerializeSeq = Compound<'a>;
     type SerializeTuple = Compound<'a>;
     type SerializeTupleStruct = Compound<'a>;
     type SerializeTupleVariant = Compound<'a>;
-    type SerializeMap = UnknownMap<'a>;
+    type SerializeMap = UntypedMapSerializer<'a>;
     type SerializeStruct = Compound<'a>;
     type SerializeStructVariant = Compound<'a>;
 
@@ -314,11 +314,11 @@ impl<'a> Serializer for Canonical<'a> {
     }
 
     fn serialize_str(mut self, v: &str) -> Result<(), Refused> {
-        self.string(Kind::Text, v.as_bytes())
+        self.write_string(Kind::Text, v.as_bytes())
     }
 
     fn serialize_bytes(mut self, v: &[u8]) -> Result<(), Refused> {
-        self.string(Kind::Bytes, v)
+        self.write_string(Kind::Bytes, v)
     }
 
     fn serialize_none(mut self) -> Result<(), Refused> {
@@ -338,7 +338,7 @@ impl<'a> Serializer for Canonical<'a> {
 
     fn serialize_unit_struct(mut self, name: &'static str) -> Result<(), Refused> {
         self.kind(Kind::UnitStruct);
-        self.name(name);
+        self.write_name(name);
         Ok(())
     }
 
@@ -349,8 +349,8 @@ impl<'a> Serializer for Canonical<'a> {
         variant: &'static str,
     ) -> Result<(), Refused> {
         self.kind(Kind::UnitVariant);
-        self.name(name);
-        self.name(variant);
+        self.write_name(name);
+        self.write_name(variant);
         Ok(())
     }
 
@@ -360,7 +360,7 @@ impl<'a> Serializer for Canonical<'a> {
         value: &T,
     ) -> Result<(), Refused> {
         self.kind(Kind::NewtypeStruct);
-        self.name(name);
+        self.write_name(name);
         write_nested(value, self.0)
     }
 
@@ -372,8 +372,8 @@ impl<'a> Serializer for Canonical<'a> {
         value: &T,
     ) -> Result<(), Refused> {
         self.kind(Kind::NewtypeVariant);
-        self.name(name);
-        self.name(variant);
+        self.write_name(name);
+        self.write_name(variant);
         write_nested(value, self.0)
     }
 
@@ -399,8 +399,8 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(self.begin_compound(Kind::TupleVariant, &[name, variant]))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<UnknownMap<'a>, Refused> {
-        Ok(UnknownMap::new(self.0))
+    fn serialize_map(self, _: Option<usize>) -> Result<UntypedMapSerializer<'a>, Refused> {
+        Ok(UntypedMapSerializer::new(self.0))
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Compound<'a>, Refused> {
@@ -422,8 +422,8 @@ impl<'a> Serializer for Canonical<'a> {
     where
         I: IntoIterator<Item: Serialize>,
     {
-        if has_no_order(type_name::<I>()) {
-            let mut entries = Entries::new(Kind::Set, self.0);
+        if is_unordered_collection(type_name::<I>()) {
+            let mut entries = EntryCollector::new(Kind::Set, self.0);
             iter.into_iter().try_for_each(|element| entries.add(&element))?;
             entries.finish_sorted();
             return Ok(());
@@ -445,8 +445,8 @@ impl<'a> Serializer for Canonical<'a> {
         I: IntoIterator<Item = (K, V)>,
     {
         let pairs = iter.into_iter();
-        if has_no_order(type_name::<I>()) {
-            let mut entries = Entries::new(Kind::Map, self.0);
+        if is_unordered_collection(type_name::<I>()) {
+            let mut entries = EntryCollector::new(Kind::Map, self.0);
             for (key, value) in pairs {
                 entries.add_key(&key)?;
                 entries.add(&value)?;
@@ -482,26 +482,26 @@ impl Compound<'_> {
     }
 
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Refused> {
-        let mut field = Canonical(self.out);
+        let mut field = CanonicalSerializer(self.out);
         field.kind(Kind::Field);
-        field.name(name);
+        field.write_name(name);
         self.add(value)
     }
 
     fn finish(self) {
-        Canonical(self.out).kind(Kind::End);
+        CanonicalSerializer(self.out).kind(Kind::End);
     }
 }
 
 /// Replaces the bytes from `page` on by their hash, if they fill a page. Returns the start of the
 /// current page.
 fn hash_full_page(out: &mut Vec<u8>, page: usize) -> usize {
-    if out.len() - page < PAGE_BYTES {
+    if out.len() - page < HASHED_PAGE_BYTES {
         return page;
     }
     let hash = blake3::hash(&out[page..]);
     out.truncate(page);
-    out.push(Kind::Page as u8);
+    out.push(Kind::HashedPage as u8);
     out.extend_from_slice(hash.as_bytes());
     out.len()
 }
@@ -539,7 +539,7 @@ macro_rules! fields {
 
             fn serialize_field<T: Serialize + ?Sized>(
                 &mut self,
-                name: &'static str,
+                write_name: &'static str,
                 value: &T,
             ) -> Result<(), Refused> {
                 self.field(name, value)

@@ -5,14 +5,14 @@ use std::fmt;
 
 use serde::de::DeserializeOwned;
 
-use super::{Codec, Decode, DecodeError, decode};
+use super::{Codec, DecodeFn, DecodeError, decode};
 
 /// A function that decodes results of type `R`, for code that has no `Deserialize` bound on `R`.
 pub(crate) struct Decoder<R>(pub(crate) fn(Codec, &[u8]) -> Result<R, DecodeError>);
 
 impl<R> Decoder<R> {
     /// The decoder for an empty source of calls. It is never called.
-    pub(crate) const NONE: Self = Self(|_, _| {
+    pub(crate) const PLACEHOLDER: Self = Self(|_, _| {
         Err(DecodeError::new(type_name::<R>(), &"no call has this type; this is a bug in allhands"))
     });
 
@@ -26,7 +26,7 @@ impl<R> Decoder<R> {
     /// Calls `read` with a [`Decode`] callback. Returns what `read` returns, and the value if one
     /// was decoded.
     #[inline]
-    pub(crate) fn with_decode<T>(self, read: impl FnOnce(Decode<'_>) -> T) -> (T, Option<R>) {
+    pub(crate) fn with_decode_callback<T>(self, read: impl FnOnce(DecodeFn<'_>) -> T) -> (T, Option<R>) {
         let mut value = None;
         let read = read(&mut |codec, bytes| {
             value = Some((self.0)(codec, bytes)?);
@@ -38,7 +38,7 @@ impl<R> Decoder<R> {
 
 /// The result of a task: `value`, which was decoded if `read` is `Ok`.
 #[inline]
-pub(crate) fn result_of<R, E>(read: Result<(), E>, value: Option<R>) -> Result<R, E> {
+pub(crate) fn decoded_result<R, E>(read: Result<(), E>, value: Option<R>) -> Result<R, E> {
     read.map(|()| value.expect("an outcome without an error has a value"))
 }
 

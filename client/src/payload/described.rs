@@ -32,8 +32,8 @@ pub(super) mod rows;
 mod transcode;
 mod write;
 
-pub(super) use compare::is_same;
-pub(super) use depth::with_stack;
+pub(super) use compare::is_same_value;
+pub(super) use depth::with_depth_limit;
 pub(crate) use fallback::{
     Echo, compact_form_is_lossy, decode, echo, register_echo, skip_fallbacks,
 };
@@ -68,9 +68,9 @@ const ERR: Tag = 0x0c;
 const GAP: Tag = 0x0d;
 /// For a type that checks `is_human_readable`, this tag is followed by two values: the compact
 /// form, and the human-readable one.
-const TWO_FORMS: Tag = 0x0e;
+const COMPACT_AND_READABLE: Tag = 0x0e;
 /// This tag is followed by the number of a layout that is too high to fit into a tag byte.
-const FAR_LAYOUT: Tag = 0x0f;
+const EXTENDED_LAYOUT: Tag = 0x0f;
 
 /// The tag of a number type is followed by the number's bytes.
 const U8: Tag = 0x10;
@@ -88,18 +88,18 @@ const F64: Tag = 0x1b;
 
 /// Adding this to the tag of a number type gives the tag of a *row*, which is followed by a count,
 /// and that many untagged numbers.
-const ROW: Tag = 0x10;
-const TUPLE_ROW: Tag = 0x20;
+const ROW_TAG_OFFSET: Tag = 0x10;
+const TUPLE_ROW_TAG_OFFSET: Tag = 0x20;
 
 /// Adding this to the number of a layout gives the tag of a struct or variant, which is followed by
 /// its fields or its content.
-const LAYOUT: Tag = 0x40;
+const FIRST_LAYOUT_TAG: Tag = 0x40;
 
 /// The kinds of layout.
 const STRUCT: u8 = 0;
 const STRUCT_WITH_GAPS: u8 = 1;
 const UNIT_VARIANT: u8 = 2;
-const VARIANT: u8 = 3;
+const DATA_VARIANT: u8 = 3;
 
 /// The longest name. One byte can stand for a name, so this bounds how far a value grows when it is
 /// read.
@@ -107,7 +107,7 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 
 /// The size of the number with this tag, if it is one.
 #[inline]
-const fn width(tag: Tag) -> Option<usize> {
+const fn number_width(tag: Tag) -> Option<usize> {
     match tag {
         U8 | I8 => Some(1),
         U16 | I16 => Some(2),
@@ -119,7 +119,7 @@ const fn width(tag: Tag) -> Option<usize> {
 }
 
 #[inline]
-fn put_count(out: &mut Vec<u8>, mut count: usize) {
+fn write_varint(out: &mut Vec<u8>, mut count: usize) {
     while count >= 0x80 {
         out.push(count as u8 | 0x80);
         count >>= 7;

@@ -29,7 +29,7 @@ pub(crate) enum ResultKind {
 /// Classifies `value`.
 #[inline]
 pub(crate) fn classify<T: Serialize + ?Sized>(value: &T) -> ResultKind {
-    value.serialize(Probe::Result).unwrap_or(ResultKind::Value)
+    value.serialize(ResultKindProbe::TopLevel).unwrap_or(ResultKind::Value)
 }
 
 /// The status of a call that returned `value`, once the value is encoded.
@@ -44,7 +44,7 @@ pub(crate) fn call_status_of<T: Serialize + ?Sized>(value: &T) -> CallStatus {
 
 /// The task that `value` forwards to, if it is an execution or an `Ok` of one.
 #[cfg(test)]
-pub(crate) fn forwarded<T: Serialize + ?Sized>(value: &T) -> Option<TaskId> {
+pub(crate) fn forwarded_task<T: Serialize + ?Sized>(value: &T) -> Option<TaskId> {
     match classify(value) {
         ResultKind::Forwarded(task) => Some(task),
         ResultKind::Value | ResultKind::Failed => None,
@@ -53,13 +53,13 @@ pub(crate) fn forwarded<T: Serialize + ?Sized>(value: &T) -> Option<TaskId> {
 
 /// The serializer. The variant says which level of the value it inspects.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Probe {
+enum ResultKindProbe {
     /// The whole result.
-    Result,
+    TopLevel,
     /// The content of an `Ok`.
-    Ok,
+    InsideOk,
     /// The content of an execution: the bytes of its handle.
-    Handle,
+    InsideExecution,
 }
 
 /// Ends the probe early: the value is neither an `Err` nor an execution.
@@ -92,7 +92,7 @@ macro_rules! reject {
     )*};
 }
 
-impl Serializer for Probe {
+impl Serializer for ResultKindProbe {
     type Ok = ResultKind;
     type Error = No;
     type SerializeSeq = Never;
@@ -140,8 +140,8 @@ impl Serializer for Probe {
     #[inline(always)]
     fn serialize_bytes(self, bytes: &[u8]) -> ProbeResult {
         match self {
-            Self::Handle => handle::task_of(bytes).map(ResultKind::Forwarded).ok_or(No),
-            Self::Result | Self::Ok => Err(No),
+            Self::InsideExecution => handle::decode_task_id(bytes).map(ResultKind::Forwarded).ok_or(No),
+            Self::TopLevel | Self::InsideOk => Err(No),
         }
     }
 
@@ -152,8 +152,8 @@ impl Serializer for Probe {
         value: &T,
     ) -> ProbeResult {
         match self {
-            Self::Result | Self::Ok if name == handle::NAME => value.serialize(Self::Handle),
-            Self::Result | Self::Ok | Self::Handle => Err(No),
+            Self::TopLevel | Self::InsideOk if name == handle::NEWTYPE_NAME => value.serialize(Self::InsideExecution),
+            Self::TopLevel | Self::InsideOk | Self::InsideExecution => Err(No),
         }
     }
 
@@ -166,8 +166,8 @@ impl Serializer for Probe {
         value: &T,
     ) -> ProbeResult {
         match (self, name, variant) {
-            (Self::Result, "Result", "Err") => Ok(ResultKind::Failed),
-            (Self::Result, "Result", "Ok") => value.serialize(Self::Ok),
+            (Self::TopLevel, "Result", "Err") => Ok(ResultKind::Failed),
+            (Self::TopLevel, "Result", "Ok") => value.serialize(Self::InsideOk),
             _ => Err(No),
         }
     }
@@ -200,12 +200,12 @@ mod tests {
     fn return_value_counts_as_a_task_handle_only_if_the_handle_is_bare_or_wrapped_in_ok() {
         let task = TaskId { batch: allhands_common::id::BatchId([7; 16]), index: 3 };
         let execution = || crate::execution::tests::unknown::<u8>(task);
-        assert_eq!(forwarded(&execution()), Some(task));
-        assert_eq!(forwarded(&Ok::<_, u8>(execution())), Some(task));
-        assert_eq!(forwarded(&Ok::<Result<_, u8>, u8>(Ok(execution()))), None);
-        assert_eq!(forwarded(&Err::<u8, _>(execution())), None);
-        assert_eq!(forwarded(&Some(execution())), None);
-        assert_eq!(forwarded(&vec![execution()]), None);
+        assert_eq!(forwarded_task(&execution()), Some(task));
+        assert_eq!(forwarded_task(&Ok::<_, u8>(execution())), Some(task));
+        assert_eq!(forwarded_task(&Ok::<Result<_, u8>, u8>(Ok(execution()))), None);
+        assert_eq!(forwarded_task(&Err::<u8, _>(execution())), None);
+        assert_eq!(forwarded_task(&Some(execution())), None);
+        assert_eq!(forwarded_task(&vec![execution()]), None);
     }
 
     #[test]

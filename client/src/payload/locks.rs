@@ -24,7 +24,7 @@ const MUTABLE_TYPE_MODULES: [&str; 11] = [
 
 /// Pointer types that serde serialises transparently, so that the serializer never sees the
 /// pointee's type name alone.
-const POINTERS: [&str; 7] = [
+const POINTER_TYPE_PREFIXES: [&str; 7] = [
     "&mut ",
     "&",
     "alloc::boxed::Box<",
@@ -38,27 +38,27 @@ const POINTERS: [&str; 7] = [
 static CHECKED_TYPES: [AtomicUsize; 512] = [const { AtomicUsize::new(0) }; 512];
 
 thread_local! {
-    static IS_SENDING: Cell<bool> = const { Cell::new(false) };
+    static IS_ENCODING_ARGUMENT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `write`, which writes an argument or a context.
 #[inline]
-pub(crate) fn while_sending<R>(write: impl FnOnce() -> R) -> R {
+pub(crate) fn with_mutability_warning<R>(write: impl FnOnce() -> R) -> R {
     /// Restores the flag, even if a user's `Serialize` panics.
-    struct Restore(bool);
-    impl Drop for Restore {
+    struct RestoreFlag(bool);
+    impl Drop for RestoreFlag {
         fn drop(&mut self) {
-            IS_SENDING.set(self.0);
+            IS_ENCODING_ARGUMENT.set(self.0);
         }
     }
-    let _restore = Restore(IS_SENDING.replace(true));
+    let _restore = RestoreFlag(IS_ENCODING_ARGUMENT.replace(true));
     write()
 }
 
 /// Checks the type of a value that is being written. This runs for every field, so a known type
 /// costs only one comparison.
 #[inline]
-pub(super) fn check_type(type_name: &'static str) {
+pub(super) fn check_mutability(type_name: &'static str) {
     // Skip the primitive types, whose names are short as they have no module path.
     if type_name.len() > "usize".len() {
         // The length is included, because a name may share its address with a longer one that
@@ -76,7 +76,7 @@ pub(super) fn check_type(type_name: &'static str) {
 fn warn_if_mutable(type_name: &str) -> bool {
     static WARNING: Once = Once::new();
     if has_interior_mutability(type_name) && !WARNING.is_completed() {
-        if !IS_SENDING.get() {
+        if !IS_ENCODING_ARGUMENT.get() {
             return false;
         }
         WARNING.call_once(|| {
@@ -91,7 +91,7 @@ fn warn_if_mutable(type_name: &str) -> bool {
 }
 
 fn has_interior_mutability(mut name: &str) -> bool {
-    while let Some(inner) = POINTERS.iter().find_map(|pointer| name.strip_prefix(pointer)) {
+    while let Some(inner) = POINTER_TYPE_PREFIXES.iter().find_map(|pointer| name.strip_prefix(pointer)) {
         name = inner;
     }
     MUTABLE_TYPE_MODULES.iter().any(|module| name.starts_with(module))

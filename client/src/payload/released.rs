@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Codec, DecodeError, EncodeError, described};
 
-const CONFIG: Configuration<LittleEndian, Fixint> = standard().with_fixed_int_encoding();
+const BINCODE_CONFIG: Configuration<LittleEndian, Fixint> = standard().with_fixed_int_encoding();
 
 struct VecWriter<'a>(&'a mut Vec<u8>);
 
@@ -33,7 +33,7 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     debug_assert_eq!(codec, Codec::Bincode);
-    bincode::serde::encode_into_writer(value, VecWriter(out), CONFIG)
+    bincode::serde::encode_into_writer(value, VecWriter(out), BINCODE_CONFIG)
         .map_err(|cause| bincode_encode_error(type_name::<T>(), cause))
 }
 
@@ -60,7 +60,7 @@ pub(super) fn decode_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Dec
 
 /// Whether decoding and encoding the value gives the same bytes, in any order. A `HashMap` has
 /// another order each time that it is read.
-pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
+pub(super) fn decodes_losslessly<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
     let Ok(value) = decode::<T>(codec, bytes) else { return false };
     let mut again = Vec::new();
     let is_written = match codec {

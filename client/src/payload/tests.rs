@@ -37,14 +37,14 @@ fn stored_value_fits_its_own_type_and_no_type_with_a_new_field() {
     for codec in CODECS {
         let bytes = stored(codec, &value);
         assert_eq!(decode::<Before>(codec, &bytes).as_ref(), Ok(&value));
-        assert!(fits::<Before>(codec, &bytes) && !fits::<After>(codec, &bytes), "{codec:?}");
+        assert!(decodes_losslessly::<Before>(codec, &bytes) && !decodes_losslessly::<After>(codec, &bytes), "{codec:?}");
     }
 }
 
 #[test]
 fn stored_number_does_not_fit_a_wider_type() {
     let bytes = stored(Codec::Described, &vec![0.1f32]);
-    assert!(!fits::<Vec<f64>>(Codec::Described, &bytes));
+    assert!(!decodes_losslessly::<Vec<f64>>(Codec::Described, &bytes));
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn variant_whose_number_bincode_has_shifted_does_not_fit() {
         Passed,
         Failed,
     }
-    assert!(!fits::<Verdict>(Codec::Bincode, &stored(Codec::Bincode, &Verdict::Passed)));
+    assert!(!decodes_losslessly::<Verdict>(Codec::Bincode, &stored(Codec::Bincode, &Verdict::Passed)));
 }
 
 #[test]

@@ -19,7 +19,7 @@ const SHOWN_BYTES_MAX: usize = 16;
 const TEXT_BYTES_MAX: usize = 200;
 
 /// Formats an argument that cannot be decoded: its length and first bytes.
-pub(crate) fn bytes_text(bytes: &[u8]) -> String {
+pub(crate) fn format_raw_bytes(bytes: &[u8]) -> String {
     let mut text = format!("<{} bytes", bytes.len());
     if !bytes.is_empty() {
         text.push(':');
@@ -49,7 +49,7 @@ fn format_or_fallback(bytes: &[u8], format: &dyn Fn() -> Option<String>) -> Stri
     ARRAY_TEXT.set(allhands_executor::is_executor().then(String::new));
     let text = catch_unwind(AssertUnwindSafe(format)).ok().flatten();
     let array = ARRAY_TEXT.take().filter(|array| !array.is_empty());
-    array.or(text).unwrap_or_else(|| bytes_text(bytes))
+    array.or(text).unwrap_or_else(|| format_raw_bytes(bytes))
 }
 
 /// Formats arguments in parentheses, with the names of their parameters if known.
@@ -90,10 +90,10 @@ fn array_text(element: &str, shape: &[u64]) -> String {
 
 /// Formats the error in an `Err` through its `Serialize`. `bytes` is the encoded `result`.
 pub(crate) fn error_text<R: Serialize>(codec: Codec, result: &R, bytes: &[u8]) -> String {
-    inner_text(codec, &to_debug(result), bytes)
+    format_err_payload(codec, &to_debug(result), bytes)
 }
 
-fn inner_text(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> String {
+fn format_err_payload(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> String {
     let text = format_truncated(format_args!("{result:?}"));
     if text.starts_with("Err(Failure {")
         && let Ok(Err(failure)) = decode::<Result<(), Failure>>(codec, bytes)
@@ -105,7 +105,7 @@ fn inner_text(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> String {
 }
 
 fn format_truncated(text: fmt::Arguments<'_>) -> String {
-    let mut short = Truncated { text: String::new(), is_full: false };
+    let mut short = TruncatingWriter { text: String::new(), is_full: false };
     // The flag must not outlast a panic of the user's `Serialize`: later arrays would be encoded as
     // text.
     IS_FORMATTING.set(true);
@@ -120,12 +120,12 @@ fn format_truncated(text: fmt::Arguments<'_>) -> String {
 }
 
 /// A string that stops taking text at [`TEXT_BYTES_MAX`].
-struct Truncated {
+struct TruncatingWriter {
     text: String,
     is_full: bool,
 }
 
-impl Write for Truncated {
+impl Write for TruncatingWriter {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         if !self.is_full {
             let end = text.floor_char_boundary(TEXT_BYTES_MAX - self.text.len());
@@ -138,7 +138,7 @@ impl Write for Truncated {
 
 /// Formats arguments in parentheses. `stand_ins` has a bit for each argument that is a placeholder
 /// for a blob or for executions.
-pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
+pub(crate) fn format_with_stand_ins(strings: &[&[u8]], stand_ins: u8) -> String {
     let text = |(place, string): (usize, &&[u8])| match StandIn::from_bytes(string) {
         Some(StandIn::Blob(reference)) if stand_ins & 1 << place != 0 => {
             format!("a value of {} bytes", reference.bytes)
@@ -148,7 +148,7 @@ pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
             [only] => format!("execution {only}"),
             all => format!("{} executions", all.len()),
         },
-        _ => bytes_text(string),
+        _ => format_raw_bytes(string),
     };
     let texts: Vec<String> = strings.iter().enumerate().map(text).collect();
     format!("({})", texts.join(", "))
@@ -158,7 +158,7 @@ pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
 mod tests {
     use serde::{Deserialize, Serialize};
 
-    use super::{bytes_text, value_text};
+    use super::{format_raw_bytes, value_text};
     use crate::payload::{Codec, encode};
 
     #[derive(Serialize, Deserialize)]
@@ -174,9 +174,9 @@ mod tests {
 
     #[test]
     fn byte_string_is_displayed_as_its_length_and_first_sixteen_bytes() {
-        assert_eq!(bytes_text(&[]), "<0 bytes>");
-        assert_eq!(bytes_text(&[1, 2, 3, 4, 255]), "<5 bytes: 01020304 ff>");
-        assert_eq!(bytes_text(&[7; 40]), "<40 bytes: 07070707 07070707 07070707 07070707 …>");
+        assert_eq!(format_raw_bytes(&[]), "<0 bytes>");
+        assert_eq!(format_raw_bytes(&[1, 2, 3, 4, 255]), "<5 bytes: 01020304 ff>");
+        assert_eq!(format_raw_bytes(&[7; 40]), "<40 bytes: 07070707 07070707 07070707 07070707 …>");
     }
 
     #[test]

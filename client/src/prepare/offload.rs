@@ -27,16 +27,16 @@ pub(crate) struct Offloader {
     /// Arguments above this size in bytes are offloaded.
     threshold: usize,
     /// How often each large argument was passed by value.
-    repeats: BTreeMap<BlobId, u32>,
+    repeat_counts: BTreeMap<BlobId, u32>,
     has_warned: bool,
 }
 
 /// The arguments of a task, with references in place of the large ones.
 #[derive(Debug)]
 pub(super) struct OffloadedArguments<'a> {
-    pub(super) strings: Vec<Cow<'a, [u8]>>,
+    pub(super) row_strings: Vec<Cow<'a, [u8]>>,
     /// A bit for each argument that is a stand-in.
-    pub(super) stand_ins: u8,
+    pub(super) stand_in_mask: u8,
     /// Bytes that were newly stored for this task.
     pub(super) stored_bytes: usize,
     /// Data that must stay alive until the task has ended.
@@ -46,14 +46,14 @@ pub(super) struct OffloadedArguments<'a> {
 impl<'a> OffloadedArguments<'a> {
     /// Wraps the arguments without offloading any.
     pub(super) fn unchanged(arguments: &'a Arguments) -> Self {
-        let strings = arguments.iter().map(Cow::from).collect();
-        Self { strings, stand_ins: arguments.stand_ins(), stored_bytes: 0, keep_alives: Vec::new() }
+        let row_strings = arguments.iter().map(Cow::from).collect();
+        Self { row_strings, stand_in_mask: arguments.stand_in_mask(), stored_bytes: 0, keep_alives: Vec::new() }
     }
 
     /// The blobs that the stand-ins refer to.
-    pub(super) fn references(&self) -> impl Iterator<Item = BlobRef> + '_ {
-        let offloaded = |place: usize| u16::from(self.stand_ins) & 1 << place != 0;
-        let strings = self.strings.iter().enumerate().filter(move |(place, _)| offloaded(*place));
+    pub(super) fn blob_refs(&self) -> impl Iterator<Item = BlobRef> + '_ {
+        let offloaded = |place: usize| u16::from(self.stand_in_mask) & 1 << place != 0;
+        let strings = self.row_strings.iter().enumerate().filter(move |(place, _)| offloaded(*place));
         strings.filter_map(|(_, string)| match StandIn::from_bytes(string)? {
             StandIn::Blob(reference) => Some(reference),
             StandIn::Outcomes(_) => None,
@@ -65,7 +65,7 @@ impl Offloader {
     pub(crate) fn new(max_nbytes: Option<usize>) -> Self {
         Self {
             threshold: max_nbytes.unwrap_or(usize::MAX),
-            repeats: BTreeMap::new(),
+            repeat_counts: BTreeMap::new(),
             has_warned: false,
         }
     }
@@ -83,20 +83,20 @@ impl Offloader {
         arguments: &'a Arguments,
         entry: &'static Entry,
     ) -> Result<OffloadedArguments<'a>> {
-        let stand_ins = arguments.stand_ins();
+        let stand_in_mask = arguments.stand_in_mask();
         let mut offloaded = OffloadedArguments {
-            strings: Vec::new(),
-            stand_ins,
+            row_strings: Vec::new(),
+            stand_in_mask,
             stored_bytes: 0,
             keep_alives: Vec::new(),
         };
         for (place, string) in arguments.iter().enumerate() {
             let is_key = place == arguments.arity();
-            if string.len() <= self.threshold || is_key || stand_ins & 1 << place != 0 {
-                offloaded.strings.push(string.into());
+            if string.len() <= self.threshold || is_key || stand_in_mask & 1 << place != 0 {
+                offloaded.row_strings.push(string.into());
                 continue;
             }
-            let shared = arguments.external(place).filter(|argument| argument.is_shared());
+            let shared = arguments.large_argument(place).filter(|argument| argument.is_shared());
             let (stored, is_new) = match shared {
                 Some(argument) => {
                     offloaded.keep_alives.push(argument.clone());
@@ -112,8 +112,8 @@ impl Offloader {
             if is_new {
                 offloaded.stored_bytes += string.len();
             }
-            offloaded.strings.push(StandIn::Blob(stored.reference()).to_bytes().into());
-            offloaded.stand_ins |= 1 << place;
+            offloaded.row_strings.push(StandIn::Blob(stored.reference()).to_bytes().into());
+            offloaded.stand_in_mask |= 1 << place;
             offloaded.keep_alives.push(stored);
         }
         Ok(offloaded)
@@ -121,11 +121,11 @@ impl Offloader {
 
     /// Counts an argument that was passed by value. Returns whether it is new.
     fn count_repeat(&mut self, reference: &BlobRef, entry: &'static Entry) -> bool {
-        if self.repeats.len() >= TRACKED_ARGUMENTS_MAX && !self.repeats.contains_key(&reference.id)
+        if self.repeat_counts.len() >= TRACKED_ARGUMENTS_MAX && !self.repeat_counts.contains_key(&reference.id)
         {
             return true;
         }
-        let times = self.repeats.entry(reference.id).or_default();
+        let times = self.repeat_counts.entry(reference.id).or_default();
         *times += 1;
         let is_new = *times == 1;
         if *times == REPEATS_BEFORE_WARNING && !std::mem::replace(&mut self.has_warned, true) {

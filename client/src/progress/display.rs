@@ -47,7 +47,7 @@ impl ProgressDisplay {
         let output = match function {
             Some(show) => Output::Function(Arc::clone(show)),
             None if verbose == 0 => return None,
-            None if std::io::stderr().is_terminal() => Output::Bar(bar(name)),
+            None if std::io::stderr().is_terminal() => Output::Bar(new_progress_bar(name)),
             None => Output::Lines,
         };
         let interval = match output {
@@ -92,7 +92,7 @@ impl ProgressDisplay {
                 }
                 bar.set_position(progress.done);
             }
-            Output::Lines => notice(Line(&progress)),
+            Output::Lines => notice(ProgressLine(&progress)),
             Output::Function(show) => show(&progress),
         }
     }
@@ -104,7 +104,7 @@ impl fmt::Debug for ProgressDisplay {
     }
 }
 
-fn bar(name: Option<&str>) -> ProgressBar {
+fn new_progress_bar(name: Option<&str>) -> ProgressBar {
     let style = ProgressStyle::with_template(
         "{prefix}{bar:30} {human_pos}/{human_len} tasks{msg}, {per_sec}, {elapsed} elapsed, {eta} \
          left",
@@ -120,9 +120,9 @@ fn bar(name: Option<&str>) -> ProgressBar {
 }
 
 /// Progress as one line.
-struct Line<'a>(&'a Progress);
+struct ProgressLine<'a>(&'a Progress);
 
-impl fmt::Display for Line<'_> {
+impl fmt::Display for ProgressLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let progress = self.0;
         write!(f, "{}", progress.done)?;
@@ -151,8 +151,8 @@ mod tests {
     fn progress_line_shows_only_the_numbers_that_are_known() {
         let mut progress =
             Progress { done: 30, failed: 0, total: Some(90), elapsed: Duration::from_secs(3) };
-        assert_eq!(Line(&progress).to_string(), "30 of 90 tasks, 3.0 s, 10 tasks/s, 6 s left");
+        assert_eq!(ProgressLine(&progress).to_string(), "30 of 90 tasks, 3.0 s, 10 tasks/s, 6 s left");
         progress = Progress { total: None, failed: 2, ..progress };
-        assert_eq!(Line(&progress).to_string(), "30 tasks, 2 failed, 3.0 s, 10 tasks/s");
+        assert_eq!(ProgressLine(&progress).to_string(), "30 tasks, 2 failed, 3.0 s, 10 tasks/s");
     }
 }

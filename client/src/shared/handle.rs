@@ -36,15 +36,15 @@ impl<T: Pod> Serialize for Shared<[T]> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::Error as _;
 
-        if canonical::is_being_written() {
-            return identity::write(self, serializer);
+        if canonical::is_encoding_canonical() {
+            return identity::write_canonical(self, serializer);
         }
         if let Some(text) = array_display_text(std::any::type_name::<T>(), &self.shape) {
             return serializer.collect_str(&text);
         }
-        handles::record(&self.mapping, &self.bytes);
+        handles::record(&self.mapping, &self.byte_range);
         let content = self.mapping.serialized_content().map_err(S::Error::custom)?;
-        let offset = self.bytes.start;
+        let offset = self.byte_range.start;
         let shape = self.shape.to_vec();
         let element_bytes = size_of::<T>() as u32;
         Handle { content, offset, shape, element_bytes }.serialize(serializer)

@@ -7,20 +7,20 @@ use serde::ser::{Error as _, SerializeTupleStruct};
 use serde::{Serialize, Serializer};
 
 use super::Shared;
-use crate::payload::canonical::array::{Array, BlobIdBytes, NumberType};
+use crate::payload::canonical::array::{ArrayDigest, BlobIdBytes, NumberType};
 
 /// Writes the canonical form. A whole one-dimensional blob of numbers equals a `Vec` of them. Any
 /// other array is written as its blob, offset and shape. A file in place is hashed once to get its
 /// blob id.
-pub(super) fn write<T: Pod, S: Serializer>(
+pub(super) fn write_canonical<T: Pod, S: Serializer>(
     shared: &Shared<[T]>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let BlobRef { id: blob, bytes } = shared.mapping.blob().map_err(S::Error::custom)?;
+    let BlobRef { id: blob_id, bytes: byte_len } = shared.mapping.blob().map_err(S::Error::custom)?;
     let number = NumberType::from_type_name(std::any::type_name::<T>());
     match number {
-        Some(element_type) if shared.bytes == (0..bytes) && shared.shape.len() == 1 => {
-            Array { element_type, bytes, blob }.serialize(serializer)
+        Some(element_type) if shared.byte_range == (0..byte_len) && shared.shape.len() == 1 => {
+            ArrayDigest { element_type, byte_len, blob_id }.serialize(serializer)
         }
         _ => {
             let mut parts = serializer.serialize_tuple_struct("part of a blob", 4)?;
@@ -28,8 +28,8 @@ pub(super) fn write<T: Pod, S: Serializer>(
                 Some(element_type) => parts.serialize_field(&element_type)?,
                 None => parts.serialize_field(&size_of::<T>())?,
             }
-            parts.serialize_field(&BlobIdBytes(&blob))?;
-            parts.serialize_field(&shared.bytes.start)?;
+            parts.serialize_field(&BlobIdBytes(&blob_id))?;
+            parts.serialize_field(&shared.byte_range.start)?;
             parts.serialize_field(&shared.shape)?;
             parts.end()
         }

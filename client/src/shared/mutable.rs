@@ -12,12 +12,12 @@ use bytemuck::Pod;
 pub struct SharedMut<T: ?Sized> {
     pages: PrivateMap,
     shape: Vec<usize>,
-    elements: PhantomData<fn() -> Box<T>>,
+    element_type: PhantomData<fn() -> Box<T>>,
 }
 
 impl<T: Pod> SharedMut<[T]> {
     pub(crate) fn from_map(pages: PrivateMap, shape: Vec<usize>) -> Self {
-        Self { pages, shape, elements: PhantomData }
+        Self { pages, shape, element_type: PhantomData }
     }
 
     /// Elements along each axis, the first one outermost.
@@ -30,7 +30,7 @@ impl<T: Pod> Deref for SharedMut<[T]> {
     type Target = [T];
 
     fn deref(&self) -> &[T] {
-        super::elements_of(&self.pages)
+        super::cast_elements(&self.pages)
     }
 }
 

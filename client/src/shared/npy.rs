@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 const CONVERT_BATCH_ELEMENTS: usize = 64 << 10;
 
 /// The buffer size for converting a column-major array to row-major order.
-const TRANSPOSE_BYTES: usize = 16 << 20;
+const TRANSPOSE_BUFFER_BYTES: usize = 16 << 20;
 
 /// A number type that [`Shared::convert_npy`] can convert to.
 pub trait Number: Pod + AutoSerialize {
@@ -43,7 +43,7 @@ numbers!(u8, u16, u32, u64, i8, i16, i32, i64, f32, f64);
 
 /// The header of a `.npy` file.
 struct Header {
-    bytes: Vec<u8>,
+    raw_bytes: Vec<u8>,
     dtype: DType,
     order: Order,
     shape: Vec<usize>,
@@ -62,35 +62,35 @@ impl Header {
             std::io::ErrorKind::UnexpectedEof => no_npy(&"it is too short for NumPy's header"),
             _ => file_error(path, format_args!("cannot be read: {error}")),
         };
-        let mut bytes = vec![0; 10];
-        file.read_exact(&mut bytes).map_err(unread)?;
-        if bytes.starts_with(b"PK") {
+        let mut raw_bytes = vec![0; 10];
+        file.read_exact(&mut raw_bytes).map_err(unread)?;
+        if raw_bytes.starts_with(b"PK") {
             return Err(file_error(
                 path,
                 "is an .npz archive of several arrays: unzip it, or save one array with np.save(path, array)",
             ));
         }
-        if !bytes.starts_with(b"\x93NUMPY") {
+        if !raw_bytes.starts_with(b"\x93NUMPY") {
             return Err(no_npy(&"it does not start with NumPy's header"));
         }
         // From version 2 on the length has four bytes.
-        let length = if bytes[6] == 1 {
-            usize::from(u16::from_le_bytes([bytes[8], bytes[9]]))
+        let length = if raw_bytes[6] == 1 {
+            usize::from(u16::from_le_bytes([raw_bytes[8], raw_bytes[9]]))
         } else {
             let mut rest = [0; 2];
             file.read_exact(&mut rest).map_err(unread)?;
-            bytes.extend(rest);
-            u32::from_le_bytes([bytes[8], bytes[9], rest[0], rest[1]]) as usize
+            raw_bytes.extend(rest);
+            u32::from_le_bytes([raw_bytes[8], raw_bytes[9], rest[0], rest[1]]) as usize
         };
-        let start = bytes.len();
-        let read = file.take(length as u64).read_to_end(&mut bytes);
+        let start = raw_bytes.len();
+        let read = file.take(length as u64).read_to_end(&mut raw_bytes);
         read.map_err(unread)?;
-        strip_python2_suffixes(&mut bytes[start..]);
-        let npy = NpyFile::new(&bytes[..]).map_err(|error| no_npy(&error))?;
+        strip_python2_suffixes(&mut raw_bytes[start..]);
+        let npy = NpyFile::new(&raw_bytes[..]).map_err(|error| no_npy(&error))?;
         let shape = npy.shape().iter().map(|axis| *axis as usize).collect();
         let dtype = npy.dtype();
         let order = npy.order();
-        Ok(Self { bytes, dtype, order, shape })
+        Ok(Self { raw_bytes, dtype, order, shape })
     }
 
     /// Rejects a truncated file, which has fewer elements than its header says.
@@ -98,7 +98,7 @@ impl Header {
         let there = file.metadata().map_err(|error| file_error(path, error))?.len();
         let elements = self.shape.iter().map(|axis| *axis as u64).product::<u64>();
         let size = self.dtype.num_bytes().unwrap_or(0) as u64;
-        let wanted = (self.bytes.len() as u64).saturating_add(elements.saturating_mul(size));
+        let wanted = (self.raw_bytes.len() as u64).saturating_add(elements.saturating_mul(size));
         match there < wanted {
             true => Err(file_error(
                 path,
@@ -148,7 +148,7 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
             ));
         }
         header.check_length(path, &file)?;
-        let offset = header.bytes.len() as u64;
+        let offset = header.raw_bytes.len() as u64;
         if header.is_column_major() {
             let elements = header.shape.iter().product();
             return Self::open_part(path, offset, &[elements])?.to_row_major(&header.shape);
@@ -164,16 +164,16 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
         }
         let mut transposed = ArrayWriter::of_rows(row)?;
         let length: usize = row.iter().product();
-        let at_once = (TRANSPOSE_BYTES / (length * size_of::<T>()).max(1)).clamp(1, (*rows).max(1));
+        let at_once = (TRANSPOSE_BUFFER_BYTES / (length * size_of::<T>()).max(1)).clamp(1, (*rows).max(1));
         let mut buffer = vec![T::zeroed(); at_once * length];
         for first in (0..*rows).step_by(at_once) {
-            let some = at_once.min(rows - first);
+            let row_count = at_once.min(rows - first);
             let mut place = vec![0; row.len()];
             for at in 0..length {
                 // Consecutive elements of a column belong to consecutive rows.
                 let column = place.iter().zip(row).rev().fold(0, |sum, (at, axis)| sum * axis + at);
                 let from = column * rows + first;
-                for (number, element) in self[from..from + some].iter().enumerate() {
+                for (number, element) in self[from..from + row_count].iter().enumerate() {
                     buffer[number * length + at] = *element;
                 }
                 for (at, axis) in place.iter_mut().zip(row).rev() {
@@ -183,7 +183,7 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
                     }
                 }
             }
-            transposed.push(&buffer[..some * length])?;
+            transposed.push(&buffer[..row_count * length])?;
         }
         transposed.finish()
     }
@@ -193,7 +193,7 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
     /// # Errors
     /// The file exists already, or cannot be written.
     pub fn write_npy(&self, path: impl AsRef<Path>) -> Result<()> {
-        let file = File::create_new(path.as_ref()).map_err(Error::data)?;
+        let file = File::create_new(path.as_ref()).map_err(Error::from_array_error)?;
         let shape: Vec<u64> = self.shape.to_vec();
         let mut out = BufWriter::new(file);
         let mut writer = WriteOptions::<T>::new()
@@ -201,10 +201,10 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
             .shape(&shape)
             .writer(&mut out)
             .begin_nd()
-            .map_err(Error::data)?;
-        writer.extend(self.iter().copied()).map_err(Error::data)?;
-        writer.finish().map_err(Error::data)?;
-        out.flush().map_err(Error::data)
+            .map_err(Error::from_array_error)?;
+        writer.extend(self.iter().copied()).map_err(Error::from_array_error)?;
+        writer.finish().map_err(Error::from_array_error)?;
+        out.flush().map_err(Error::from_array_error)
     }
 }
 
@@ -226,17 +226,17 @@ impl<T: Number> Shared<[T]> {
         header.check_length(path, &file)?;
         let descr = header.dtype.descr();
         let flat = match descr.trim_matches('\'').trim_start_matches(['<', '>', '|', '=']) {
-            "u1" => convert::<u8, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "u2" => convert::<u16, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "u4" => convert::<u32, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "u8" => convert::<u64, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "i1" => convert::<i8, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "i2" => convert::<i16, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "i4" => convert::<i32, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "i8" => convert::<i64, T>(path, &header, file, |n| T::of_integer(n.into())),
-            "f4" => convert::<f32, T>(path, &header, file, |n| T::of_float(n.into())),
-            "f8" => convert::<f64, T>(path, &header, file, T::of_float),
-            "b1" => convert::<bool, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "u1" => convert_elements::<u8, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "u2" => convert_elements::<u16, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "u4" => convert_elements::<u32, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "u8" => convert_elements::<u64, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i1" => convert_elements::<i8, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i2" => convert_elements::<i16, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i4" => convert_elements::<i32, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i8" => convert_elements::<i64, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "f4" => convert_elements::<f32, T>(path, &header, file, |n| T::of_float(n.into())),
+            "f8" => convert_elements::<f64, T>(path, &header, file, T::of_float),
+            "b1" => convert_elements::<bool, T>(path, &header, file, |n| T::of_integer(n.into())),
             _ => Err(file_error(
                 path,
                 format_args!(
@@ -253,7 +253,7 @@ impl<T: Number> Shared<[T]> {
     }
 }
 
-fn convert<From: Deserialize, T: Number>(
+fn convert_elements<From: Deserialize, T: Number>(
     path: &Path,
     header: &Header,
     file: File,
@@ -261,23 +261,23 @@ fn convert<From: Deserialize, T: Number>(
 ) -> Result<Shared<[T]>> {
     let broken =
         |error: &dyn std::fmt::Display| file_error(path, format_args!("cannot be read: {error}"));
-    let whole = Cursor::new(&header.bytes).chain(BufReader::with_capacity(1 << 20, file));
+    let whole = Cursor::new(&header.raw_bytes).chain(BufReader::with_capacity(1 << 20, file));
     let npy = NpyFile::new(whole).map_err(|error| broken(&error))?;
     let mut elements = npy.data::<From>().map_err(|error| broken(&error))?;
     let mut out = ArrayWriter::new()?;
-    let mut some = Vec::with_capacity(CONVERT_BATCH_ELEMENTS);
+    let mut batch = Vec::with_capacity(CONVERT_BATCH_ELEMENTS);
     loop {
-        some.clear();
+        batch.clear();
         for element in elements.by_ref().take(CONVERT_BATCH_ELEMENTS) {
-            some.push(to(element.map_err(|error| match error.kind() {
+            batch.push(to(element.map_err(|error| match error.kind() {
                 std::io::ErrorKind::UnexpectedEof => broken(&"the file is truncated"),
                 _ => broken(&error),
             })?));
         }
-        if some.is_empty() {
+        if batch.is_empty() {
             return out.finish();
         }
-        out.push(&some)?;
+        out.push(&batch)?;
     }
 }
 

@@ -45,14 +45,14 @@ impl Destination {
 
 /// Calls `run` with `cluster`, if there is one, as this thread's destination for arrays.
 pub(crate) fn with_inline_cluster<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -> R {
-    struct RestoreInline(Option<Cluster>);
-    impl Drop for RestoreInline {
+    struct InlineClusterGuard(Option<Cluster>);
+    impl Drop for InlineClusterGuard {
         fn drop(&mut self) {
             INLINE_CLUSTER.set(self.0.take());
         }
     }
     let Some(cluster) = cluster else { return run() };
-    let _restore = RestoreInline(INLINE_CLUSTER.replace(Some(cluster.clone())));
+    let _restore = InlineClusterGuard(INLINE_CLUSTER.replace(Some(cluster.clone())));
     run()
 }
 
@@ -105,13 +105,13 @@ pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<
         Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
             let left = blob_socket::deposit(task, bytes).and_then(mapping::map_new_array);
-            Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])
+            Shared::new(left.map_err(Error::from_blob_failure)?, 0, &[elements.len() as u64])
         }
     }
 }
 
 /// Stores `bytes` in `cluster` or, in a task, with the worker.
-pub(crate) fn store(bytes: &[u8], cluster: Option<&Cluster>) -> Result<Arc<Mapping>> {
+pub(crate) fn store_bytes(bytes: &[u8], cluster: Option<&Cluster>) -> Result<Arc<Mapping>> {
     with_inline_cluster(cluster, || put(bytes)).map(|stored| Arc::clone(&stored.mapping))
 }
 
@@ -126,7 +126,7 @@ impl Cluster {
     /// # Errors
     /// There is no room for the array, or the disk fails.
     pub fn put<T: Element>(&self, of: &[T] /* else Parallel::with */) -> Result<Shared<[T]>> {
-        let mapping = Mapping::put(self.data().put_bytes(bytemuck::cast_slice(of))?)?;
+        let mapping = Mapping::put(self.blobs().put_bytes(bytemuck::cast_slice(of))?)?;
         Shared::new(mapping, 0, &[of.len() as u64])
     }
 
@@ -136,7 +136,7 @@ impl Cluster {
     /// # Errors
     /// As for [`put`](Self::put), or `reader` fails.
     pub fn put_reader(&self, reader: impl Read + Send) -> Result<Shared<[u8]>> {
-        let mapping = Mapping::put(self.data().put_reader(reader)?)?;
+        let mapping = Mapping::put(self.blobs().put_reader(reader)?)?;
         let bytes = mapping.content().bytes();
         Shared::new(mapping, 0, &[bytes])
     }

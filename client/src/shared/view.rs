@@ -13,7 +13,7 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// The shape is too large for `ndarray`.
     pub fn view(&self) -> Result<ArrayViewD<'_, T>> {
-        ArrayViewD::from_shape(IxDyn(&self.shape()), self).map_err(Error::data)
+        ArrayViewD::from_shape(IxDyn(&self.shape()), self).map_err(Error::from_array_error)
     }
 }
 

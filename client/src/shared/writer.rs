@@ -43,7 +43,7 @@ use crate::error::{Error, ErrorKind, Result, chain};
 pub struct ArrayWriter<T: Pod> {
     /// Elements along each axis but the first.
     row_shape: Vec<u64>,
-    elements: u64,
+    elements_written: u64,
     /// `None` after a write has failed.
     sink: Option<Sink>,
     element_type: PhantomData<fn(T)>,
@@ -54,7 +54,7 @@ enum Sink {
     /// The worker that runs this task.
     Worker(BlobStream),
     /// A thread that writes them to this process's store.
-    Local { pieces: PiecesWriter<PipeWriter>, stored: JoinHandle<Result<Stored>> },
+    Local { pieces: PiecesWriter<PipeWriter>, store_thread: JoinHandle<Result<Stored>> },
 }
 
 impl<T: Pod> ArrayWriter<T> {
@@ -75,7 +75,7 @@ impl<T: Pod> ArrayWriter<T> {
     pub fn of_rows(row: &[usize]) -> Result<Self> {
         match Destination::current()? {
             Destination::Worker(task) => {
-                let sink = blob_socket::stream(task).map_err(Error::blob)?;
+                let sink = blob_socket::stream(task).map_err(Error::from_blob_failure)?;
                 Self::with_sink(row, Sink::Worker(sink))
             }
             Destination::Cluster(cluster) => Self::of_rows_on(&cluster, row),
@@ -88,13 +88,13 @@ impl<T: Pod> ArrayWriter<T> {
     /// # Errors
     /// As for [`of_rows`](Self::of_rows).
     pub fn of_rows_on(cluster: &Cluster, row: &[usize]) -> Result<Self> {
-        let (reader, writer) = io::pipe().map_err(Error::data)?;
-        let data = cluster.data().clone();
-        let stored = std::thread::Builder::new()
+        let (reader, writer) = io::pipe().map_err(Error::from_array_error)?;
+        let data = cluster.blobs().clone();
+        let store_thread = std::thread::Builder::new()
             .name("allhands-writer".into())
             .spawn(move || Ok(data.put_reader(PiecesReader::new(reader))?))
-            .map_err(Error::data)?;
-        Self::with_sink(row, Sink::Local { pieces: PiecesWriter::new(writer), stored })
+            .map_err(Error::from_array_error)?;
+        Self::with_sink(row, Sink::Local { pieces: PiecesWriter::new(writer), store_thread })
     }
 
     fn with_sink(row: &[usize], sink: Sink) -> Result<Self> {
@@ -109,7 +109,7 @@ impl<T: Pod> ArrayWriter<T> {
         }
         // This rejects zero-sized elements at compile time.
         _ = size_of_element::<T>();
-        Ok(Self { row_shape, elements: 0, sink: Some(sink), element_type: PhantomData })
+        Ok(Self { row_shape, elements_written: 0, sink: Some(sink), element_type: PhantomData })
     }
 
     /// Appends elements. They may be one row, several rows, or part of a row.
@@ -119,19 +119,19 @@ impl<T: Pod> ArrayWriter<T> {
     pub fn push(&mut self, elements: &[T]) -> Result<()> {
         let bytes = bytemuck::cast_slice(elements);
         let pushed = match self.sink.as_mut().ok_or_else(earlier_write_failed)? {
-            Sink::Worker(stream) => stream.push(bytes).map_err(Error::blob),
-            Sink::Local { pieces, .. } => pieces.push(bytes).map_err(Error::data),
+            Sink::Worker(stream) => stream.push(bytes).map_err(Error::from_blob_failure),
+            Sink::Local { pieces, .. } => pieces.push(bytes).map_err(Error::from_array_error),
         };
         match pushed {
             Ok(()) => {
-                self.elements += elements.len() as u64;
+                self.elements_written += elements.len() as u64;
                 Ok(())
             }
             // The storing thread has the real cause of the broken pipe.
             Err(error) => Err(match self.sink.take() {
-                Some(Sink::Local { pieces, stored }) => {
+                Some(Sink::Local { pieces, store_thread }) => {
                     drop(pieces);
-                    join_store_thread(stored).err().unwrap_or(error)
+                    join_store_thread(store_thread).err().unwrap_or(error)
                 }
                 Some(Sink::Worker(_)) | None => error,
             }),
@@ -140,7 +140,7 @@ impl<T: Pod> ArrayWriter<T> {
 
     /// How many elements were written.
     pub const fn elements(&self) -> u64 {
-        self.elements
+        self.elements_written
     }
 
     /// Waits until the array is stored, and returns its handle.
@@ -148,35 +148,35 @@ impl<T: Pod> ArrayWriter<T> {
     /// # Errors
     /// The last row is incomplete, or there is no room. The array is then discarded.
     pub fn finish(self) -> Result<Shared<[T]>> {
-        let Self { row_shape, elements, sink, .. } = self;
+        let Self { row_shape, elements_written, sink, .. } = self;
         let row_length: u64 = row_shape.iter().product();
-        if !elements.is_multiple_of(row_length) {
+        if !elements_written.is_multiple_of(row_length) {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{elements} elements were written, which is not a whole number of rows of the \
+                "{elements_written} elements were written, which is not a whole number of rows of the \
                  shape {row_shape:?}"
             ))));
         }
         let mapping = match sink.ok_or_else(earlier_write_failed)? {
             Sink::Worker(stream) => {
-                stream.finish().and_then(mapping::map_new_array).map_err(Error::blob)?
+                stream.finish().and_then(mapping::map_new_array).map_err(Error::from_blob_failure)?
             }
-            Sink::Local { pieces, stored } => {
+            Sink::Local { pieces, store_thread } => {
                 // If this fails, the storing thread reports the cause.
                 _ = pieces.finish();
-                Mapping::put(join_store_thread(stored)?)?
+                Mapping::put(join_store_thread(store_thread)?)?
             }
         };
-        let shape: Vec<u64> = std::iter::once(elements / row_length).chain(row_shape).collect();
+        let shape: Vec<u64> = std::iter::once(elements_written / row_length).chain(row_shape).collect();
         Shared::new(mapping, 0, &shape)
     }
 }
 
-fn join_store_thread(stored: JoinHandle<Result<Stored>>) -> Result<Stored> {
-    stored.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+fn join_store_thread(store_thread: JoinHandle<Result<Stored>>) -> Result<Stored> {
+    store_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 fn earlier_write_failed() -> Error {
-    Error::data(io::Error::new(
+    Error::from_array_error(io::Error::new(
         io::ErrorKind::BrokenPipe,
         "an earlier write to this `ArrayWriter` failed: start again with a new one",
     ))
@@ -197,7 +197,7 @@ impl io::Write for ArrayWriter<u8> {
 impl<T: Pod> fmt::Debug for ArrayWriter<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let of = std::any::type_name::<T>();
-        let elements = self.elements;
+        let elements = self.elements_written;
         write!(f, "ArrayWriter({of}, {elements} elements)")
     }
 }

@@ -307,7 +307,7 @@ mod tasks {
 
     #[cfg(not(unix))]
     #[task]
-    pub(crate) fn no_session(_: NoSuchType) {}
+    pub(crate) fn sessionless_source(_: NoSuchType) {}
 
     #[task]
     #[cfg(not(unix))]

@@ -24,7 +24,7 @@ fn string<T: Serialize>(codec: Codec, value: &T) -> Vec<u8> {
 
 /// What the only argument of `call` is made of, and how.
 fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, DependencyKind, u8)>) {
-    assert_eq!(call.call.arguments.stand_ins(), 1);
+    assert_eq!(call.call.arguments.stand_in_mask(), 1);
     let string = call.call.arguments.iter().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
     let needs = call
@@ -147,7 +147,7 @@ fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
     let needs = |call: &[referenced::ReferencedExecution]| -> Vec<(TaskId, DependencyKind)> {
         call.iter().map(|named| (named.promise.awaited().task, named.need)).collect()
     };
-    assert_eq!(handle.call.arguments.stand_ins(), 0);
+    assert_eq!(handle.call.arguments.stand_in_mask(), 0);
     assert_eq!(needs(handle.call.dependencies()), [(task(1), DependencyKind::Handle)]);
     let bytes = handle.call.arguments.iter().next().unwrap();
     assert_eq!(decode::<Execution<u8>>(handle.call.codec(), bytes).unwrap().id(), task(1));
@@ -162,7 +162,7 @@ fn nested_task_handle_is_flattened_when_passed_to_a_parameter_that_takes_a_handl
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.
     assert_eq!(
-        (call.call.arguments.stand_ins(), call.call.dependencies()[0].need),
+        (call.call.arguments.stand_in_mask(), call.call.dependencies()[0].need),
         (0, DependencyKind::Handle)
     );
     let bytes = call.call.arguments.iter().next().unwrap();

@@ -16,7 +16,7 @@ use crate::function::registry::{CacheSettings, TASKS};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
 
 /// The variable that passes an [`InputsDigest`] to tasks, whose own calls inherit it.
-const INPUTS_VARIABLE: &str = "ALLHANDS_GIVEN";
+const INPUTS_DIGEST_VARIABLE: &str = "ALLHANDS_GIVEN";
 
 /// A digest of a call's inputs other than its arguments: variables, named files, outputs and an
 /// initializer.
@@ -26,7 +26,7 @@ pub(crate) struct InputsDigest(blake3::Hash);
 /// In an executor, the digest that its tasks inherit from their caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
     static INHERITED: LazyLock<Option<InputsDigest>> =
-        LazyLock::new(|| std::env::var(INPUTS_VARIABLE).ok()?.parse().ok().map(InputsDigest));
+        LazyLock::new(|| std::env::var(INPUTS_DIGEST_VARIABLE).ok()?.parse().ok().map(InputsDigest));
     executor::is_executor().then(|| *INHERITED).flatten()
 }
 
@@ -67,8 +67,8 @@ impl InputsDigest {
     }
 
     /// The environment variable that passes this digest on to calls made by tasks.
-    pub(crate) fn variable(&self) -> (String, String) {
-        (INPUTS_VARIABLE.to_owned(), self.0.to_string())
+    pub(crate) fn to_env_variable(&self) -> (String, String) {
+        (INPUTS_DIGEST_VARIABLE.to_owned(), self.0.to_string())
     }
 
     pub(super) fn mix_into(&self, key: CacheKey) -> CacheKey {
@@ -83,7 +83,7 @@ fn extend_key(key: CacheKey, more: &[u8]) -> CacheKey {
 
 /// Extends `key` with the full encoding of each argument whose compact form loses information.
 /// `ignored` has a bit for each argument that is left out of the key.
-fn with_readable_forms(
+fn extend_for_lossy_arguments(
     key: CacheKey,
     entry: &Entry,
     arguments: &Arguments,
@@ -91,11 +91,11 @@ fn with_readable_forms(
 ) -> CacheKey {
     let is_value = |place: usize| {
         arguments.codec() == Codec::Described
-            && (ignored | arguments.stand_ins()) & 1 << place == 0
-            && arguments.external(place).is_none()
+            && (ignored | arguments.stand_in_mask()) & 1 << place == 0
+            && arguments.large_argument(place).is_none()
     };
-    let values = entry.echoes.iter().enumerate().filter(|(place, _)| is_value(*place));
-    values.fold(key, |key, (place, echo)| match arguments.string(place) {
+    let values = entry.argument_round_trips.iter().enumerate().filter(|(place, _)| is_value(*place));
+    values.fold(key, |key, (place, echo)| match arguments.string_at(place) {
         bytes if compact_form_is_lossy(bytes, *echo) => {
             extend_key(extend_key(key, &[place as u8]), bytes)
         }
@@ -106,25 +106,25 @@ fn with_readable_forms(
 /// Sets the cache key in `arguments`. `named` has a bit for each argument that refers to an
 /// execution. The value of such an argument is not known yet, so the call gets no key unless the
 /// cache ignores that argument.
-pub(super) fn write(
+pub(super) fn set_cache_key(
     entry: &'static Entry,
     cached: &CacheSettings,
-    named: u8,
+    execution_mask: u8,
     put: EncodeArguments<'_>,
     arguments: &mut Arguments,
 ) -> Result<(), ArgumentError> {
     let mut key = None;
-    if named & !cached.ignored == 0 {
-        let mut values = Arguments::for_key(cached.ignored);
+    if execution_mask & !cached.ignored_arguments_mask == 0 {
+        let mut values = Arguments::for_cache_key(cached.ignored_arguments_mask);
         let mut writer = ArgWriter::new(&mut values);
         if let Err(error) = put(&mut writer) {
             return Err(argument_error(entry, writer.position(), &error));
         }
-        let of_values = cached.key(values.canonical());
-        key = Some(with_readable_forms(of_values, entry, arguments, cached.ignored));
+        let of_values = cached.cache_key(values.canonical_bytes());
+        key = Some(extend_for_lossy_arguments(of_values, entry, arguments, cached.ignored_arguments_mask));
     }
     let position = arguments.arity() as u8;
-    arguments.set_key(key).map_err(|error| argument_error(entry, position, &error))
+    arguments.set_cache_key(key).map_err(|error| argument_error(entry, position, &error))
 }
 
 /// Computes the key of a call from its encoded arguments. They are decoded first, because the order
@@ -137,15 +137,15 @@ pub(super) fn from_encoded(
     let mut canonical = Vec::new();
     let mut skipped = 0;
     for place in 0..arguments.arity() {
-        if let Some(digest) = arguments.external(place).map(|once| once.digest()) {
+        if let Some(digest) = arguments.large_argument(place).map(|once| once.digest()) {
             canonical.extend([place as u8].iter().chain(digest));
             skipped |= 1 << place;
         }
     }
-    let mut values = Arguments::for_key(0);
+    let mut values = Arguments::for_cache_key(0);
     let mut writer = ArgWriter::new(&mut values);
-    let read = |args: &[&[u8]]| entry.rewrite(arguments.codec(), args, skipped, &mut writer);
+    let read = |args: &[&[u8]]| entry.reencode_arguments(arguments.codec(), args, skipped, &mut writer);
     arguments.with_slices(read).map_err(|bad| argument_error(entry, bad.position, &bad.message))?;
-    let key = cached.key(&[&[skipped], &canonical[..], values.canonical()].concat());
-    Ok(with_readable_forms(key, entry, arguments, 0))
+    let key = cached.cache_key(&[&[skipped], &canonical[..], values.canonical_bytes()].concat());
+    Ok(extend_for_lossy_arguments(key, entry, arguments, 0))
 }

@@ -134,8 +134,8 @@ impl CallOptions {
         let policy = Policy {
             retries: retries.unwrap_or(default.retries),
             backoff: backoff.unwrap_or(default.backoff),
-            retry_when: name(retry_when),
-            recurs: name(recurs),
+            retry_when: predicate_name(retry_when),
+            recurs: predicate_name(recurs),
             group: group.map(Cow::into_owned),
             detached: detached.unwrap_or(default.detached),
             equal_calls,
@@ -165,11 +165,11 @@ impl CallOptions {
     }
 
     pub(crate) fn set_backoff(&mut self, first: Duration, max: Duration) {
-        self.backoff = Some(Backoff { first_ms: millis(first), max_ms: millis(max) });
+        self.backoff = Some(Backoff { first_ms: ceil_millis(first), max_ms: ceil_millis(max) });
     }
 
     /// Rejects options that are invalid on any cluster.
-    pub(crate) fn check(&self) -> Result<(), &'static str> {
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
         if self.speculate == Some(true) && self.idempotent == Some(false) {
             return Err("`speculate` starts a slow call a second time, which a call that is not \
                  `idempotent` forbids: remove one of the two options");
@@ -177,7 +177,7 @@ impl CallOptions {
         if let Some(CallResources::Owned(Resources { cpus: 0, .. })) = self.resources {
             return Err("a task needs at least one cpu: set `cpus` to 1 or more");
         }
-        self.group.as_deref().map_or(Ok(()), check_group)
+        self.group.as_deref().map_or(Ok(()), check_group_name)
     }
 }
 
@@ -217,12 +217,12 @@ impl From<TaskResources> for Resources {
 
 /// The name of a predicate between processes. The error can be dropped, because `function_name`
 /// reports it before a policy is built.
-fn name(judge: Option<Predicate>) -> Option<FunctionName> {
-    judge.and_then(|judge| judge.name().ok())
+fn predicate_name(predicate: Option<Predicate>) -> Option<FunctionName> {
+    predicate.and_then(|predicate| predicate.name().ok())
 }
 
 /// Checks the length of a group's name.
-pub(crate) const fn check_group(name: &str) -> Result<(), &'static str> {
+pub(crate) const fn check_group_name(name: &str) -> Result<(), &'static str> {
     match name.len() {
         1..=GROUP_BYTES_MAX => Ok(()),
         _ => Err("a group name must be 1 to 128 bytes long"),
@@ -231,6 +231,6 @@ pub(crate) const fn check_group(name: &str) -> Result<(), &'static str> {
 
 /// Rounds `time` up to whole milliseconds, at least one. Saturates at `u64::MAX`, which means "for
 /// ever".
-pub(crate) fn millis(time: Duration) -> u64 {
+pub(crate) fn ceil_millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
 }

@@ -15,15 +15,15 @@ use crate::error::Result;
 
 /// The caller's predicate on a cached result.
 #[derive(Clone)]
-pub(crate) struct Validation(Arc<dyn Fn(&CachedResult) -> bool + Send + Sync>);
+pub(crate) struct CacheValidator(Arc<dyn Fn(&CachedResult) -> bool + Send + Sync>);
 
-impl Validation {
+impl CacheValidator {
     pub(crate) fn new(is_good: impl Fn(&CachedResult) -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(is_good))
     }
 }
 
-impl fmt::Debug for Validation {
+impl fmt::Debug for CacheValidator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Validation")
     }
@@ -31,43 +31,43 @@ impl fmt::Debug for Validation {
 
 impl Call {
     /// Lets `validation` decide whether a cached result is used.
-    pub(crate) fn set_validation(&mut self, validation: Validation) {
-        self.extra.get_or_insert_default().validation = Some(validation);
+    pub(crate) fn set_cache_validator(&mut self, validation: CacheValidator) {
+        self.rare_fields.get_or_insert_default().cache_validator = Some(validation);
     }
 
     /// The call's predicate, if it has one and may use a cached result.
-    pub(crate) fn active_validation(&self) -> Option<&Validation> {
-        let extra = self.extra.as_deref().filter(|extra| !extra.patch.refresh)?;
-        extra.validation.as_ref().filter(|_| self.arguments.key().is_some())
+    pub(crate) fn active_cache_validator(&self) -> Option<&CacheValidator> {
+        let extra = self.rare_fields.as_deref().filter(|extra| !extra.overrides.refresh)?;
+        extra.cache_validator.as_ref().filter(|_| self.arguments.cache_key().is_some())
     }
 
     /// Runs the call's predicate, if any, on its cached result.
-    pub(crate) fn validate(&mut self, on: Option<&Cluster>) {
-        if self.active_validation().is_some() {
-            validate(slice::from_mut(self), on);
+    pub(crate) fn validate_cached_result(&mut self, on: Option<&Cluster>) {
+        if self.active_cache_validator().is_some() {
+            validate_cached_results(slice::from_mut(self), on);
         }
     }
 }
 
 /// Sets `refresh` on the calls whose cached result is rejected, or cannot be looked up.
-pub(crate) fn validate(calls: &mut [Call], on: Option<&Cluster>) {
-    let key_to_validate = |call: &Call| call.active_validation().and_then(|_| call.arguments.key());
-    let found = find(calls.iter().filter_map(key_to_validate).collect(), on).inspect_err(|error| {
+pub(crate) fn validate_cached_results(calls: &mut [Call], on: Option<&Cluster>) {
+    let key_to_validate = |call: &Call| call.active_cache_validator().and_then(|_| call.arguments.cache_key());
+    let found = find_cached_results(calls.iter().filter_map(key_to_validate).collect(), on).inspect_err(|error| {
         tracing::debug!(%error, "cannot query the result cache; recomputing");
     });
     let mut found = found.unwrap_or_default().into_iter();
     for call in calls {
-        let Some(Validation(is_good)) = call.active_validation() else { continue };
+        let Some(CacheValidator(is_good)) = call.active_cache_validator() else { continue };
         // A missing result is computed anyway.
         let is_good = found.next().is_some_and(|found| found.as_ref().is_none_or(|it| is_good(it)));
-        if !is_good && let Some(extra) = &mut call.extra {
-            extra.patch.refresh = true;
+        if !is_good && let Some(extra) = &mut call.rare_fields {
+            extra.overrides.refresh = true;
         }
     }
 }
 
 /// Looks up `keys` in the cache. Returns an empty list in a task, which cannot query the cache.
-pub(crate) fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Option<CachedResult>>> {
+pub(crate) fn find_cached_results(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Option<CachedResult>>> {
     if keys.is_empty() || executor::is_executor() {
         return Ok(Vec::new());
     }

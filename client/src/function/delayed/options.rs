@@ -8,7 +8,7 @@ use allhands_common::policy::EqualCalls;
 use allhands_common::resources::Resources;
 
 use super::Delayed;
-use crate::function::call::{CallResources, Validation, millis};
+use crate::function::call::{CallResources, CacheValidator, ceil_millis};
 use crate::function::entry;
 use crate::function::predicate::{Recurs, RetryWhen};
 use crate::payload::Decoder;
@@ -19,30 +19,30 @@ impl<R> Delayed<R> {
     /// A retry reuses the successful calls that the task has made itself, and repeats the failed
     /// ones.
     pub fn retries(self, retries: u32) -> Self {
-        self.patched(|patch| patch.options.retries = Some(retries))
+        self.with_overrides(|patch| patch.options.retries = Some(retries))
     }
 
     /// Sets the pause before the first retry. The pause doubles with each retry, up to `max`.
     pub fn backoff(self, first: Duration, max: Duration) -> Self {
-        self.patched(|patch| patch.options.set_backoff(first, max))
+        self.with_overrides(|patch| patch.options.set_backoff(first, max))
     }
 
     /// Fails the task when it has run for this long.
     pub fn timeout(self, timeout: Duration) -> Self {
-        self.patched(|patch| patch.options.timeout_ms = Some(millis(timeout)))
+        self.with_overrides(|patch| patch.options.timeout_ms = Some(ceil_millis(timeout)))
     }
 
     /// Fails the task when it has waited this long for a slot. Waiting for dependencies or for the
     /// [`delay`](Self::delay) does not count.
     pub fn queue_timeout(self, timeout: Duration) -> Self {
-        self.patched(|patch| patch.options.queue_timeout_ms = Some(millis(timeout)))
+        self.with_overrides(|patch| patch.options.queue_timeout_ms = Some(ceil_millis(timeout)))
     }
 
     /// Starts the task no earlier than `delay` after its submit.
     ///
     /// For a [recurrent](Self::recurrent) call, this is also the pause between rounds.
     pub fn delay(self, delay: Duration) -> Self {
-        self.patched(|patch| patch.options.delay_ms = Some(millis(delay)))
+        self.with_overrides(|patch| patch.options.delay_ms = Some(ceil_millis(delay)))
     }
 
     /// Starts the task no earlier than `time`, or at once if `time` has passed.
@@ -56,7 +56,7 @@ impl<R> Delayed<R> {
     pub fn start_at(self, time: SystemTime) -> Self {
         match time.duration_since(SystemTime::now()) {
             Ok(delay) => self.delay(delay),
-            Err(_) => self.patched(|patch| patch.options.delay_ms = Some(0)),
+            Err(_) => self.with_overrides(|patch| patch.options.delay_ms = Some(0)),
         }
     }
 
@@ -65,7 +65,7 @@ impl<R> Delayed<R> {
     /// The deadline of a whole [`Parallel`](crate::Parallel::deadline) counts from the start of
     /// that call instead.
     pub fn deadline(self, deadline: Duration) -> Self {
-        self.patched(|patch| patch.options.task_deadline_ms = Some(millis(deadline)))
+        self.with_overrides(|patch| patch.options.task_deadline_ms = Some(ceil_millis(deadline)))
     }
 
     /// Limits [`retries`](Self::retries) to the failures for which `predicate` returns `true`.
@@ -85,8 +85,8 @@ impl<R> Delayed<R> {
     /// The predicate runs in the executor, so it must not capture. A predicate that panics counts
     /// as `false`.
     pub fn retry_when<K>(self, predicate: impl RetryWhen<R, K>) -> Self {
-        let judge = entry::for_predicate::<R, _, K>(&predicate);
-        self.patched(|patch| patch.options.retry_when = Some(judge))
+        let retry_predicate = entry::for_predicate::<R, _, K>(&predicate);
+        self.with_overrides(|patch| patch.options.retry_when = Some(retry_predicate))
     }
 
     /// Runs the task repeatedly until it returns `Some`. The call's result is the value inside.
@@ -115,8 +115,8 @@ impl<R> Delayed<R> {
         R: Recurs,
     {
         let recurs = entry::for_recurrence::<R>();
-        recurs.0.result.register_echo();
-        let Self { call, .. } = self.patched(|patch| patch.options.recurs = Some(recurs));
+        recurs.0.result_type.register_echo();
+        let Self { call, .. } = self.with_overrides(|patch| patch.options.recurs = Some(recurs));
         Delayed { call, decoder: Decoder::new() }
     }
 
@@ -128,7 +128,7 @@ impl<R> Delayed<R> {
     ///
     /// The shared call is cancelled only when all the calls that share it are cancelled.
     pub fn memo(self) -> Self {
-        self.patched(|patch| patch.options.equal_calls = Some(EqualCalls::Memo))
+        self.with_overrides(|patch| patch.options.equal_calls = Some(EqualCalls::Memo))
     }
 
     /// Lets a newer call with the same function and `key` replace this one, until this one starts.
@@ -142,13 +142,13 @@ impl<R> Delayed<R> {
         let hash = blake3::derive_key("allhands 2026 key of a deferred call", key.as_ref());
         let (key, _) = hash.split_at(16);
         let key = key.try_into().ok();
-        self.patched(|patch| patch.options.equal_calls = Some(EqualCalls::Defer { key }))
+        self.with_overrides(|patch| patch.options.equal_calls = Some(EqualCalls::Defer { key }))
     }
 
     /// Runs the call even if a result is cached, and caches the new result. Has no effect if the
     /// function is not cached.
     pub fn refresh(self) -> Self {
-        self.patched(|patch| patch.refresh = true)
+        self.with_overrides(|patch| patch.refresh = true)
     }
 
     /// Uses a cached result only if `is_good` accepts its age, run time and size. Otherwise the
@@ -176,14 +176,14 @@ impl<R> Delayed<R> {
         mut self,
         is_good: impl Fn(&CachedResult) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.call.set_validation(Validation::new(is_good));
+        self.call.set_cache_validator(CacheValidator::new(is_good));
         self
     }
 
     /// Puts the call into a group, whose name has at most 128 bytes. The group is shown with the
     /// call's batch, and can be cancelled with [`cancel_group`](crate::Cluster::cancel_group).
     pub fn group(self, name: impl Into<String>) -> Self {
-        self.patched(|patch| patch.options.group = Some(Cow::Owned(name.into())))
+        self.with_overrides(|patch| patch.options.group = Some(Cow::Owned(name.into())))
     }
 
     /// Keeps the call running when the task that submitted it is cancelled or times out. By
@@ -192,7 +192,7 @@ impl<R> Delayed<R> {
     /// The call still ends with its job. For a job that outlives its program, see
     /// [`Cluster::detached`](crate::Cluster::detached).
     pub fn detached(self) -> Self {
-        self.patched(|patch| patch.options.detached = Some(true))
+        self.with_overrides(|patch| patch.options.detached = Some(true))
     }
 
     /// Sets whether the call starts again on an idle worker if it takes far longer than other calls
@@ -201,16 +201,16 @@ impl<R> Delayed<R> {
     /// The first result counts, and the other run is cancelled. Both run at once, so their side
     /// effects overlap. A call that is not [`idempotent`](crate::Parallel::idempotent) is refused.
     pub fn speculate(self, speculate: bool) -> Self {
-        self.patched(|patch| patch.options.speculate = Some(speculate))
+        self.with_overrides(|patch| patch.options.speculate = Some(speculate))
     }
 
     /// Sets the priority. Calls with a higher priority start first. The default is 0.
     pub fn priority(self, priority: i16) -> Self {
-        self.patched(|patch| patch.options.priority = Some(priority))
+        self.with_overrides(|patch| patch.options.priority = Some(priority))
     }
 
     /// Sets the resources that the task needs while it runs. The default is one slot.
     pub fn resources(self, resources: Resources) -> Self {
-        self.patched(|patch| patch.options.resources = Some(CallResources::Owned(resources)))
+        self.with_overrides(|patch| patch.options.resources = Some(CallResources::Owned(resources)))
     }
 }

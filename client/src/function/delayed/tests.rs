@@ -78,13 +78,13 @@ fn closures_are_named_after_their_source_location() {
 
 #[test]
 fn arguments_are_displayed_for_functions_without_the_task_attribute() {
-    assert_eq!(delayed(add)(1, 2).call.debug_text(), "(1, 2)");
+    assert_eq!(delayed(add)(1, 2).call.arguments_text(), "(1, 2)");
 }
 
 #[test]
 fn options_set_on_a_call_override_those_of_the_task_attribute() {
     let plain = delayed(add)(1, 2);
-    assert_eq!(plain.call.patch(), None);
+    assert_eq!(plain.call.overrides(), None);
     let call = plain
         .retries(3)
         .backoff(Duration::from_millis(5), Duration::from_secs(1))
@@ -118,7 +118,7 @@ fn call_without_options_has_the_default_policy() {
 fn speculate_reaches_the_batch_of_a_submitted_call() {
     for speculate in [false, true] {
         let call = delayed(add)(1, 2).speculate(speculate).call;
-        let spec = call.spec(call.function_name().unwrap(), Vec::new());
+        let spec = call.batch_spec(call.function_name().unwrap(), Vec::new());
         assert_eq!(spec.options.speculates, speculate);
         assert_eq!(spec.policy, Policy::default());
     }

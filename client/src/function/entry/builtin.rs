@@ -11,16 +11,16 @@ use super::{CallFn, CallStatus, Entry, MAGIC, NotATask, ResultType};
 use crate::function::predicate::{self, Predicate, Recurs};
 
 impl Entry {
-    /// The record of a library function that `call` runs. `F` gives its display name, and `W` is
+    /// The record of a library function that `trampoline` runs. `F` gives its display name, and `W` is
     /// its result type.
-    pub(crate) const fn builtin<F: 'static, W: Serialize + DeserializeOwned>(call: CallFn) -> Self {
+    pub(crate) const fn builtin<F: 'static, W: Serialize + DeserializeOwned>(trampoline: CallFn) -> Self {
         Self {
             magic: MAGIC,
-            call,
-            rewrite: |_, _, _, _| Ok(()),
-            echoes: &[],
-            result: ResultType::of::<W>(),
-            text: |_, _, _| String::new(),
+            trampoline,
+            reencode: |_, _, _, _| Ok(()),
+            argument_round_trips: &[],
+            result_type: ResultType::of::<W>(),
+            argument_formatter: |_, _, _| String::new(),
             parameter_names: &[],
             task: None,
             type_name: type_name::<F>,
@@ -31,29 +31,29 @@ impl Entry {
 }
 
 /// Holds the record of the function that unwraps the result of a recurrent task.
-struct Recurrence<R>(PhantomData<R>);
+struct RecurrenceEntry<R>(PhantomData<R>);
 
-impl<R: Recurs> Recurrence<R> {
-    const ENTRY: &'static Entry = &Entry::builtin::<R, R::Value>(predicate::call_recurs::<R>);
+impl<R: Recurs> RecurrenceEntry<R> {
+    const ENTRY: &'static Entry = &Entry::builtin::<R, R::Value>(predicate::unwrap_recurrent_result::<R>);
 }
 
 /// The entry of the function that unwraps an `R`.
 pub(crate) const fn for_recurrence<R: Recurs>() -> Predicate {
-    Predicate(Recurrence::<R>::ENTRY)
+    Predicate(RecurrenceEntry::<R>::ENTRY)
 }
 
 /// The record of the identity function on encoded bytes.
 static IDENTITY: Entry = Entry {
     magic: MAGIC,
-    call: |_, args, out| {
+    trampoline: |_, args, out| {
         out.extend_from_slice(args.first().copied().unwrap_or_default());
         CallStatus::Done
     },
-    rewrite: |_, _, _, _| Ok(()),
-    echoes: &[],
+    reencode: |_, _, _, _| Ok(()),
+    argument_round_trips: &[],
     // No name, so that it is never compared with the type that a caller expects.
-    result: ResultType { name: || "", ..ResultType::of::<()>() },
-    text: |_, _, _| String::new(),
+    result_type: ResultType { name: || "", ..ResultType::of::<()>() },
+    argument_formatter: |_, _, _| String::new(),
     parameter_names: &[],
     task: None,
     type_name: || "a result that was cached",

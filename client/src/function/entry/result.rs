@@ -12,35 +12,35 @@ use super::{CallStatus, Entry};
 use crate::function::registry::state_of;
 use crate::payload::released::shape::{self, Shape};
 use crate::payload::{
-    Codec, Echo, Encode, call_status_of, echo, encoder, error_text, fits, register_echo,
+    Codec, Echo, EncodeFn, call_status_of, echo, encoder, error_text, decodes_losslessly, register_echo,
 };
 
 /// The type of a function's result.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ResultType {
     pub(crate) name: fn() -> &'static str,
-    pub(super) id: fn() -> TypeId,
+    pub(super) type_id: fn() -> TypeId,
     pub(crate) shape: fn() -> Shape,
     pub(crate) echo: Echo,
     /// Whether an encoded value still matches this type.
-    pub(crate) fits: fn(Codec, &[u8]) -> bool,
+    pub(crate) accepts_value: fn(Codec, &[u8]) -> bool,
 }
 
 impl ResultType {
     pub(super) const fn of<R: Serialize + DeserializeOwned>() -> Self {
         Self {
             name: type_name::<R>,
-            id: typeid::of::<R>,
-            shape: shape::of::<R>,
+            type_id: typeid::of::<R>,
+            shape: shape::visitor_name::<R>,
             echo: echo::<R>,
-            fits: fits::<R>,
+            accepts_value: decodes_losslessly::<R>,
         }
     }
 
     /// Registers the type's echo (a round trip through decoding and encoding), for code that can
     /// only deserialise the type.
     pub(crate) fn register_echo(&self) {
-        register_echo((self.id)(), self.echo);
+        register_echo((self.type_id)(), self.echo);
     }
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn write<R: Serialize>(
     out: &mut Vec<u8>,
 ) -> CallStatus {
     let start = out.len();
-    if let Err(message) = append(codec, &encoder(value), out) {
+    if let Err(message) = append_encoded(codec, &encoder(value), out) {
         return CallStatus::BadResult { message };
     }
     let status = call_status_of(value);
@@ -67,7 +67,7 @@ pub(crate) fn write<R: Serialize>(
 
 /// Appends a result to `out`. On an error, `out` is left unchanged.
 #[inline]
-fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), String> {
+fn append_encoded(codec: Codec, encode: EncodeFn<'_>, out: &mut Vec<u8>) -> Result<(), String> {
     let start = out.len();
     // Collect the executions and arrays that the result refers to: the executor reports them with
     // the outcome.
@@ -82,7 +82,7 @@ fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), Str
 #[cold]
 fn normalize_for_cache(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
     if state_of(entry).may_have_stale_results(entry)
-        && let Some(again) = (entry.result.echo)(&out[start..], None)
+        && let Some(again) = (entry.result_type.echo)(&out[start..], None)
     {
         out.truncate(start);
         out.extend_from_slice(&again);

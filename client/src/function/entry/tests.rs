@@ -51,7 +51,7 @@ fn function_outside_the_executable_cannot_be_given_an_id() {
 fn forged_function_ids_are_refused() {
     let honest = entry(twin_a).name().unwrap();
     let forge = |offset| FunctionName { module: 0, offset };
-    let code = (entry(twin_a).call as usize - ElfImage::current().unwrap().header) as u64;
+    let code = (entry(twin_a).trampoline as usize - ElfImage::current().unwrap().header_address) as u64;
     for name in [
         FunctionName { module: 1, ..honest },
         forge(0),
@@ -83,7 +83,7 @@ fn function_lookup_rejects_a_forged_entry_even_if_its_magic_number_is_right() {
         }
         Forged(bytes)
     };
-    let offset = (FORGED.0.as_ptr().addr() - ElfImage::current().unwrap().header) as u64;
+    let offset = (FORGED.0.as_ptr().addr() - ElfImage::current().unwrap().header_address) as u64;
     Entry::resolve(FunctionName { module: 0, offset }).unwrap_err();
 }
 

@@ -23,7 +23,7 @@ use crate::payload::Codec;
 pub(crate) struct CacheSettings {
     pub(crate) caching: Caching,
     /// A bit for each argument that is left out of the key.
-    pub(crate) ignored: u8,
+    pub(crate) ignored_arguments_mask: u8,
     /// Whether a cached result must be checked against its type, because the type may change
     /// without changing the key.
     pub(crate) may_be_stale: bool,
@@ -63,9 +63,9 @@ impl CacheSettings {
         let namespace = format!("{RUN_PREFIX}{run}");
         let max_age_ms = Some(keep_ms);
         Self {
-            function_hash: hasher_of([&namespace, &function, &version, shared]).finalize().into(),
+            function_hash: function_hasher([&namespace, &function, &version, shared]).finalize().into(),
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
-            ignored: 0,
+            ignored_arguments_mask: 0,
             may_be_stale: false,
         }
     }
@@ -79,7 +79,7 @@ impl CacheSettings {
         max_age_ms: Option<u64>,
     ) -> Option<Self> {
         let task = state.task();
-        let collision = task.map_or(KeyCollision::None, KeyCollision::of);
+        let collision = task.map_or(KeyCollision::None, KeyCollision::detect);
         let chosen = match collision {
             KeyCollision::SamePath => Version::Program,
             KeyCollision::None | KeyCollision::SameName => {
@@ -107,23 +107,23 @@ impl CacheSettings {
             Some(task) if collision == KeyCollision::SameName => (task.path)(),
             _ => "",
         };
-        let mut hasher = hasher_of([namespace, &function, &version, instance]);
-        let shape = state.shape(entry);
+        let mut hasher = function_hasher([namespace, &function, &version, instance]);
+        let shape = state.result_shape(entry);
         hasher.update(&shape.digest.to_bytes());
-        if !shape.is_sound && state.codec() == Codec::Described {
+        if !shape.trusts_old_results && state.codec() == Codec::Described {
             hasher.update(&[1]);
         }
         let namespace = namespace.to_owned();
         Some(Self {
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
-            ignored: declared.map_or(0, |declared| declared.ignored),
+            ignored_arguments_mask: declared.map_or(0, |declared| declared.ignored),
             may_be_stale: chosen != Version::Program && state.may_have_stale_results(entry),
             function_hash: hasher.finalize().into(),
         })
     }
 
     /// The key of a call, from its `arguments` in canonical form.
-    pub(crate) fn key(&self, arguments: &[u8]) -> CacheKey {
+    pub(crate) fn cache_key(&self, arguments: &[u8]) -> CacheKey {
         static CONTEXT: LazyLock<ContextKey> =
             LazyLock::new(|| hash_derive_key_context("allhands 2026 cached call"));
         let mut hasher = blake3::Hasher::new_from_context_key(&CONTEXT);
@@ -146,7 +146,7 @@ enum KeyCollision {
 }
 
 impl KeyCollision {
-    fn of(task: &Task) -> Self {
+    fn detect(task: &Task) -> Self {
         let version = |task: &Task| match task.caching.as_ref().map(|it| it.version) {
             None | Some(Version::Source) => Err(task.digest),
             Some(own) => Ok(own),
@@ -163,7 +163,7 @@ impl KeyCollision {
     }
 }
 
-fn hasher_of(texts: [&str; 4]) -> blake3::Hasher {
+fn function_hasher(texts: [&str; 4]) -> blake3::Hasher {
     let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 cached function");
     for text in texts {
         hasher.update(&(text.len() as u64).to_le_bytes());

@@ -12,7 +12,7 @@ use allhands_common::policy::Function;
 use allhands_executor as executor;
 
 use crate::function::entry::Entry;
-use crate::function::registry::{CacheSettings, Task, task_of};
+use crate::function::registry::{CacheSettings, Task, find_task};
 use crate::payload::Codec;
 use crate::payload::released::shape::Shape;
 
@@ -21,21 +21,21 @@ use crate::payload::released::shape::Shape;
 pub(crate) struct FunctionState {
     task: Option<&'static Task>,
     /// The settings from `#[task(cache)]`.
-    cached: Option<CacheSettings>,
+    cache_settings: Option<CacheSettings>,
     codec: Codec,
-    shape: OnceLock<Shape>,
+    result_shape: OnceLock<Shape>,
     call_site: OnceLock<&'static Location<'static>>,
 }
 
 impl FunctionState {
     fn new(entry: &'static Entry) -> Self {
-        let task = entry.own_task().or_else(|| task_of(entry.type_id()));
-        entry.result.register_echo();
+        let task = entry.generating_task().or_else(|| find_task(entry.type_id()));
+        entry.result_type.register_echo();
         let codec = entry.codec();
-        let shape = OnceLock::new();
+        let result_shape = OnceLock::new();
         let call_site = OnceLock::new();
-        let state = Self { task, cached: None, codec, shape, call_site };
-        Self { cached: CacheSettings::for_task(&state, entry), ..state }
+        let state = Self { task, cache_settings: None, codec, result_shape, call_site };
+        Self { cache_settings: CacheSettings::for_task(&state, entry), ..state }
     }
 
     /// The `#[task]` on the function.
@@ -44,8 +44,8 @@ impl FunctionState {
     }
 
     /// The settings from `#[task(cache)]`.
-    pub(crate) const fn cached(&self) -> Option<&CacheSettings> {
-        self.cached.as_ref()
+    pub(crate) const fn cache_settings(&self) -> Option<&CacheSettings> {
+        self.cache_settings.as_ref()
     }
 
     /// The codec of its calls.
@@ -55,14 +55,14 @@ impl FunctionState {
     }
 
     /// The shape of the result of `entry`, whose state this is.
-    pub(crate) fn shape(&self, entry: &Entry) -> Shape {
-        *self.shape.get_or_init(entry.result.shape)
+    pub(crate) fn result_shape(&self, entry: &Entry) -> Shape {
+        *self.result_shape.get_or_init(entry.result_type.shape)
     }
 
     /// Whether another build may have cached a result of another type under the same key. Only a
     /// task's keys outlast a build.
     pub(crate) fn may_have_stale_results(&self, entry: &Entry) -> bool {
-        self.task.is_some() && self.codec == Codec::Described && !self.shape(entry).is_exact
+        self.task.is_some() && self.codec == Codec::Described && !self.result_shape(entry).detects_all_changes
     }
 
     /// Records the first place where `delayed` was called with the function.
@@ -85,7 +85,7 @@ pub(crate) fn function_spec(entry: &'static Entry, name: FunctionName, label: St
     // calls.
     let state = state_of(entry);
     let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
-    let shape = if needs_shape { state.shape(entry).digest.to_u64() } else { 0 };
+    let shape = if needs_shape { state.result_shape(entry).digest.to_u64() } else { 0 };
     Function { name, label, returns: entry.truncated_result_type_name().to_owned(), shape }
 }
 
@@ -99,12 +99,12 @@ thread_local! {
 pub(crate) fn state_of(entry: &'static Entry) -> &'static FunctionState {
     match LAST_USED.get() {
         Some((last, state)) if std::ptr::eq(last, entry) => state,
-        _ => look_up(entry),
+        _ => get_or_create_state(entry),
     }
 }
 
 #[cold]
-fn look_up(entry: &'static Entry) -> &'static FunctionState {
+fn get_or_create_state(entry: &'static Entry) -> &'static FunctionState {
     /// The states by entry address. One function may have an entry in several crates, and each gets
     /// its own state.
     static STATES: RwLock<Option<HashMap<usize, &'static FunctionState>>> = RwLock::new(None);
@@ -112,8 +112,8 @@ fn look_up(entry: &'static Entry) -> &'static FunctionState {
     let find =
         |all: &Option<HashMap<_, _>>| all.as_ref().and_then(|all| all.get(&address).copied());
 
-    let there = find(&STATES.read().unwrap_or_else(PoisonError::into_inner));
-    let state = there.unwrap_or_else(|| {
+    let existing = find(&STATES.read().unwrap_or_else(PoisonError::into_inner));
+    let state = existing.unwrap_or_else(|| {
         let made = FunctionState::new(entry);
         let mut all = STATES.write().unwrap_or_else(PoisonError::into_inner);
         all.get_or_insert_default().entry(address).or_insert_with(|| Box::leak(Box::new(made)))

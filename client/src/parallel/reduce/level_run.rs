@@ -11,53 +11,53 @@ use super::merged::{ForwardFn, MergeableCalls};
 use super::piece::{Long, Piece};
 use super::tree::FAN_IN;
 use crate::cluster::Cluster;
-use crate::error::{Error, Reason, Result, RunError};
+use crate::error::{Error, RunFailure, Result, RunError};
 use crate::function::call::CallSource;
-use crate::parallel::intake::Intake;
+use crate::parallel::intake::CallReader;
 use crate::parallel::iter::ClusterEngine;
-use crate::parallel::run::{MapContext, Plan, Run};
+use crate::parallel::run::{MapContext, RunConfig, Run};
 use crate::parallel::{Options, run_error};
-use crate::payload::{Codec, Decode, Decoder};
+use crate::payload::{Codec, DecodeFn, Decoder};
 use crate::progress::ProgressDisplay;
 use crate::shared::{Shared, put};
 
 /// Inside a task, a result above this size is stored, because the arguments of a task's calls are
 /// limited in size.
-const IN_TASK_BYTES_MAX: usize = CALL_BYTES_MAX / FAN_IN / 2;
+const IN_TASK_RESULT_BYTES_MAX: usize = CALL_BYTES_MAX / FAN_IN / 2;
 
 /// Calls on a cluster, whose results are read as pieces.
 pub(super) struct LevelRun {
     /// This is `None` after `fail` has ended or detached the run.
-    cluster: Option<ClusterEngine>,
-    calls: Intake,
-    merged: MergeableCalls,
+    engine: Option<ClusterEngine>,
+    calls: CallReader,
+    mergeable_calls: MergeableCalls,
     display: Option<ProgressDisplay>,
-    stop_after: Option<u32>,
+    failure_limit: Option<u32>,
 }
 
 /// A result that was read: its index, its handle if it is large, and its weight in bytes.
-type ReadResult = (usize, Option<Box<Long>>, usize);
+type ResultInfo = (usize, Option<Box<Long>>, usize);
 
 impl LevelRun {
     pub(super) fn open(
         options: &Options,
-        shared: MapContext,
-        stop_after: Option<u32>,
+        map_context: MapContext,
+        failure_limit: Option<u32>,
         source: &mut dyn CallSource,
         forward: ForwardFn,
     ) -> Result<Self> {
-        let plan = Plan { options, stop_after: None, errors_count: false, shared };
+        let plan = RunConfig { options, failure_limit: None, err_is_failure: false, map_context };
         let cluster = ClusterEngine::open(plan, false)?;
-        let calls = Intake::new(source, false);
+        let calls = CallReader::new(source, false);
         cluster.run.outcomes.run.inbox.leave_large_on_workers(true);
-        let display = options.display(calls.remaining(source));
-        let merged = MergeableCalls::new(forward, &cluster.run.outcomes.run, options);
-        Ok(Self { cluster: Some(cluster), calls, merged, display, stop_after })
+        let display = options.progress_display(calls.remaining(source));
+        let mergeable_calls = MergeableCalls::new(forward, &cluster.run.outcomes.run, options);
+        Ok(Self { engine: Some(cluster), calls, mergeable_calls, display, failure_limit })
     }
 
     /// The cluster of the calls. `None` in a task.
     pub(super) fn cluster(&self) -> Option<&Cluster> {
-        self.cluster.as_ref()?.run.outcomes.run.backend.cluster()
+        self.engine.as_ref()?.run.outcomes.run.backend.cluster()
     }
 
     /// Waits for the next result. Returns it with its index and its weight.
@@ -66,7 +66,7 @@ impl LevelRun {
         source: &mut dyn CallSource,
         decoder: Decoder<R>,
     ) -> Result<Option<(usize, Piece<R>, usize)>> {
-        let (read, value) = decoder.with_decode(|decode| self.read(source, decode));
+        let (read, value) = decoder.with_decode_callback(|decode| self.read_next(source, decode));
         Ok(read?.map(|(index, large, bytes)| {
             let piece = large.map(Piece::Long).or_else(|| value.map(Piece::Value));
             (index, piece.expect("an outcome without an error has a value"), bytes)
@@ -75,26 +75,26 @@ impl LevelRun {
 
     /// Gives the next result to `decode`, unless it is large. After a failure, reading continues
     /// until the limit of failures is reached.
-    fn read(
+    fn read_next(
         &mut self,
         source: &mut dyn CallSource,
-        decode: Decode<'_>,
-    ) -> Result<Option<ReadResult>> {
-        let Some(cluster) = &mut self.cluster else { return Ok(None) };
+        decode: DecodeFn<'_>,
+    ) -> Result<Option<ResultInfo>> {
+        let Some(cluster) = &mut self.engine else { return Ok(None) };
         let mut first = None;
         let mut failures = 0;
         loop {
             let mut large = None;
             let mut weight = 0;
             let read = &mut |run: &Run, arrived: &ArrivedSegment, row, index| {
-                large = stored_on_worker(arrived, row).map(Ok);
+                large = large_result_handle(arrived, row).map(Ok);
                 if large.is_some() {
                     return Ok(());
                 }
-                run.read(arrived, row, index, &mut |codec, bytes| {
+                run.read_value(arrived, row, index, &mut |codec, bytes| {
                     weight = bytes.len();
-                    if weight > IN_TASK_BYTES_MAX
-                        && run.backend.is_task()
+                    if weight > IN_TASK_RESULT_BYTES_MAX
+                        && run.backend.is_inside_task()
                         && !has_arrays(arrived, row)
                     {
                         large = Some(put(bytes).map(|bytes| Long { codec: codec.byte(), bytes }));
@@ -103,7 +103,7 @@ impl LevelRun {
                     decode(codec, bytes)
                 })
             };
-            match cluster.step(&mut self.calls, &mut (&mut self.merged, &mut *source), read) {
+            match cluster.try_advance(&mut self.calls, &mut (&mut self.mergeable_calls, &mut *source), read) {
                 Poll::Pending => {
                     cluster.run.outcomes.run.show_progress(&mut self.display);
                     cluster.run.wait(self.display.as_ref().map(ProgressDisplay::until_next_update));
@@ -119,8 +119,8 @@ impl LevelRun {
                     failures += 1;
                     let is_over = cluster.run.outcomes.run.cluster_error().is_some();
                     let first = first.get_or_insert(error).clone();
-                    if is_over || self.stop_after.is_some_and(|most| failures >= most.into()) {
-                        let many = Reason::TooManyFailures { failures, first: first.clone() };
+                    if is_over || self.failure_limit.is_some_and(|most| failures >= most.into()) {
+                        let many = RunFailure::TooManyFailures { failures, first: first.clone() };
                         let is_one = is_over || failures == 1;
                         return Err(
                             if is_one { RunError::from(first) } else { run_error(many) }.into()
@@ -129,7 +129,7 @@ impl LevelRun {
                 }
                 Poll::Ready(None) => {
                     cluster.run.outcomes.run.finish_progress(self.display.take());
-                    let error = first.map(Error::from).or_else(|| self.merged.submit_error.take());
+                    let error = first.map(Error::from).or_else(|| self.mergeable_calls.submit_error.take());
                     return error.map_or(Ok(None), Err);
                 }
             }
@@ -139,12 +139,12 @@ impl LevelRun {
     /// Ends the run after a failure. With `keep_running`, the remaining calls are sent, and run
     /// without a reader.
     pub(super) fn fail(&mut self, source: &mut dyn CallSource, keep_running: bool) {
-        let Some(mut cluster) = self.cluster.take() else { return };
+        let Some(mut cluster) = self.engine.take() else { return };
         let skip = &mut |_: &Run, _: &ArrivedSegment, _, _| Ok(());
         cluster.run.remove_task_limit();
         while keep_running && !self.calls.is_closed() && !cluster.run.is_done() {
             if cluster
-                .step(&mut self.calls, &mut (&mut self.merged, &mut *source), skip)
+                .try_advance(&mut self.calls, &mut (&mut self.mergeable_calls, &mut *source), skip)
                 .is_pending()
                 && !self.calls.is_closed()
             {
@@ -153,7 +153,7 @@ impl LevelRun {
         }
         let run = &cluster.run.outcomes.run;
         run.mark_failed();
-        let is_task = run.backend.is_task();
+        let is_task = run.backend.is_inside_task();
         let mut drain = move || {
             while !cluster.run.is_done() {
                 if cluster.run.outcomes.next(&mut |_, _| Ok(())).is_none() && !cluster.run.is_done()
@@ -173,7 +173,7 @@ impl LevelRun {
 }
 
 /// The handle of the large result in `row`, if that has stayed on its worker.
-fn stored_on_worker(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
+fn large_result_handle(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
     let mapping = arrived.outcomes.result_on_worker(row)?;
     let bytes = Shared::new(Arc::clone(mapping), 0, &[mapping.content().bytes()]).ok()?;
     Some(Long { codec: Codec::from_byte(arrived.outcomes.codec())?.byte(), bytes })

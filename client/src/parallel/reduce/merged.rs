@@ -18,7 +18,7 @@ use crate::payload::Decoder;
 pub(super) type ForwardFn = fn(Call, Option<&Cluster>) -> Result<Call>;
 
 /// The [`ForwardFn`] of calls that return `R`.
-pub(super) fn forward<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> {
+pub(super) fn submit_and_forward<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> {
     let call = Delayed::<R> { call, decoder: Decoder::new() };
     let execution = match on {
         Some(cluster) => cluster.submit(call),
@@ -45,24 +45,24 @@ impl MergeableCalls {
         Self {
             forward,
             options,
-            batch_options: run.defaults().options.clone(),
+            batch_options: run.defaults().batch_options.clone(),
             base_options: None,
             submit_error: None,
         }
     }
 
     fn submit(&mut self, mut call: Call) -> Result<Call> {
-        let Options { call_options, call: number, cluster, .. } = &self.options;
+        let Options { call_options, call_number: number, cluster, .. } = &self.options;
         if self.base_options.is_none() {
             let base = ParallelOptions::new(
                 call_options.clone(),
                 self.batch_options.clone(),
                 number.clone(),
             );
-            let inputs = self.options.settings_digest()?;
-            self.base_options = Some(Arc::new(ParallelOptions { inputs, ..base }));
+            let inputs_digest = self.options.settings_digest()?;
+            self.base_options = Some(Arc::new(ParallelOptions { inputs_digest, ..base }));
         }
-        call.patch_mut().base.clone_from(&self.base_options);
+        call.overrides_mut().parallel_options.clone_from(&self.base_options);
         (self.forward)(call, cluster.as_ref())
     }
 }
@@ -72,7 +72,7 @@ impl CallSource for (&mut MergeableCalls, &mut (dyn CallSource + '_)) {
         let (merged, source) = self;
         let call = merged.submit_error.is_none().then(|| source.next())??;
         let of_task = call.entry.task().is_some_and(|task| task.options.equal_calls.is_some());
-        if !of_task && call.patch().is_none_or(|patch| patch.options.equal_calls.is_none()) {
+        if !of_task && call.overrides().is_none_or(|patch| patch.options.equal_calls.is_none()) {
             return Some(call);
         }
         merged.submit(call).map_err(|error| merged.submit_error = Some(error)).ok()

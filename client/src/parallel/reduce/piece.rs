@@ -24,7 +24,7 @@ pub(super) struct Long {
 }
 
 impl Long {
-    fn read<R: Arg>(&self) -> Result<Result<R, DecodeError>> {
+    fn load_and_decode<R: Arg>(&self) -> Result<Result<R, DecodeError>> {
         let codec = Codec::from_byte(self.codec).expect("it was a codec when the result came");
         Ok(decode_checked(codec, self.bytes.load()?))
     }
@@ -39,12 +39,12 @@ impl<R: Arg> Piece<R> {
     pub(super) fn into_value(self) -> Result<R> {
         match self {
             Self::Value(value) => Ok(value),
-            Self::Long(stored) => stored.read()?.map_err(undecodable),
+            Self::Long(stored) => stored.load_and_decode()?.map_err(undecodable_error),
         }
     }
 }
 
-fn undecodable(error: DecodeError) -> Error {
+fn undecodable_error(error: DecodeError) -> Error {
     let kind = TaskErrorKind::Undecodable { message: error.to_string() };
     TaskError::new(0, "the reduction".into(), String::new(), kind).into()
 }

@@ -8,12 +8,12 @@ use std::time::Instant;
 use allhands_calls::writer::CALL_BYTES_MAX;
 
 use super::level_run::LevelRun;
-use super::merged::{ForwardFn, forward};
+use super::merged::{ForwardFn, submit_and_forward};
 use super::piece::Piece;
 use crate::error::Result;
 use crate::function::Arg;
-use crate::function::call::{CallSource, millis};
-use crate::function::delayed::{Calls, Delayed};
+use crate::function::call::{CallSource, ceil_millis};
+use crate::function::delayed::{TypedCallSource, Delayed};
 use crate::function::entry::Entry;
 use crate::parallel::run::MapContext;
 use crate::parallel::{FailFast, OnError, Options, Parallel, run_error};
@@ -24,37 +24,37 @@ pub(super) const FAN_IN: usize = 16;
 
 /// A round begins when the complete groups hold this many results. That amortises the round trip,
 /// and still bounds the handles in memory.
-const ROUND_RESULTS: usize = 16 << 10;
+const RESULTS_PER_ROUND: usize = 16 << 10;
 
 /// A round also begins when the complete groups hold this many bytes.
-const ROUND_BYTES: usize = 32 << 20;
+const BYTES_PER_ROUND: usize = 32 << 20;
 
 /// The results of one level of the tree that no task has taken yet.
 struct Level<R> {
     /// The groups from number `first_group` on. `None` stands for one that is complete.
-    open_groups: VecDeque<Option<Group<R>>>,
-    first_group: usize,
+    open_groups: VecDeque<Option<ResultGroup<R>>>,
+    first_open_group: usize,
     /// Complete groups, each with its number.
-    complete: Vec<(usize, Group<R>)>,
+    complete_groups: Vec<(usize, ResultGroup<R>)>,
     /// The total weight of the complete groups, in bytes.
-    bytes: usize,
+    complete_bytes: usize,
     /// The number of results so far.
-    results: usize,
+    result_count: usize,
 }
 
-struct Group<R> {
+struct ResultGroup<R> {
     pieces: Vec<Option<Piece<R>>>,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 impl<R> Level<R> {
     const fn new() -> Self {
         Self {
             open_groups: VecDeque::new(),
-            first_group: 0,
-            complete: Vec::new(),
-            bytes: 0,
-            results: 0,
+            first_open_group: 0,
+            complete_groups: Vec::new(),
+            complete_bytes: 0,
+            result_count: 0,
         }
     }
 
@@ -62,57 +62,57 @@ impl<R> Level<R> {
     fn add(&mut self, index: usize, piece: Piece<R>, bytes: usize) -> bool {
         let number = index / FAN_IN;
         let place = index % FAN_IN;
-        while self.first_group + self.open_groups.len() <= number {
-            self.open_groups.push_back(Some(Group { pieces: Vec::new(), bytes: 0 }));
+        while self.first_open_group + self.open_groups.len() <= number {
+            self.open_groups.push_back(Some(ResultGroup { pieces: Vec::new(), total_bytes: 0 }));
         }
-        let open = &mut self.open_groups[number - self.first_group];
+        let open = &mut self.open_groups[number - self.first_open_group];
         let group = open.as_mut().expect("each result comes once");
         group.pieces.resize_with(FAN_IN, || None);
         group.pieces[place] = Some(piece);
-        group.bytes += bytes;
-        self.results += 1;
+        group.total_bytes += bytes;
+        self.result_count += 1;
         if let Some(group) = open.take_if(|group| group.pieces.iter().rev().all(Option::is_some)) {
-            self.bytes += group.bytes;
-            self.complete.push((number, group));
+            self.complete_bytes += group.total_bytes;
+            self.complete_groups.push((number, group));
             while self.open_groups.pop_front_if(|group| group.is_none()).is_some() {
-                self.first_group += 1;
+                self.first_open_group += 1;
             }
         }
-        self.complete.len() * FAN_IN >= ROUND_RESULTS || self.bytes >= ROUND_BYTES
+        self.complete_groups.len() * FAN_IN >= RESULTS_PER_ROUND || self.complete_bytes >= BYTES_PER_ROUND
     }
 
     /// Marks the last group as complete, once all results have arrived.
     fn close_last_group(&mut self) {
-        self.complete
-            .extend(self.open_groups.pop_front().flatten().map(|group| (self.first_group, group)));
+        self.complete_groups
+            .extend(self.open_groups.pop_front().flatten().map(|group| (self.first_open_group, group)));
     }
 }
 
 /// Runs the tasks of one `reduce` or `fold`.
-pub(crate) struct Tree {
+pub(crate) struct ReductionTree {
     options: Options,
-    shared: MapContext,
-    stop_after: Option<u32>,
+    map_context: MapContext,
+    failure_limit: Option<u32>,
     /// Whether the first failure is returned at once, while the other calls go on.
-    keep_running: bool,
+    keeps_running_on_failure: bool,
     started_at: Instant,
 }
 
 /// Builds the call that combines a group.
-type Combine<'a, R, A> = &'a dyn Fn(Vec<Piece<R>>) -> Delayed<A>;
+type CombineCallBuilder<'a, R, A> = &'a dyn Fn(Vec<Piece<R>>) -> Delayed<A>;
 
-impl Tree {
+impl ReductionTree {
     pub(in crate::parallel) fn new<M: OnError>(
         parallel: &Parallel<M>,
-        shared: MapContext,
+        map_context: MapContext,
     ) -> Result<Self> {
         let mut options = parallel.options.clone();
-        let stop_after = parallel.mode.stop_after();
-        options.check(stop_after).map_err(run_error)?;
+        let failure_limit = parallel.mode.stop_after();
+        options.validate(failure_limit).map_err(run_error)?;
         // The rounds count towards the same `n_jobs`.
-        options.call = Some(Arc::default());
-        let keep_running = TypeId::of::<M>() == TypeId::of::<FailFast>();
-        Ok(Self { options, shared, stop_after, keep_running, started_at: Instant::now() })
+        options.call_number = Some(Arc::default());
+        let keeps_running_on_failure = TypeId::of::<M>() == TypeId::of::<FailFast>();
+        Ok(Self { options, map_context, failure_limit, keeps_running_on_failure, started_at: Instant::now() })
     }
 
     /// Runs `calls`, and combines their results with the function `join`.
@@ -129,17 +129,17 @@ impl Tree {
     pub(super) fn fold<R: Arg, A: Arg>(
         mut self,
         calls: impl Iterator<Item = Delayed<R>>,
-        lowest: Combine<'_, R, A>,
+        lowest: CombineCallBuilder<'_, R, A>,
         join: &'static Entry,
     ) -> Result<Option<A>> {
-        let source = &mut Calls::new(calls);
+        let source = &mut TypedCallSource::new(calls);
         let mut leaves = Level::new();
         let mut levels = Vec::new();
         let decoder = source.decoder();
         if source.size_hint().1 == Some(0) {
             return Ok(None);
         }
-        let mut run = self.open(source, forward::<R>)?;
+        let mut run = self.open_leaf_run(source, submit_and_forward::<R>)?;
         let mut all = || {
             while let Some((index, piece, bytes)) = run.next(source, decoder)? {
                 if leaves.add(index, piece, bytes) {
@@ -150,7 +150,7 @@ impl Tree {
             self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
             self.finish(std::mem::take(&mut levels), join)
         };
-        all().inspect_err(|_| run.fail(source, self.keep_running))
+        all().inspect_err(|_| run.fail(source, self.keeps_running_on_failure))
     }
 
     /// Runs a round on `level`. Its results go to `levels[to]`, and further up if that makes a
@@ -158,7 +158,7 @@ impl Tree {
     fn combine_upwards<R: Arg, A: Arg>(
         &self,
         level: &mut Level<R>,
-        combine: Combine<'_, R, A>,
+        combine: CombineCallBuilder<'_, R, A>,
         levels: &mut Vec<Level<A>>,
         mut to: usize,
         join: &'static Entry,
@@ -182,8 +182,8 @@ impl Tree {
         while !levels.is_empty() {
             let mut level = levels.remove(0);
             level.close_last_group();
-            if level.results <= 1 {
-                let root = level.complete.pop().and_then(|(_, mut it)| it.pieces.swap_remove(0));
+            if level.result_count <= 1 {
+                let root = level.complete_groups.pop().and_then(|(_, mut it)| it.pieces.swap_remove(0));
                 return root.map(Piece::into_value).transpose();
             }
             self.combine_upwards(&mut level, &join_call_builder(join), &mut levels, 0, join)?;
@@ -196,18 +196,18 @@ impl Tree {
     fn run_round<R, A: Arg>(
         &self,
         level: &mut Level<R>,
-        combine: Combine<'_, R, A>,
+        combine: CombineCallBuilder<'_, R, A>,
     ) -> Result<Vec<(usize, Piece<A>, usize)>> {
         let mut results = Vec::new();
-        if level.complete.is_empty() {
+        if level.complete_groups.is_empty() {
             return Ok(results);
         }
-        level.bytes = 0;
-        let numbers: Vec<usize> = level.complete.iter().map(|(number, _)| *number).collect();
-        let call = |(_, it): (_, Group<R>)| combine(it.pieces.into_iter().flatten().collect());
-        let source = &mut Calls::new(level.complete.drain(..).map(call));
+        level.complete_bytes = 0;
+        let numbers: Vec<usize> = level.complete_groups.iter().map(|(number, _)| *number).collect();
+        let call = |(_, it): (_, ResultGroup<R>)| combine(it.pieces.into_iter().flatten().collect());
+        let source = &mut TypedCallSource::new(level.complete_groups.drain(..).map(call));
         let decoder = source.decoder();
-        let mut run = self.open_round(source, forward::<A>)?;
+        let mut run = self.open_round(source, submit_and_forward::<A>)?;
         while let Some((index, piece, bytes)) = run.next(source, decoder)? {
             results.push((numbers[index], piece, bytes));
         }
@@ -215,13 +215,13 @@ impl Tree {
     }
 
     /// Opens the run of the user's calls, and then adjusts the options for the combining rounds.
-    fn open(&mut self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
+    fn open_leaf_run(&mut self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
         let run =
-            LevelRun::open(&self.options, self.shared.clone(), self.stop_after, source, forward)?;
+            LevelRun::open(&self.options, self.map_context.clone(), self.failure_limit, source, forward)?;
         let options = &mut self.options;
         // A named run has its own session, which owns its large results.
         options.cluster = run.cluster().cloned();
-        options.resume = None;
+        options.resume_name = None;
         options.pre_dispatch = None;
         options.call_options.batch_size = None;
         options.verbose = 0;
@@ -234,9 +234,9 @@ impl Tree {
     fn open_round(&self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
         let mut options = self.options.clone();
         if let Some(limit_ms) = &mut options.call_options.deadline_ms {
-            *limit_ms = limit_ms.saturating_sub(millis(self.started_at.elapsed())).max(1);
+            *limit_ms = limit_ms.saturating_sub(ceil_millis(self.started_at.elapsed())).max(1);
         }
-        LevelRun::open(&options, self.shared.clone(), Some(1), source, forward)
+        LevelRun::open(&options, self.map_context.clone(), Some(1), source, forward)
     }
 }
 

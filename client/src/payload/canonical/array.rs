@@ -11,27 +11,27 @@ use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
 use serde::ser::{Error as _, Serialize, SerializeTupleStruct, Serializer};
 
 use super::Refused;
-use super::numbers::{Fill, filler};
+use super::numbers::{FillBufferFn, buffer_filler};
 
 /// The most threads that hash one array.
-const THREADS_MAX: usize = 4;
+const HASH_THREADS_MAX: usize = 4;
 
 /// An array of more chunks is hashed by several threads.
 const SINGLE_THREAD_CHUNKS_MAX: usize = 4;
 
-const CHUNK: usize = CHUNK_BYTES as usize;
+const CHUNK_SIZE: usize = CHUNK_BYTES as usize;
 
 /// A number type, with a name that is the same on every platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NumberType {
     name: &'static str,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 impl NumberType {
     /// Parses the name of a number type, or of a reference to one.
     pub(crate) fn from_type_name(type_name: &str) -> Option<Self> {
-        let (name, bytes) = match type_name.trim_start_matches('&') {
+        let (name, size_bytes) = match type_name.trim_start_matches('&') {
             "u8" => ("u8", 1),
             "u16" => ("u16", 2),
             "u32" => ("u32", 4),
@@ -47,7 +47,7 @@ impl NumberType {
             "f64" => ("f64", 8),
             _ => return None,
         };
-        Some(Self { name, bytes })
+        Some(Self { name, size_bytes })
     }
 }
 
@@ -59,10 +59,10 @@ impl Serialize for NumberType {
 
 /// The canonical form of an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Array {
+pub(crate) struct ArrayDigest {
     pub(crate) element_type: NumberType,
-    pub(crate) bytes: u64,
-    pub(crate) blob: BlobId,
+    pub(crate) byte_len: u64,
+    pub(crate) blob_id: BlobId,
 }
 
 /// A blob's id, as bytes.
@@ -74,12 +74,12 @@ impl Serialize for BlobIdBytes<'_> {
     }
 }
 
-impl Serialize for Array {
+impl Serialize for ArrayDigest {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut parts = serializer.serialize_tuple_struct("array", 3)?;
         parts.serialize_field(&self.element_type)?;
-        parts.serialize_field(&self.bytes)?;
-        parts.serialize_field(&BlobIdBytes(&self.blob))?;
+        parts.serialize_field(&self.byte_len)?;
+        parts.serialize_field(&BlobIdBytes(&self.blob_id))?;
         parts.end()
     }
 }
@@ -88,21 +88,21 @@ impl Serialize for Array {
 pub(super) fn hash_numbers(
     number: NumberType,
     numbers: impl Iterator<Item: Serialize>,
-) -> Result<Array, Refused> {
-    let expected = numbers.size_hint().0.saturating_mul(number.bytes);
-    let manifest = manifest(&mut filler(number.bytes, numbers), expected.max(number.bytes))?;
-    Ok(Array { element_type: number, bytes: manifest.bytes(), blob: manifest.id() })
+) -> Result<ArrayDigest, Refused> {
+    let expected = numbers.size_hint().0.saturating_mul(number.size_bytes);
+    let manifest = compute_manifest(&mut buffer_filler(number.size_bytes, numbers), expected.max(number.size_bytes))?;
+    Ok(ArrayDigest { element_type: number, byte_len: manifest.bytes(), blob_id: manifest.id() })
 }
 
 /// Hashes an array that is given as little-endian bytes, in place. A large one is hashed by several
 /// threads.
-pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<Array, Refused> {
-    let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK)];
+pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<ArrayDigest, Refused> {
+    let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK_SIZE)];
     let threads = match chunks.len() {
         0..=SINGLE_THREAD_CHUNKS_MAX => 1,
-        _ => thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX),
+        _ => thread::available_parallelism().map_or(1, NonZero::get).min(HASH_THREADS_MAX),
     };
-    let work = Mutex::new(bytes.chunks(CHUNK).zip(&mut chunks));
+    let work = Mutex::new(bytes.chunks(CHUNK_SIZE).zip(&mut chunks));
     let hash_chunks = || {
         let next = || lock(&work).next();
         while let Some((chunk, id)) = next() {
@@ -117,28 +117,28 @@ pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<Array, Refu
         hash_chunks();
     });
     let manifest = Manifest::new(bytes.len() as u64, chunks).map_err(Refused::custom)?;
-    Ok(Array { element_type: number, bytes: manifest.bytes(), blob: manifest.id() })
+    Ok(ArrayDigest { element_type: number, byte_len: manifest.bytes(), blob_id: manifest.id() })
 }
 
 /// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only
 /// an iterator.
-fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
-    if expected <= SINGLE_THREAD_CHUNKS_MAX * CHUNK {
+fn compute_manifest(fill: FillBufferFn<'_>, expected: usize) -> Result<Manifest, Refused> {
+    if expected <= SINGLE_THREAD_CHUNKS_MAX * CHUNK_SIZE {
         let mut bytes = 0;
         let mut chunks = Vec::new();
-        let mut buffer = vec![0; expected.min(CHUNK)];
+        let mut buffer = vec![0; expected.min(CHUNK_SIZE)];
         loop {
             let mut filled = fill(&mut buffer).map_err(Refused::custom)?;
-            if filled == buffer.len() && filled < CHUNK {
+            if filled == buffer.len() && filled < CHUNK_SIZE {
                 // The iterator may be longer than its size hint.
-                buffer.resize(CHUNK, 0);
+                buffer.resize(CHUNK_SIZE, 0);
                 filled += fill(&mut buffer[filled..]).map_err(Refused::custom)?;
             }
             if filled > 0 {
                 chunks.push(ChunkId::of(&buffer[..filled]));
             }
             bytes += filled as u64;
-            if filled < CHUNK {
+            if filled < CHUNK_SIZE {
                 return Manifest::new(bytes, chunks).map_err(Refused::custom);
             }
         }
@@ -148,9 +148,9 @@ fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
 
 /// This thread copies chunks and the others hash them. If they fall behind, this thread hashes too.
 /// Buffers are reused: allocating one takes longer than filling it.
-fn hash_in_parallel(fill: Fill<'_>) -> Result<Manifest, Refused> {
+fn hash_in_parallel(fill: FillBufferFn<'_>) -> Result<Manifest, Refused> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    let others = cores.min(THREADS_MAX) - 1;
+    let others = cores.min(HASH_THREADS_MAX) - 1;
     let hashed = Mutex::new(Vec::new());
     let spare = Mutex::new(Vec::new());
     let hash = |(index, buffer): (usize, Vec<u8>)| {
@@ -176,7 +176,7 @@ fn hash_in_parallel(fill: Fill<'_>) -> Result<Manifest, Refused> {
         let sender = sender;
         for index in 0.. {
             let buffer = lock(&spare).pop();
-            let mut buffer = buffer.unwrap_or_else(|| vec![0; CHUNK]);
+            let mut buffer = buffer.unwrap_or_else(|| vec![0; CHUNK_SIZE]);
             let filled = fill(&mut buffer).map_err(Refused::custom)?;
             bytes += filled as u64;
             buffer.truncate(filled);
@@ -186,7 +186,7 @@ fn hash_in_parallel(fill: Fill<'_>) -> Result<Manifest, Refused> {
             {
                 hash(chunk);
             }
-            if filled < CHUNK {
+            if filled < CHUNK_SIZE {
                 break;
             }
         }

@@ -5,7 +5,7 @@ use std::any::type_name;
 
 use serde::ser::{Serialize, SerializeMap};
 
-use super::{Canonical, Kind, Refused, hash_full_page, write_nested};
+use super::{CanonicalSerializer, Kind, Refused, hash_full_page, write_nested};
 
 /// Collection types whose order is arbitrary, or determined by their contents. The names count only
 /// in `COLLECTION_CRATES`.
@@ -14,11 +14,11 @@ const COLLECTION_CRATES: [&str; 6] = ["std", "alloc", "hashbrown", "im", "im_rc"
 
 /// The size of serde_json's `Value` while its objects are sorted. With the feature `preserve_order`
 /// it is larger.
-const SORTED_JSON_BYTES: usize = 32;
+const SORTED_JSON_VALUE_SIZE: usize = 32;
 
 /// Whether the iteration order of this type carries no meaning. Unknown types count as ordered: at
 /// worst, a result is computed twice.
-pub(super) fn has_no_order(type_name: &str) -> bool {
+pub(super) fn is_unordered_collection(type_name: &str) -> bool {
     let path = type_name.trim_start_matches('&').split('<').next().unwrap_or_default();
     let mut from_front = path.split("::");
     let mut from_back = path.rsplit("::");
@@ -27,17 +27,17 @@ pub(super) fn has_no_order(type_name: &str) -> bool {
 }
 
 /// Collects the entries of a map or set.
-pub(super) struct Entries<'a> {
+pub(super) struct EntryCollector<'a> {
     out: &'a mut Vec<u8>,
-    start: usize,
+    start_offset: usize,
     /// The offset at which each entry (key, then value) ends.
-    ends: Vec<usize>,
+    entry_ends: Vec<usize>,
 }
 
-impl<'a> Entries<'a> {
+impl<'a> EntryCollector<'a> {
     pub(super) fn new(kind: Kind, out: &'a mut Vec<u8>) -> Self {
-        Canonical(out).kind(kind);
-        Self { start: out.len(), out, ends: Vec::new() }
+        CanonicalSerializer(out).kind(kind);
+        Self { start_offset: out.len(), out, entry_ends: Vec::new() }
     }
 
     pub(super) fn add_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refused> {
@@ -47,7 +47,7 @@ impl<'a> Entries<'a> {
     /// Adds an element of a set, or the value that completes an entry of a map.
     pub(super) fn add<T: Serialize + ?Sized>(&mut self, element: &T) -> Result<(), Refused> {
         write_nested(element, self.out)?;
-        self.ends.push(self.out.len());
+        self.entry_ends.push(self.out.len());
         Ok(())
     }
 
@@ -62,23 +62,23 @@ impl<'a> Entries<'a> {
     /// Finishes the collection. `arrange` may reorder the entries, or return another tag for the
     /// collection.
     fn finish(self, arrange: impl FnOnce(&mut [&[u8]]) -> Option<Kind>) {
-        let Self { out, start, ends } = self;
-        let bytes = out.split_off(start);
+        let Self { out, start_offset, entry_ends } = self;
+        let bytes = out.split_off(start_offset);
         let mut begin = 0;
-        let mut entries: Vec<&[u8]> = Vec::with_capacity(ends.len());
-        for end in ends {
-            entries.push(&bytes[begin..end - start]);
-            begin = end - start;
+        let mut entries: Vec<&[u8]> = Vec::with_capacity(entry_ends.len());
+        for end in entry_ends {
+            entries.push(&bytes[begin..end - start_offset]);
+            begin = end - start_offset;
         }
         if let Some(kind) = arrange(&mut entries) {
-            out[start - 1] = kind as u8;
+            out[start_offset - 1] = kind as u8;
         }
-        let mut page = start;
+        let mut page = start_offset;
         for entry in entries {
             out.extend_from_slice(entry);
             page = hash_full_page(out, page);
         }
-        Canonical(out).kind(Kind::End);
+        CanonicalSerializer(out).kind(Kind::End);
     }
 }
 
@@ -86,14 +86,14 @@ impl<'a> Entries<'a> {
 ///
 /// Releases up to 0.1.1 ignored the order of all such maps. Their cache keys remain valid where
 /// only one order is possible: for a single entry, and for the sorted objects of serde_json.
-pub(super) struct UnknownMap<'a> {
-    entries: Entries<'a>,
-    is_json: bool,
+pub(super) struct UntypedMapSerializer<'a> {
+    entries: EntryCollector<'a>,
+    may_be_sorted_json: bool,
 }
 
-impl<'a> UnknownMap<'a> {
+impl<'a> UntypedMapSerializer<'a> {
     pub(super) fn new(out: &'a mut Vec<u8>) -> Self {
-        Self { entries: Entries::new(Kind::Map, out), is_json: true }
+        Self { entries: EntryCollector::new(Kind::Map, out), may_be_sorted_json: true }
     }
 }
 
@@ -101,10 +101,10 @@ impl<'a> UnknownMap<'a> {
 fn text_key(entry: &[u8]) -> Option<&[u8]> {
     let (length, rest) = entry.strip_prefix(&[Kind::Text as u8])?.split_first_chunk()?;
     let length = usize::try_from(u64::from_le_bytes(*length)).ok()?;
-    rest.get(..length).filter(|_| length <= super::TEXT_BYTES_MAX)
+    rest.get(..length).filter(|_| length <= super::UNHASHED_TEXT_BYTES_MAX)
 }
 
-impl SerializeMap for UnknownMap<'_> {
+impl SerializeMap for UntypedMapSerializer<'_> {
     type Ok = ();
     type Error = Refused;
 
@@ -113,8 +113,8 @@ impl SerializeMap for UnknownMap<'_> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refused> {
-        self.is_json &= type_name::<T>() == "serde_json::value::Value"
-            && size_of_val(value) == SORTED_JSON_BYTES;
+        self.may_be_sorted_json &= type_name::<T>() == "serde_json::value::Value"
+            && size_of_val(value) == SORTED_JSON_VALUE_SIZE;
         self.entries.add(value)
     }
 
@@ -123,7 +123,7 @@ impl SerializeMap for UnknownMap<'_> {
             let ascend = |one: &&[u8], next: &&[u8]| {
                 text_key(one).zip(text_key(next)).is_some_and(|(one, next)| one < next)
             };
-            if entries.len() > 1 && !(self.is_json && entries.is_sorted_by(ascend)) {
+            if entries.len() > 1 && !(self.may_be_sorted_json && entries.is_sorted_by(ascend)) {
                 return Some(Kind::OrderedMap);
             }
             entries.sort_unstable();

@@ -7,10 +7,10 @@ use serde::ser::{Impossible, Serialize, Serializer};
 
 /// Copies the next numbers of an array into a buffer, until either runs out. Returns the bytes
 /// written.
-pub(super) type Fill<'a> = &'a mut dyn FnMut(&mut [u8]) -> Result<usize, OtherNumber>;
+pub(super) type FillBufferFn<'a> = &'a mut dyn FnMut(&mut [u8]) -> Result<usize, OtherNumber>;
 
 /// Returns a [`Fill`] that copies from `numbers`, each of which has `bytes` bytes.
-pub(super) fn filler(
+pub(super) fn buffer_filler(
     bytes: usize,
     numbers: impl Iterator<Item: Serialize>,
 ) -> impl FnMut(&mut [u8]) -> Result<usize, OtherNumber> {
@@ -18,11 +18,11 @@ pub(super) fn filler(
     move |buffer| {
         let Some(numbers) = left.take() else { return Err(OtherNumber) };
         let (filled, rest) = match bytes {
-            1 => fill::<1, _>(buffer, numbers),
-            2 => fill::<2, _>(buffer, numbers),
-            4 => fill::<4, _>(buffer, numbers),
-            8 => fill::<8, _>(buffer, numbers),
-            _ => fill::<16, _>(buffer, numbers),
+            1 => copy_numbers::<1, _>(buffer, numbers),
+            2 => copy_numbers::<2, _>(buffer, numbers),
+            4 => copy_numbers::<4, _>(buffer, numbers),
+            8 => copy_numbers::<8, _>(buffer, numbers),
+            _ => copy_numbers::<16, _>(buffer, numbers),
         }?;
         left = Some(rest);
         Ok(filled)
@@ -36,7 +36,7 @@ pub(super) fn filler(
 /// # Errors
 /// An element is not a number of that size.
 #[inline]
-fn fill<const BYTES: usize, I: Iterator<Item: Serialize>>(
+fn copy_numbers<const BYTES: usize, I: Iterator<Item: Serialize>>(
     buffer: &mut [u8],
     mut numbers: I,
 ) -> Result<(usize, I), OtherNumber> {
@@ -89,18 +89,18 @@ macro_rules! others {
     )*};
 }
 
-type Never<const BYTES: usize> = Impossible<[u8; BYTES], OtherNumber>;
+type Unsupported<const BYTES: usize> = Impossible<[u8; BYTES], OtherNumber>;
 
 impl<const BYTES: usize> Serializer for NumberSerializer<BYTES> {
     type Ok = [u8; BYTES];
     type Error = OtherNumber;
-    type SerializeSeq = Never<BYTES>;
-    type SerializeTuple = Never<BYTES>;
-    type SerializeTupleStruct = Never<BYTES>;
-    type SerializeTupleVariant = Never<BYTES>;
-    type SerializeMap = Never<BYTES>;
-    type SerializeStruct = Never<BYTES>;
-    type SerializeStructVariant = Never<BYTES>;
+    type SerializeSeq = Unsupported<BYTES>;
+    type SerializeTuple = Unsupported<BYTES>;
+    type SerializeTupleStruct = Unsupported<BYTES>;
+    type SerializeTupleVariant = Unsupported<BYTES>;
+    type SerializeMap = Unsupported<BYTES>;
+    type SerializeStruct = Unsupported<BYTES>;
+    type SerializeStructVariant = Unsupported<BYTES>;
 
     numbers! {
         serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128,
@@ -163,12 +163,12 @@ mod tests {
     fn only_numeric_types_are_encoded_as_raw_bytes() {
         let mut buffer = [0; 9];
         let numbers = [0x0102u16, 0x0304, 0x0506];
-        assert_eq!(fill::<2, _>(&mut buffer, numbers.iter()).unwrap().0, 6);
+        assert_eq!(copy_numbers::<2, _>(&mut buffer, numbers.iter()).unwrap().0, 6);
         assert_eq!(buffer, [2, 1, 4, 3, 6, 5, 0, 0, 0]);
-        let (filled, mut rest) = fill::<4, _>(&mut buffer, [1.5f32, 2.5, 3.5].iter()).unwrap();
+        let (filled, mut rest) = copy_numbers::<4, _>(&mut buffer, [1.5f32, 2.5, 3.5].iter()).unwrap();
         assert_eq!((filled, rest.next()), (8, Some(&3.5)), "the rest has no room");
         assert_eq!(buffer[..4], 1.5f32.to_le_bytes());
-        assert!(fill::<4, _>(&mut buffer, [1u64].iter()).is_err());
-        assert!(fill::<1, _>(&mut buffer, [true].iter()).is_err());
+        assert!(copy_numbers::<4, _>(&mut buffer, [1u64].iter()).is_err());
+        assert!(copy_numbers::<1, _>(&mut buffer, [true].iter()).is_err());
     }
 }

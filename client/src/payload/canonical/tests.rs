@@ -219,10 +219,10 @@ fn map_and_set_order_does_not_affect_the_hash() {
 
 #[test]
 fn cache_key_ignores_element_order_only_for_hash_maps_and_hash_sets() {
-    assert!(has_no_order("&std::collections::hash::map::HashMap<alloc::string::String, u8>"));
-    assert!(has_no_order("&hashbrown::set::HashSet<u8>") && !has_no_order("own::HashSet"));
-    assert!(!has_no_order("&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"));
-    assert!(!has_no_order("&hashlink::LinkedHashMap<u8, u8>") && !has_no_order("&[u8]"));
+    assert!(is_unordered_collection("&std::collections::hash::map::HashMap<alloc::string::String, u8>"));
+    assert!(is_unordered_collection("&hashbrown::set::HashSet<u8>") && !is_unordered_collection("own::HashSet"));
+    assert!(!is_unordered_collection("&indexmap::map::IndexMap<std::collections::HashMap<u8, u8>, u8>"));
+    assert!(!is_unordered_collection("&hashlink::LinkedHashMap<u8, u8>") && !is_unordered_collection("&[u8]"));
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn skipped_field_does_not_affect_the_hash() {
 
 #[test]
 fn cache_key_encoding_of_a_large_value_stays_small() {
-    let text = "a".repeat(TEXT_BYTES_MAX);
+    let text = "a".repeat(UNHASHED_TEXT_BYTES_MAX);
     assert_eq!(of(&text).len(), 9 + text.len());
     let longer = text + "a";
     assert_eq!(of(&longer)[9..], blob(longer.as_bytes()).0);
@@ -258,12 +258,12 @@ fn cache_key_encoding_of_a_large_value_stays_small() {
         texts.push(last.into());
         of(&texts)
     };
-    assert!(texts("a").len() < 2 * PAGE_BYTES);
+    assert!(texts("a").len() < 2 * HASHED_PAGE_BYTES);
     assert_ne!(texts("a"), texts("b"));
     let map = |last: u8| (0..100_000u32).map(|n| (n, n as u8)).chain([(7, last)]).collect();
     let one: HashMap<_, _> = map(7);
     let other: HashMap<_, _> = map(8);
-    assert!(of(&one).len() < 2 * PAGE_BYTES);
+    assert!(of(&one).len() < 2 * HASHED_PAGE_BYTES);
     assert_ne!(of(&one), of(&other));
     assert_eq!(of(&one), of(&map(7).into_iter().collect::<BTreeMap<u32, u8>>()));
 }
@@ -274,11 +274,11 @@ fn serialization_error_gives_its_cause() {
     struct Stubborn;
     impl Serialize for Stubborn {
         fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
-            assert!(is_being_written());
+            assert!(is_encoding_canonical());
             Err(S::Error::custom("will not"))
         }
     }
     let error = encode(&vec![Stubborn], &mut Vec::new()).unwrap_err();
     assert!(error.to_string().ends_with("Stubborn>`: will not"), "{error}");
-    assert!(!is_being_written());
+    assert!(!is_encoding_canonical());
 }

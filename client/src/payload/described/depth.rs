@@ -4,7 +4,7 @@
 use super::error::{Error, Result};
 
 /// The deepest value. Each struct, variant, collection, newtype and `Some` is a level.
-pub(super) const LEVELS_MAX: u32 = 32_768;
+pub(super) const NESTING_DEPTH_MAX: u32 = 32_768;
 
 /// The levels of nesting that run on the caller's own stack. This equals serde_json's recursion
 /// limit.
@@ -17,32 +17,32 @@ const STACK_BYTES_PER_LEVEL: usize = 32 << 10;
 /// How many more levels a value may have.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DepthBudget {
-    left: u32,
+    levels_left: u32,
     /// Whether the limit was hit. This is recorded because a user's type may swallow the error, or
     /// replace it by its own.
     is_exceeded: bool,
 }
 
 impl DepthBudget {
-    pub(super) const SHALLOW: Self = Self::new(CALLER_STACK_LEVELS);
+    pub(super) const ON_CALLER_STACK: Self = Self::new(CALLER_STACK_LEVELS);
 
-    const fn new(left: u32) -> Self {
-        Self { left, is_exceeded: false }
+    const fn new(levels_left: u32) -> Self {
+        Self { levels_left, is_exceeded: false }
     }
 
     #[inline]
     pub(super) fn enter(&mut self) -> Result<()> {
-        if self.left == 0 {
+        if self.levels_left == 0 {
             self.is_exceeded = true;
             return Err(Error::too_deep());
         }
-        self.left -= 1;
+        self.levels_left -= 1;
         Ok(())
     }
 
     #[inline]
     pub(super) const fn leave(&mut self) {
-        self.left += 1;
+        self.levels_left += 1;
     }
 
     #[inline]
@@ -60,15 +60,15 @@ pub(super) fn retry_on_larger_stack(
         stacker::grow(levels as usize * STACK_BYTES_PER_LEVEL, || attempt(DepthBudget::new(levels)))
     };
     // Try a small stack first, since few values need the address space of the full one.
-    match with(LEVELS_MAX / 16) {
-        Err(error) if error.is_too_deep() => with(LEVELS_MAX),
+    match with(NESTING_DEPTH_MAX / 16) {
+        Err(error) if error.is_too_deep() => with(NESTING_DEPTH_MAX),
         done => done,
     }
 }
 
 /// Calls `attempt` with as many levels as the value needs.
 pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<()>) -> Result<()> {
-    match attempt(DepthBudget::SHALLOW) {
+    match attempt(DepthBudget::ON_CALLER_STACK) {
         Err(error) if error.is_too_deep() => retry_on_larger_stack(attempt),
         done => done,
     }
@@ -79,8 +79,8 @@ pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<(
 ///
 /// # Errors
 /// The value is too deep.
-pub(crate) fn with_stack(attempt: &mut dyn FnMut(u32) -> bool) -> Result<()> {
+pub(crate) fn with_depth_limit(attempt: &mut dyn FnMut(u32) -> bool) -> Result<()> {
     with_enough_stack(&mut |levels| {
-        if attempt(levels.left) { Ok(()) } else { Err(Error::too_deep()) }
+        if attempt(levels.levels_left) { Ok(()) } else { Err(Error::too_deep()) }
     })
 }

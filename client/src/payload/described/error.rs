@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display};
 
-use super::depth::LEVELS_MAX;
+use super::depth::NESTING_DEPTH_MAX;
 
 /// One pointer wide, so that the result of a small value stays in registers.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl Error {
 
     /// The error for bytes that no writer of this release produces.
     #[cold]
-    pub(super) fn damaged() -> Self {
+    pub(super) fn malformed() -> Self {
         Self::from_message(
             &"the bytes are of another type, damaged, or from a newer release of allhands",
         )
@@ -45,7 +45,7 @@ impl Display for Error {
         match &*self.0 {
             Cause::TooDeep => write!(
                 f,
-                "the value is nested more than {LEVELS_MAX} levels deep: keep its parts in a `Vec`"
+                "the value is nested more than {NESTING_DEPTH_MAX} levels deep: keep its parts in a `Vec`"
             ),
             Cause::Other(text) => f.write_str(text),
         }

@@ -14,11 +14,11 @@ use std::sync::{Mutex, PoisonError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::compare::is_same;
+use super::compare::is_same_value;
 use super::depth::{self, DepthBudget};
 use super::error::{Error, Result};
-use super::parse::{Parser, Part};
-use super::positional::PositionalReader;
+use super::parse::{Parser, ValueHeader};
+use super::positional::BincodeReader;
 use super::read::{Ambiguity, Reader};
 use super::transcode::to_bincode;
 use super::write::encode;
@@ -50,9 +50,9 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
 ) -> Option<Vec<u8>> {
     let mut value = None;
     let mut again = Vec::new();
-    let read = &mut |reader: Source<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
+    let read = &mut |reader: AnyDeserializer<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
     match mode {
-        Some(mode) => read_as(bytes, mode, read).map(drop),
+        Some(mode) => read_in_mode(bytes, mode, read).map(drop),
         None => decode_with(bytes, read, &|| Some(echo::<T>)),
     }
     .ok()?;
@@ -65,24 +65,24 @@ pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
     let mut has_two_forms = false;
     _ = depth::with_enough_stack(&mut |levels| {
         let mut parser = Parser::new(bytes, levels);
-        let tag = parser.tag()?;
-        parser.walk(tag, &mut |part| has_two_forms |= matches!(part, Part::TwoForms))
+        let tag = parser.read_tag()?;
+        parser.walk(tag, &mut |part| has_two_forms |= matches!(part, ValueHeader::CompactAndReadable))
     });
     has_two_forms
-        && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same(bytes, &again))
+        && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same_value(bytes, &again))
 }
 
 /// The [`Echo`] of each result type of this process's functions. They are registered here, because
 /// code that reads a result has no `Serialize` bound.
-static ECHOES: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
+static ECHOES_BY_TYPE: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
 
 /// Registers the echo of a type for [`decode`].
 pub(crate) fn register_echo(type_id: TypeId, echo: Echo) {
-    ECHOES.lock().unwrap_or_else(PoisonError::into_inner).insert(type_id, echo);
+    ECHOES_BY_TYPE.lock().unwrap_or_else(PoisonError::into_inner).insert(type_id, echo);
 }
 
 fn registered_echo(type_id: TypeId) -> Option<Echo> {
-    ECHOES.lock().unwrap_or_else(PoisonError::into_inner).get(&type_id).copied()
+    ECHOES_BY_TYPE.lock().unwrap_or_else(PoisonError::into_inner).get(&type_id).copied()
 }
 
 thread_local! {
@@ -99,22 +99,22 @@ pub(crate) fn skip_fallbacks() {
 #[inline]
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], echo: Option<Echo>) -> Result<T> {
     let mut value = None;
-    let read = &mut |reader: Source<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
+    let read = &mut |reader: AnyDeserializer<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
     decode_with(bytes, read, &|| echo.or_else(|| registered_echo(typeid::of::<T>())))?;
-    value.ok_or_else(Error::damaged)
+    value.ok_or_else(Error::malformed)
 }
 
 /// What a value is read from.
-enum Source<'a, 'de> {
-    Reader(&'a mut Reader<'de>),
-    Bincode(&'a mut PositionalReader<'de>),
+enum AnyDeserializer<'a, 'de> {
+    Described(&'a mut Reader<'de>),
+    Bincode(&'a mut BincodeReader<'de>),
 }
 
-impl Source<'_, '_> {
+impl AnyDeserializer<'_, '_> {
     #[inline]
     fn read<T: DeserializeOwned>(self) -> Result<T> {
         match self {
-            Self::Reader(reader) => reader.value(std::marker::PhantomData),
+            Self::Described(reader) => reader.read_value(std::marker::PhantomData),
             Self::Bincode(reader) => T::deserialize(reader),
         }
     }
@@ -122,15 +122,15 @@ impl Source<'_, '_> {
 
 /// Reads a value, and keeps it where its caller finds it. The code that takes this is compiled
 /// once, and not for each type.
-type Read<'a> = &'a mut dyn FnMut(Source<'_, '_>) -> Result<()>;
+type DeserializeFn<'a> = &'a mut dyn FnMut(AnyDeserializer<'_, '_>) -> Result<()>;
 
 #[inline]
-fn decode_with(bytes: &[u8], read: Read<'_>, echo: &dyn Fn() -> Option<Echo>) -> Result<()> {
+fn decode_with(bytes: &[u8], read: DeserializeFn<'_>, echo: &dyn Fn() -> Option<Echo>) -> Result<()> {
     SKIP_FALLBACKS.set(false);
-    match try_read(bytes, ReadMode::Usual, DepthBudget::SHALLOW, read) {
+    match try_read(bytes, ReadMode::Usual, DepthBudget::ON_CALLER_STACK, read) {
         Ok(Ambiguity::None) => Ok(()),
         Err(error) if error.is_too_deep() => {
-            let usual = read_as(bytes, ReadMode::Usual, read);
+            let usual = read_in_mode(bytes, ReadMode::Usual, read);
             try_other_modes(bytes, usual, read, echo)
         }
         usual => try_other_modes(bytes, usual, read, echo),
@@ -142,21 +142,21 @@ fn try_read(
     bytes: &[u8],
     mode: ReadMode,
     levels: DepthBudget,
-    read: Read<'_>,
+    read: DeserializeFn<'_>,
 ) -> Result<Ambiguity> {
     if mode == ReadMode::Bincode {
         let in_bincode = to_bincode(bytes, levels)?;
-        let mut reader = PositionalReader::new(&in_bincode, levels, bytes.len());
-        let done = read(Source::Bincode(&mut reader));
+        let mut reader = BincodeReader::new(&in_bincode, levels, bytes.len());
+        let done = read(AnyDeserializer::Bincode(&mut reader));
         return reader.finish(done).map(|()| Ambiguity::None);
     }
     let mut reader = Reader::new(bytes, levels, mode);
-    let done = read(Source::Reader(&mut reader));
+    let done = read(AnyDeserializer::Described(&mut reader));
     reader.finish(done)
 }
 
 #[cold]
-fn read_as(bytes: &[u8], mode: ReadMode, read: Read<'_>) -> Result<Ambiguity> {
+fn read_in_mode(bytes: &[u8], mode: ReadMode, read: DeserializeFn<'_>) -> Result<Ambiguity> {
     let mut ambiguity = Ambiguity::None;
     depth::with_enough_stack(&mut |levels| {
         try_read(bytes, mode, levels, read).map(|met| ambiguity = met)
@@ -169,7 +169,7 @@ fn read_as(bytes: &[u8], mode: ReadMode, read: Read<'_>) -> Result<Ambiguity> {
 fn try_other_modes(
     bytes: &[u8],
     usual: Result<Ambiguity>,
-    read: Read<'_>,
+    read: DeserializeFn<'_>,
     echo: &dyn Fn() -> Option<Echo>,
 ) -> Result<()> {
     let is_final = |error: &Error| error.is_too_deep() || SKIP_FALLBACKS.get();
@@ -178,22 +178,22 @@ fn try_other_modes(
     }
     let echo = echo();
     let is_right = |mode: &ReadMode| {
-        echo.and_then(|echo| echo(bytes, Some(*mode))).is_some_and(|again| is_same(bytes, &again))
+        echo.and_then(|echo| echo(bytes, Some(*mode))).is_some_and(|again| is_same_value(bytes, &again))
     };
     let all =
         [ReadMode::Usual, ReadMode::Readable, ReadMode::Compact, ReadMode::Json, ReadMode::Bincode];
     let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
         (Some(ReadMode::Usual), _) => return Ok(()),
-        (Some(other), _) => return read_as(bytes, other, read).map(drop),
+        (Some(other), _) => return read_in_mode(bytes, other, read).map(drop),
         // The type itself loses data, as with `skip_deserializing`. Matching by name is then the
         // safe choice.
         (None, Ok(ambiguity)) => ambiguity,
-        (None, Err(error)) => read_as(bytes, ReadMode::Compact, read)
-            .or_else(|_| read_as(bytes, ReadMode::Json, read))
+        (None, Err(error)) => read_in_mode(bytes, ReadMode::Compact, read)
+            .or_else(|_| read_in_mode(bytes, ReadMode::Json, read))
             .map_err(|_| error)?,
     };
     match ambiguity {
-        Ambiguity::Renamed if echo.is_none() => Err(Error::from_message(
+        Ambiguity::PossiblyRenamed if echo.is_none() => Err(Error::from_message(
             &"the value has a field or variant that the type does not know by that name, and the \
               type has one that may be meant: give them the same name",
         )),

@@ -10,26 +10,26 @@ use std::collections::HashMap;
 use rustc_hash::FxBuildHasher;
 
 use super::error::{Error, Result};
-use super::{NAME_BYTES_MAX, put_count};
+use super::{NAME_BYTES_MAX, write_varint};
 
 /// The most nodes of a trie that a thread keeps. Only a type that creates and leaks names at run
 /// time can reach this.
-const NODES_MAX: usize = 1 << 16;
+const TRIE_NODES_MAX: usize = 1 << 16;
 
 /// The index of a node in the trie, which stands for the field names of a struct so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Path(u32);
+pub(super) struct NamePath(u32);
 
-impl Path {
+impl NamePath {
     pub(super) const EMPTY: Self = Self(0);
 }
 
 #[derive(Debug)]
-struct Node {
+struct TrieNode {
     /// The parent node, and the name that this node adds to it.
-    parent: (Path, &'static str),
+    parent: (NamePath, &'static str),
     /// The child that was visited last, with its name.
-    last_child: Option<(&'static str, Path)>,
+    last_child: Option<(&'static str, NamePath)>,
     /// The layout that ended here last time: its kind, its count or index, and its place in
     /// [`Names::layouts`].
     last_layout: Option<(u8, u32, u32)>,
@@ -38,7 +38,7 @@ struct Node {
 #[derive(Debug)]
 struct Layout {
     /// The layout's encoded entry in a table.
-    bytes: Vec<u8>,
+    encoded_entry: Vec<u8>,
     /// The id of the last value that used this layout, and the layout's number in that value's
     /// table.
     last_use: (u64, u32),
@@ -46,37 +46,37 @@ struct Layout {
 
 /// The layouts that a thread has written, and the table of the current value.
 #[derive(Debug, Default)]
-pub(super) struct Names {
-    nodes: Vec<Node>,
-    children: HashMap<(Path, &'static str), Path, FxBuildHasher>,
+pub(super) struct LayoutTableBuilder {
+    nodes: Vec<TrieNode>,
+    children: HashMap<(NamePath, &'static str), NamePath, FxBuildHasher>,
     layouts: Vec<Layout>,
-    layout_index: HashMap<(Path, u8, u32), u32, FxBuildHasher>,
+    layout_index: HashMap<(NamePath, u8, u32), u32, FxBuildHasher>,
     /// The id of the value that is being written. It grows by one for each value.
     value_id: u64,
     table: Vec<u8>,
-    table_entries: u32,
+    table_entry_count: u32,
 }
 
 thread_local! {
-    static THREAD_NAMES: Cell<Option<Box<Names>>> = const { Cell::new(None) };
+    static THREAD_BUILDER: Cell<Option<Box<LayoutTableBuilder>>> = const { Cell::new(None) };
 }
 
-impl Names {
+impl LayoutTableBuilder {
     /// Takes this thread's `Names`, with an empty table. If another value is written before they
     /// are put back, it gets a new instance.
     #[inline]
     pub(super) fn take() -> Box<Self> {
         let mut names =
-            THREAD_NAMES.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
+            THREAD_BUILDER.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
         names.table.clear();
         names.value_id += 1;
-        names.table_entries = 0;
+        names.table_entry_count = 0;
         names
     }
 
     #[cold]
     fn with_root() -> Box<Self> {
-        let root = Node { parent: (Path::EMPTY, ""), last_child: None, last_layout: None };
+        let root = TrieNode { parent: (NamePath::EMPTY, ""), last_child: None, last_layout: None };
         Box::new(Self { nodes: vec![root], ..Self::default() })
     }
 
@@ -91,15 +91,15 @@ impl Names {
             }
             out.push(u8::try_from(bytes).unwrap_or(u8::MAX));
         }
-        if self.nodes.len() <= NODES_MAX {
+        if self.nodes.len() <= TRIE_NODES_MAX {
             // The thread may be ending.
-            _ = THREAD_NAMES.try_with(|kept| kept.set(Some(self)));
+            _ = THREAD_BUILDER.try_with(|kept| kept.set(Some(self)));
         }
     }
 
     /// Returns the path that extends `path` by `name`.
     #[inline]
-    pub(super) fn child(&mut self, path: Path, name: &'static str) -> Path {
+    pub(super) fn child(&mut self, path: NamePath, name: &'static str) -> NamePath {
         match self.nodes[path.0 as usize].last_child {
             Some((last, next)) if std::ptr::eq(last, name) => next,
             _ => self.find_child(path, name),
@@ -107,10 +107,10 @@ impl Names {
     }
 
     #[inline(never)]
-    fn find_child(&mut self, path: Path, name: &'static str) -> Path {
+    fn find_child(&mut self, path: NamePath, name: &'static str) -> NamePath {
         let next = *self.children.entry((path, name)).or_insert_with(|| {
-            self.nodes.push(Node { parent: (path, name), last_child: None, last_layout: None });
-            Path(self.nodes.len() as u32 - 1)
+            self.nodes.push(TrieNode { parent: (path, name), last_child: None, last_layout: None });
+            NamePath(self.nodes.len() as u32 - 1)
         });
         self.nodes[path.0 as usize].last_child = Some((name, next));
         next
@@ -119,28 +119,28 @@ impl Names {
     /// Returns the table position of the layout whose names are `path`. `number` is the count of
     /// fields, or the index of a variant.
     #[inline]
-    pub(super) fn layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
+    pub(super) fn intern_layout(&mut self, kind: u8, number: u32, path: NamePath) -> Result<u32> {
         let place = match self.nodes[path.0 as usize].last_layout {
             Some((of, with, place)) if (of, with) == (kind, number) => place,
             _ => self.find_layout(kind, number, path)?,
         };
         let layout = &mut self.layouts[place as usize];
         if layout.last_use.0 != self.value_id {
-            layout.last_use = (self.value_id, self.table_entries);
-            self.table_entries += 1;
-            self.table.extend_from_slice(&layout.bytes);
+            layout.last_use = (self.value_id, self.table_entry_count);
+            self.table_entry_count += 1;
+            self.table.extend_from_slice(&layout.encoded_entry);
         }
         Ok(layout.last_use.1)
     }
 
     #[inline(never)]
-    fn find_layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
+    fn find_layout(&mut self, kind: u8, number: u32, path: NamePath) -> Result<u32> {
         let place = match self.layout_index.get(&(path, kind, number)) {
             Some(place) => *place,
             None => {
                 let place = self.layouts.len() as u32;
-                let bytes = self.encode_entry(kind, number, path)?;
-                self.layouts.push(Layout { bytes, last_use: (0, 0) });
+                let encoded_entry = self.encode_entry(kind, number, path)?;
+                self.layouts.push(Layout { encoded_entry, last_use: (0, 0) });
                 self.layout_index.insert((path, kind, number), place);
                 place
             }
@@ -150,9 +150,9 @@ impl Names {
     }
 
     /// A layout's entry in a table.
-    fn encode_entry(&self, kind: u8, number: u32, mut path: Path) -> Result<Vec<u8>> {
+    fn encode_entry(&self, kind: u8, number: u32, mut path: NamePath) -> Result<Vec<u8>> {
         let mut backwards = Vec::new();
-        while path != Path::EMPTY {
+        while path != NamePath::EMPTY {
             let (before, name) = self.nodes[path.0 as usize].parent;
             backwards.push(name);
             path = before;
@@ -165,11 +165,11 @@ impl Names {
                     format_args!("a field or variant has a name of over {NAME_BYTES_MAX} bytes");
                 return Err(Error::from_message(&what));
             }
-            put_count(&mut names, name.len());
+            write_varint(&mut names, name.len());
             names.extend_from_slice(name.as_bytes());
         }
-        put_count(&mut entry, number as usize);
-        put_count(&mut entry, names.len());
+        write_varint(&mut entry, number as usize);
+        write_varint(&mut entry, names.len());
         entry.append(&mut names);
         Ok(entry)
     }

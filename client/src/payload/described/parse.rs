@@ -6,13 +6,13 @@ use smallvec::SmallVec;
 use super::depth::DepthBudget;
 use super::error::{Error, Result};
 use super::{
-    BYTES, CHAR, ERR, FALSE, FAR_LAYOUT, GAP, LAYOUT, MAP, NAME_BYTES_MAX, NONE, OK, ROW, SEQUENCE,
-    SOME, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW, TWO_FORMS, Tag, UNIT, UNIT_VARIANT,
-    VARIANT, width,
+    BYTES, CHAR, ERR, FALSE, EXTENDED_LAYOUT, GAP, FIRST_LAYOUT_TAG, MAP, NAME_BYTES_MAX, NONE, OK, ROW_TAG_OFFSET, SEQUENCE,
+    SOME, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW_TAG_OFFSET, COMPACT_AND_READABLE, Tag, UNIT, UNIT_VARIANT,
+    DATA_VARIANT, number_width,
 };
 
 /// The tag that the reader gives to [`Parser::name`]. It never occurs in encoded bytes.
-pub(super) const NAME: Tag = Tag::MAX;
+pub(super) const NAME_TAG: Tag = Tag::MAX;
 
 /// Bytes that are read from the front.
 #[derive(Debug, Clone, Copy)]
@@ -21,18 +21,18 @@ pub(super) struct Cursor<'de>(pub(super) &'de [u8]);
 impl<'de> Cursor<'de> {
     #[inline]
     pub(super) fn take(&mut self, count: usize) -> Result<&'de [u8]> {
-        self.0.split_off(..count).ok_or_else(Error::damaged)
+        self.0.split_off(..count).ok_or_else(Error::malformed)
     }
 
     #[inline]
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (array, rest) = self.0.split_first_chunk().ok_or_else(Error::damaged)?;
+        let (array, rest) = self.0.split_first_chunk().ok_or_else(Error::malformed)?;
         self.0 = rest;
         Ok(*array)
     }
 
     #[inline(always)]
-    fn varint(&mut self) -> Result<usize> {
+    fn read_varint(&mut self) -> Result<usize> {
         match self.array()? {
             [small @ ..0x80] => Ok(small.into()),
             [first] => self.multibyte_varint(first),
@@ -49,29 +49,29 @@ impl<'de> Cursor<'de> {
                 return Ok(number);
             }
         }
-        Err(Error::damaged())
+        Err(Error::malformed())
     }
 
     /// Reads the count of the elements that follow. Each takes at least one byte, which bounds the
     /// count.
     #[inline]
-    pub(super) fn count(&mut self) -> Result<usize> {
-        let count = self.varint()?;
-        if count <= self.0.len() { Ok(count) } else { Err(Error::damaged()) }
+    pub(super) fn read_count(&mut self) -> Result<usize> {
+        let count = self.read_varint()?;
+        if count <= self.0.len() { Ok(count) } else { Err(Error::malformed()) }
     }
 
     /// Reads a length-prefixed byte string.
     #[inline]
-    pub(super) fn string(&mut self) -> Result<&'de [u8]> {
-        let count = self.varint()?;
+    pub(super) fn read_string(&mut self) -> Result<&'de [u8]> {
+        let count = self.read_varint()?;
         self.take(count)
     }
 
     /// The next name of a layout.
     #[inline]
-    pub(super) fn name(&mut self) -> Result<&'de [u8]> {
-        let name = self.string()?;
-        if name.len() <= NAME_BYTES_MAX { Ok(name) } else { Err(Error::damaged()) }
+    pub(super) fn read_name(&mut self) -> Result<&'de [u8]> {
+        let name = self.read_string()?;
+        if name.len() <= NAME_BYTES_MAX { Ok(name) } else { Err(Error::malformed()) }
     }
 }
 
@@ -80,15 +80,15 @@ impl<'de> Cursor<'de> {
 pub(super) struct Layout<'de> {
     pub(super) kind: u8,
     /// The count of fields, or the index of the variant.
-    pub(super) number: u32,
+    pub(super) count_or_index: u32,
     pub(super) names: Cursor<'de>,
     /// A field list of the deserialised type that is already known to match these names.
     pub(super) matched_fields: Option<&'static [&'static str]>,
 }
 
 impl Layout<'_> {
-    const fn variant(number: u32, name: &'static [u8]) -> Self {
-        Self { kind: VARIANT, number, names: Cursor(name), matched_fields: None }
+    const fn variant(count_or_index: u32, name: &'static [u8]) -> Self {
+        Self { kind: DATA_VARIANT, count_or_index, names: Cursor(name), matched_fields: None }
     }
 
     #[inline]
@@ -99,35 +99,35 @@ impl Layout<'_> {
 
 /// The elements of a sequence or tuple that are still to come.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Items {
+pub(super) struct SequenceHeader {
     pub(super) count: usize,
     /// In a row, the tag of all elements.
-    pub(super) row_tag: Option<Tag>,
+    pub(super) element_tag: Option<Tag>,
     pub(super) is_tuple: bool,
 }
 
 /// One value, without the values inside of it.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Part<'de> {
+pub(super) enum ValueHeader<'de> {
     /// A value without others inside: its tag, and its bytes without a count.
     Leaf(Tag, &'de [u8]),
     Some,
-    Items(Items),
+    Sequence(SequenceHeader),
     Map(usize),
-    Named(Layout<'de>),
-    TwoForms,
+    StructOrVariant(Layout<'de>),
+    CompactAndReadable,
 }
 
-impl Part<'_> {
+impl ValueHeader<'_> {
     /// How many values are directly inside.
     pub(super) const fn child_count(&self) -> usize {
         match *self {
-            Self::Leaf(..) | Self::Named(Layout { kind: UNIT_VARIANT, .. }) => 0,
-            Self::Some | Self::Named(Layout { kind: VARIANT, .. }) => 1,
-            Self::Named(Layout { number, .. }) => number as usize,
-            Self::Items(items) => items.count,
+            Self::Leaf(..) | Self::StructOrVariant(Layout { kind: UNIT_VARIANT, .. }) => 0,
+            Self::Some | Self::StructOrVariant(Layout { kind: DATA_VARIANT, .. }) => 1,
+            Self::StructOrVariant(Layout { count_or_index, .. }) => count_or_index as usize,
+            Self::Sequence(items) => items.count,
             Self::Map(count) => 2 * count,
-            Self::TwoForms => 2,
+            Self::CompactAndReadable => 2,
         }
     }
 }
@@ -136,124 +136,124 @@ impl Part<'_> {
 pub(super) struct Parser<'de> {
     /// The unread bytes of the value. They end in the table until that has been parsed.
     pub(super) rest: Cursor<'de>,
-    pub(super) levels: DepthBudget,
+    pub(super) depth_budget: DepthBudget,
     /// The name of a field or variant that is being read as a value.
-    pub(super) name: &'de [u8],
-    table: SmallVec<[Layout<'de>; 4]>,
+    pub(super) current_name: &'de [u8],
+    layouts: SmallVec<[Layout<'de>; 4]>,
 }
 
 impl<'de> Parser<'de> {
     #[inline]
-    pub(super) fn new(bytes: &'de [u8], levels: DepthBudget) -> Self {
-        Self { rest: Cursor(bytes), levels, name: &[], table: SmallVec::new() }
+    pub(super) fn new(bytes: &'de [u8], depth_budget: DepthBudget) -> Self {
+        Self { rest: Cursor(bytes), depth_budget, current_name: &[], layouts: SmallVec::new() }
     }
 
     /// The tag of the next value.
     #[inline]
-    pub(super) fn tag(&mut self) -> Result<Tag> {
+    pub(super) fn read_tag(&mut self) -> Result<Tag> {
         match self.rest.array()? {
-            [tag] if Tag::from(tag) != FAR_LAYOUT => Ok(tag.into()),
-            _ => self.far_tag(),
+            [tag] if Tag::from(tag) != EXTENDED_LAYOUT => Ok(tag.into()),
+            _ => self.read_extended_tag(),
         }
     }
 
     #[cold]
-    fn far_tag(&mut self) -> Result<Tag> {
-        let tag = Tag::try_from(self.rest.varint()? + LAYOUT as usize);
-        tag.ok().filter(|tag| *tag != NAME).ok_or_else(Error::damaged)
+    fn read_extended_tag(&mut self) -> Result<Tag> {
+        let tag = Tag::try_from(self.rest.read_varint()? + FIRST_LAYOUT_TAG as usize);
+        tag.ok().filter(|tag| *tag != NAME_TAG).ok_or_else(Error::malformed)
     }
 
     /// The tag of the next value inside `part`.
-    fn tag_in(&mut self, part: &Part<'_>) -> Result<Tag> {
+    fn read_child_tag(&mut self, part: &ValueHeader<'_>) -> Result<Tag> {
         match part {
-            Part::Items(Items { row_tag: Some(tag), .. }) => Ok(*tag),
-            _ => self.tag(),
+            ValueHeader::Sequence(SequenceHeader { element_tag: Some(tag), .. }) => Ok(*tag),
+            _ => self.read_tag(),
         }
     }
 
     /// The layout that a tag from [`LAYOUT`] on stands for.
     #[inline]
     pub(super) fn layout(&mut self, tag: Tag) -> Result<&mut Layout<'de>> {
-        if self.table.is_empty() {
+        if self.layouts.is_empty() {
             self.read_table()?;
         }
-        self.table.get_mut((tag - LAYOUT) as usize).ok_or_else(Error::damaged)
+        self.layouts.get_mut((tag - FIRST_LAYOUT_TAG) as usize).ok_or_else(Error::malformed)
     }
 
     fn read_table(&mut self) -> Result<()> {
         let rest = &mut self.rest.0;
-        let mut bytes = usize::from(*rest.split_off_last().ok_or_else(Error::damaged)?);
+        let mut bytes = usize::from(*rest.split_off_last().ok_or_else(Error::malformed)?);
         if bytes == usize::from(u8::MAX) {
-            let (front, long) = rest.split_last_chunk().ok_or_else(Error::damaged)?;
+            let (front, long) = rest.split_last_chunk().ok_or_else(Error::malformed)?;
             *rest = front;
             bytes = u32::from_le_bytes(*long) as usize;
         }
-        let start = rest.len().checked_sub(bytes).ok_or_else(Error::damaged)?;
+        let start = rest.len().checked_sub(bytes).ok_or_else(Error::malformed)?;
         let mut table = Cursor(&rest[start..]);
         *rest = &rest[..start];
         while let Some(&kind) = table.0.split_off_first() {
-            let number = u32::try_from(table.varint()?).map_err(|_| Error::damaged())?;
-            let names = Cursor(table.string()?);
-            if kind > VARIANT || kind <= STRUCT_WITH_GAPS && number as usize > names.0.len() {
-                return Err(Error::damaged());
+            let count_or_index = u32::try_from(table.read_varint()?).map_err(|_| Error::malformed())?;
+            let names = Cursor(table.read_string()?);
+            if kind > DATA_VARIANT || kind <= STRUCT_WITH_GAPS && count_or_index as usize > names.0.len() {
+                return Err(Error::malformed());
             }
-            self.table.push(Layout { kind, number, names, matched_fields: None });
+            self.layouts.push(Layout { kind, count_or_index, names, matched_fields: None });
         }
         Ok(())
     }
 
     /// The layout of a struct or variant with this tag, if it is one.
     #[inline]
-    pub(super) fn layout_of(&mut self, tag: Tag) -> Result<Option<Layout<'de>>> {
+    pub(super) fn try_layout(&mut self, tag: Tag) -> Result<Option<Layout<'de>>> {
         Ok(match tag {
             OK => Some(Layout::variant(0, b"\x02Ok")),
             ERR => Some(Layout::variant(1, b"\x03Err")),
-            ..LAYOUT | NAME => None,
+            ..FIRST_LAYOUT_TAG | NAME_TAG => None,
             _ => Some(*self.layout(tag)?),
         })
     }
 
     /// The elements of a sequence, tuple or row with this tag, if it is one.
     #[inline]
-    pub(super) fn items(&mut self, tag: Tag) -> Result<Option<Items>> {
-        let (row_tag, is_tuple) = match tag {
+    pub(super) fn read_sequence_header(&mut self, tag: Tag) -> Result<Option<SequenceHeader>> {
+        let (element_tag, is_tuple) = match tag {
             SEQUENCE | TUPLE => (None, tag == TUPLE),
-            _ if width(tag.wrapping_sub(ROW)).is_some() => (Some(tag - ROW), false),
-            _ if width(tag.wrapping_sub(TUPLE_ROW)).is_some() => (Some(tag - TUPLE_ROW), true),
+            _ if number_width(tag.wrapping_sub(ROW_TAG_OFFSET)).is_some() => (Some(tag - ROW_TAG_OFFSET), false),
+            _ if number_width(tag.wrapping_sub(TUPLE_ROW_TAG_OFFSET)).is_some() => (Some(tag - TUPLE_ROW_TAG_OFFSET), true),
             _ => return Ok(None),
         };
-        Ok(Some(Items { count: self.rest.count()?, row_tag, is_tuple }))
+        Ok(Some(SequenceHeader { count: self.rest.read_count()?, element_tag, is_tuple }))
     }
 
     /// The bytes of all `items`, if they are a row.
     #[inline]
-    pub(super) fn row(&mut self, items: Items) -> Result<Option<&'de [u8]>> {
-        items.row_tag.and_then(width).map(|width| self.rest.take(items.count * width)).transpose()
+    pub(super) fn read_packed_numbers(&mut self, items: SequenceHeader) -> Result<Option<&'de [u8]>> {
+        items.element_tag.and_then(number_width).map(|width| self.rest.take(items.count * width)).transpose()
     }
 
     /// Reads the value with this tag, up to the values inside of it.
-    pub(super) fn part(&mut self, tag: Tag) -> Result<Part<'de>> {
+    pub(super) fn read_header(&mut self, tag: Tag) -> Result<ValueHeader<'de>> {
         Ok(match tag {
-            UNIT | FALSE | TRUE | NONE | GAP => Part::Leaf(tag, &[]),
-            CHAR => Part::Leaf(tag, self.rest.take(size_of::<char>())?),
-            TEXT | BYTES => Part::Leaf(tag, self.rest.string()?),
-            NAME => Part::Leaf(TEXT, self.name),
-            SOME => Part::Some,
-            MAP => Part::Map(self.rest.count()?),
-            TWO_FORMS => Part::TwoForms,
-            _ if let Some(width) = width(tag) => Part::Leaf(tag, self.rest.take(width)?),
-            _ if let Some(items) = self.items(tag)? => Part::Items(items),
-            _ => Part::Named(self.layout_of(tag)?.ok_or_else(Error::damaged)?),
+            UNIT | FALSE | TRUE | NONE | GAP => ValueHeader::Leaf(tag, &[]),
+            CHAR => ValueHeader::Leaf(tag, self.rest.take(size_of::<char>())?),
+            TEXT | BYTES => ValueHeader::Leaf(tag, self.rest.read_string()?),
+            NAME_TAG => ValueHeader::Leaf(TEXT, self.current_name),
+            SOME => ValueHeader::Some,
+            MAP => ValueHeader::Map(self.rest.read_count()?),
+            COMPACT_AND_READABLE => ValueHeader::CompactAndReadable,
+            _ if let Some(width) = number_width(tag) => ValueHeader::Leaf(tag, self.rest.take(width)?),
+            _ if let Some(items) = self.read_sequence_header(tag)? => ValueHeader::Sequence(items),
+            _ => ValueHeader::StructOrVariant(self.try_layout(tag)?.ok_or_else(Error::malformed)?),
         })
     }
 
     /// Reads the value with this tag, and calls `visit` for each of its parts, except for the
     /// numbers in rows.
-    pub(super) fn walk(&mut self, tag: Tag, visit: &mut dyn FnMut(&Part<'de>)) -> Result<()> {
-        let part = self.part(tag)?;
+    pub(super) fn walk(&mut self, tag: Tag, visit: &mut dyn FnMut(&ValueHeader<'de>)) -> Result<()> {
+        let part = self.read_header(tag)?;
         visit(&part);
-        if let Part::Items(items) = part
-            && self.row(items)?.is_some()
+        if let ValueHeader::Sequence(items) = part
+            && self.read_packed_numbers(items)?.is_some()
         {
             return Ok(());
         }
@@ -263,24 +263,24 @@ impl<'de> Parser<'de> {
     /// Calls `read` for each value directly inside `part`.
     pub(super) fn read_children(
         &mut self,
-        part: &Part<'_>,
+        part: &ValueHeader<'_>,
         read: &mut dyn FnMut(&mut Self, Tag) -> Result<()>,
     ) -> Result<()> {
         if part.child_count() == 0 {
             return Ok(());
         }
-        self.levels.enter()?;
+        self.depth_budget.enter()?;
         for _ in 0..part.child_count() {
-            let tag = self.tag_in(part)?;
+            let tag = self.read_child_tag(part)?;
             read(self, tag)?;
         }
-        self.levels.leave();
+        self.depth_budget.leave();
         Ok(())
     }
 
     /// Passes over the next value.
     pub(super) fn skip(&mut self) -> Result<()> {
-        let tag = self.tag()?;
+        let tag = self.read_tag()?;
         self.walk(tag, &mut |_| ())
     }
 
@@ -295,11 +295,11 @@ impl<'de> Parser<'de> {
     /// Checks that all bytes were read.
     #[inline]
     pub(super) fn finish(&mut self) -> Result<()> {
-        if !self.rest.0.is_empty() && self.table.is_empty() {
+        if !self.rest.0.is_empty() && self.layouts.is_empty() {
             // The remaining bytes may be an unused table, if the writer has discarded the only part
             // that had a layout.
-            self.layout(LAYOUT)?;
+            self.layout(FIRST_LAYOUT_TAG)?;
         }
-        if self.rest.0.is_empty() { Ok(()) } else { Err(Error::damaged()) }
+        if self.rest.0.is_empty() { Ok(()) } else { Err(Error::malformed()) }
     }
 }

@@ -17,67 +17,67 @@ use super::parse::Cursor;
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let mut value = None;
     depth::with_enough_stack(&mut |levels| {
-        let mut reader = PositionalReader::new(bytes, levels, u32::MAX as usize);
+        let mut reader = BincodeReader::new(bytes, levels, u32::MAX as usize);
         let done = T::deserialize(&mut reader).map(|read| value = Some(read));
         reader.finish(done)
     })?;
-    value.ok_or_else(Error::damaged)
+    value.ok_or_else(Error::malformed)
 }
 
 #[derive(Debug)]
-pub(super) struct PositionalReader<'de> {
+pub(super) struct BincodeReader<'de> {
     rest: Cursor<'de>,
-    levels: DepthBudget,
+    depth_budget: DepthBudget,
     /// How many more elements all collections may have. An element may take no bytes.
     elements_left: usize,
 }
 
-impl<'de> PositionalReader<'de> {
-    pub(super) const fn new(bytes: &'de [u8], levels: DepthBudget, elements_left: usize) -> Self {
-        Self { rest: Cursor(bytes), levels, elements_left }
+impl<'de> BincodeReader<'de> {
+    pub(super) const fn new(bytes: &'de [u8], depth_budget: DepthBudget, elements_left: usize) -> Self {
+        Self { rest: Cursor(bytes), depth_budget, elements_left }
     }
 
     /// Returns the result `done`, or an error if the value was too deep or bytes are left over.
     pub(super) fn finish(&self, done: Result<()>) -> Result<()> {
-        if self.levels.is_exceeded() {
+        if self.depth_budget.is_exceeded() {
             return Err(Error::too_deep());
         }
-        done.and_then(|()| if self.rest.0.is_empty() { Ok(()) } else { Err(Error::damaged()) })
+        done.and_then(|()| if self.rest.0.is_empty() { Ok(()) } else { Err(Error::malformed()) })
     }
 
-    fn length(&mut self) -> Result<usize> {
+    fn read_length(&mut self) -> Result<usize> {
         self.rest.array().map(usize::from_le_bytes)
     }
 
-    fn count(&mut self) -> Result<usize> {
-        let count = self.length()?;
-        self.elements_left = self.elements_left.checked_sub(count).ok_or_else(Error::damaged)?;
+    fn read_element_count(&mut self) -> Result<usize> {
+        let count = self.read_length()?;
+        self.elements_left = self.elements_left.checked_sub(count).ok_or_else(Error::malformed)?;
         Ok(count)
     }
 
-    fn string(&mut self) -> Result<&'de [u8]> {
-        let length = self.length()?;
+    fn read_string(&mut self) -> Result<&'de [u8]> {
+        let length = self.read_length()?;
         self.rest.take(length)
     }
 
-    fn flag(&mut self) -> Result<bool> {
+    fn read_bool(&mut self) -> Result<bool> {
         match self.rest.array()? {
             [flag @ (0 | 1)] => Ok(flag == 1),
-            _ => Err(Error::damaged()),
+            _ => Err(Error::malformed()),
         }
     }
 
     fn read_char(&mut self) -> Result<char> {
         let front = &self.rest.0[..self.rest.0.len().min(size_of::<char>())];
         let letter = front.utf8_chunks().next().and_then(|chunk| chunk.valid().chars().next());
-        let letter = letter.ok_or_else(Error::damaged)?;
+        let letter = letter.ok_or_else(Error::malformed)?;
         self.rest.take(letter.len_utf8()).map(|_| letter)
     }
 
-    fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
-        self.levels.enter()?;
+    fn read_nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.depth_budget.enter()?;
         let value = read(self)?;
-        self.levels.leave();
+        self.depth_budget.leave();
         Ok(value)
     }
 }
@@ -101,7 +101,7 @@ macro_rules! forward_methods {
 
 type Name = &'static str;
 
-impl<'de> Deserializer<'de> for &mut PositionalReader<'de> {
+impl<'de> Deserializer<'de> for &mut BincodeReader<'de> {
     type Error = Error;
 
     numbers! {
@@ -126,7 +126,7 @@ impl<'de> Deserializer<'de> for &mut PositionalReader<'de> {
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_bool(self.flag()?)
+        visitor.visit_bool(self.read_bool()?)
     }
 
     fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -134,16 +134,16 @@ impl<'de> Deserializer<'de> for &mut PositionalReader<'de> {
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let text = std::str::from_utf8(self.string()?).map_err(|_| Error::damaged())?;
+        let text = std::str::from_utf8(self.read_string()?).map_err(|_| Error::malformed())?;
         visitor.visit_string(text.to_owned())
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_byte_buf(self.string()?.to_vec())
+        visitor.visit_byte_buf(self.read_string()?.to_vec())
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.flag()? { self.nested(|it| visitor.visit_some(it)) } else { visitor.visit_none() }
+        if self.read_bool()? { self.read_nested(|it| visitor.visit_some(it)) } else { visitor.visit_none() }
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -151,16 +151,16 @@ impl<'de> Deserializer<'de> for &mut PositionalReader<'de> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: Name, visitor: V) -> Result<V::Value> {
-        self.nested(|it| visitor.visit_newtype_struct(it))
+        self.read_nested(|it| visitor.visit_newtype_struct(it))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let count = self.count()?;
+        let count = self.read_element_count()?;
         self.deserialize_tuple(count, visitor)
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value> {
-        self.nested(|reader| visitor.visit_seq(CountedAccess { reader, left }))
+    fn deserialize_tuple<V: Visitor<'de>>(self, remaining: usize, visitor: V) -> Result<V::Value> {
+        self.read_nested(|reader| visitor.visit_seq(CountedAccess { reader, remaining }))
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -173,8 +173,8 @@ impl<'de> Deserializer<'de> for &mut PositionalReader<'de> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let left = self.count()?;
-        self.nested(|reader| visitor.visit_map(CountedAccess { reader, left }))
+        let remaining = self.read_element_count()?;
+        self.read_nested(|reader| visitor.visit_map(CountedAccess { reader, remaining }))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -202,21 +202,21 @@ impl<'de> Deserializer<'de> for &mut PositionalReader<'de> {
 
 /// The elements of a sequence, or the entries of a map.
 struct CountedAccess<'a, 'de> {
-    reader: &'a mut PositionalReader<'de>,
-    left: usize,
+    reader: &'a mut BincodeReader<'de>,
+    remaining: usize,
 }
 
 impl<'de> SeqAccess<'de> for CountedAccess<'_, 'de> {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
-        self.left = left;
+        let Some(left) = self.remaining.checked_sub(1) else { return Ok(None) };
+        self.remaining = left;
         seed.deserialize(&mut *self.reader).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
-        Some(self.left.min(self.reader.rest.0.len()))
+        Some(self.remaining.min(self.reader.rest.0.len()))
     }
 }
 
@@ -232,7 +232,7 @@ impl<'de> MapAccess<'de> for CountedAccess<'_, 'de> {
     }
 }
 
-impl<'de> EnumAccess<'de> for &mut PositionalReader<'de> {
+impl<'de> EnumAccess<'de> for &mut BincodeReader<'de> {
     type Error = Error;
     type Variant = Self;
 
@@ -242,7 +242,7 @@ impl<'de> EnumAccess<'de> for &mut PositionalReader<'de> {
     }
 }
 
-impl<'de> VariantAccess<'de> for &mut PositionalReader<'de> {
+impl<'de> VariantAccess<'de> for &mut BincodeReader<'de> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<()> {
@@ -250,7 +250,7 @@ impl<'de> VariantAccess<'de> for &mut PositionalReader<'de> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
-        self.nested(|it| seed.deserialize(it))
+        self.read_nested(|it| seed.deserialize(it))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, count: usize, visitor: V) -> Result<V::Value> {

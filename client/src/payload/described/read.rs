@@ -10,14 +10,14 @@ use std::cell::{Cell, RefCell};
 
 use serde::de::{DeserializeSeed, Deserializer, Expected, Visitor};
 
-use self::access::{Elements, Entries, Variant};
+use self::access::{ElementAccess, EntryAccess, VariantReader};
 use super::depth::DepthBudget;
 use super::error::{Error, Result};
 use super::fallback::ReadMode;
-use super::parse::{Cursor, Items, Layout, NAME, Parser};
+use super::parse::{Cursor, SequenceHeader, Layout, NAME_TAG, Parser};
 use super::{
-    BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE, SOME, STRUCT, TEXT,
-    TRUE, TWO_FORMS, Tag, U8, U16, U32, U64, U128, UNIT, rows, width,
+    BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, FIRST_LAYOUT_TAG, MAP, NONE, SOME, STRUCT, TEXT,
+    TRUE, COMPACT_AND_READABLE, Tag, U8, U16, U32, U64, U128, UNIT, rows, number_width,
 };
 
 /// Why a value that was read without an error may still not be the one that was written.
@@ -25,9 +25,9 @@ use super::{
 pub(super) enum Ambiguity {
     None,
     /// A part of the value had both a compact and a human-readable form.
-    TwoForms,
+    CompactOrReadable,
     /// The type does not know a field or variant, and has another name in its place.
-    Renamed,
+    PossiblyRenamed,
 }
 
 #[derive(Debug)]
@@ -36,13 +36,13 @@ pub(super) struct Reader<'de> {
     /// Whether to read as serde_json would.
     as_json: bool,
     /// Whether every type gets the human-readable form of a value that has two forms.
-    is_readable: bool,
+    forces_readable_form: bool,
     /// Whether serde's internal buffers, which tagged enums and flattened structs use, get the
     /// compact form too.
-    is_compact: bool,
+    forces_compact_form: bool,
     /// Whether the key of a map is being read. serde_json has only string keys, so strings and
     /// numbers convert into each other there.
-    is_key: bool,
+    is_reading_map_key: bool,
     ambiguity: Ambiguity,
 }
 
@@ -50,14 +50,14 @@ impl<'de> Reader<'de> {
     #[inline]
     pub(super) fn new(bytes: &'de [u8], levels: DepthBudget, mode: ReadMode) -> Self {
         let as_json = mode == ReadMode::Json;
-        let is_compact = mode == ReadMode::Compact;
-        let is_readable = as_json || mode == ReadMode::Readable;
+        let forces_compact_form = mode == ReadMode::Compact;
+        let forces_readable_form = as_json || mode == ReadMode::Readable;
         Self {
             parser: Parser::new(bytes, levels),
             as_json,
-            is_readable,
-            is_compact,
-            is_key: false,
+            forces_readable_form,
+            forces_compact_form,
+            is_reading_map_key: false,
             ambiguity: Ambiguity::None,
         }
     }
@@ -65,7 +65,7 @@ impl<'de> Reader<'de> {
     /// Checks the result `done` of deserialising, and that all bytes were read.
     #[inline]
     pub(super) fn finish(&mut self, done: Result<()>) -> Result<Ambiguity> {
-        if self.parser.levels.is_exceeded() {
+        if self.parser.depth_budget.is_exceeded() {
             return Err(Error::too_deep());
         }
         done?;
@@ -74,15 +74,15 @@ impl<'de> Reader<'de> {
 
     /// Reads the next value.
     #[inline]
-    pub(super) fn value<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
-        let tag = self.parser.tag()?;
-        self.value_with_tag(tag, seed)
+    pub(super) fn read_value<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
+        let tag = self.parser.read_tag()?;
+        self.read_value_with_tag(tag, seed)
     }
 
     /// Reads the value whose tag was taken already.
     #[inline(always)]
-    fn value_with_tag<S: DeserializeSeed<'de>>(&mut self, tag: Tag, seed: S) -> Result<S::Value> {
-        let end = self.end_of_forms(tag)?;
+    fn read_value_with_tag<S: DeserializeSeed<'de>>(&mut self, tag: Tag, seed: S) -> Result<S::Value> {
+        let end = self.end_of_both_forms(tag)?;
         let value = seed.deserialize(Value::new(self, tag));
         self.skip_to(end);
         value
@@ -91,15 +91,15 @@ impl<'de> Reader<'de> {
     /// Returns the position after the value with this tag, if it has two forms. Only one form is
     /// read, so the reader must jump there afterwards.
     #[inline]
-    fn end_of_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
-        if tag == TWO_FORMS { self.scan_past_forms().map(Some) } else { Ok(None) }
+    fn end_of_both_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
+        if tag == COMPACT_AND_READABLE { self.scan_past_forms().map(Some) } else { Ok(None) }
     }
 
     #[cold]
     fn scan_past_forms(&mut self) -> Result<Cursor<'de>> {
-        self.ambiguity = self.ambiguity.max(Ambiguity::TwoForms);
+        self.ambiguity = self.ambiguity.max(Ambiguity::CompactOrReadable);
         let start = self.parser.rest;
-        self.parser.walk(TWO_FORMS, &mut |_| ())?;
+        self.parser.walk(COMPACT_AND_READABLE, &mut |_| ())?;
         let end = self.parser.rest;
         self.parser.rewind(start)?;
         Ok(end)
@@ -116,11 +116,11 @@ impl<'de> Reader<'de> {
     /// form's tag.
     #[cold]
     fn select_form(&mut self, mut tag: Tag, readable: bool) -> Result<Tag> {
-        while tag == TWO_FORMS {
+        while tag == COMPACT_AND_READABLE {
             if readable {
                 self.parser.skip()?;
             }
-            tag = self.parser.tag()?;
+            tag = self.parser.read_tag()?;
         }
         Ok(tag)
     }
@@ -129,7 +129,7 @@ impl<'de> Reader<'de> {
     /// cached in the layout.
     #[inline]
     fn has_fields(&mut self, tag: Tag, fields: &'static [&'static str]) -> Result<bool> {
-        if !(LAYOUT..NAME).contains(&tag) {
+        if !(FIRST_LAYOUT_TAG..NAME_TAG).contains(&tag) {
             return Ok(false);
         }
         match self.parser.layout(tag)?.matched_fields {
@@ -140,19 +140,19 @@ impl<'de> Reader<'de> {
 
     fn compare_fields(&mut self, tag: Tag, fields: &'static [&'static str]) -> Result<bool> {
         let layout = self.parser.layout(tag)?;
-        let Layout { kind, number, names, .. } = *layout;
-        if kind != STRUCT || number as usize > fields.len() {
+        let Layout { kind, count_or_index, names, .. } = *layout;
+        if kind != STRUCT || count_or_index as usize > fields.len() {
             return Ok(false);
         }
-        if number as usize == fields.len() && names_match(names, fields) {
+        if count_or_index as usize == fields.len() && names_match(names, fields) {
             layout.matched_fields = Some(fields).filter(|_| !self.as_json);
             return Ok(!self.as_json);
         }
         let mut written = names;
-        for _ in 0..number {
-            let name = written.name()?;
+        for _ in 0..count_or_index {
+            let name = written.read_name()?;
             if !fields.iter().any(|field| field.as_bytes() == name) {
-                self.ambiguity = Ambiguity::Renamed;
+                self.ambiguity = Ambiguity::PossiblyRenamed;
             }
         }
         Ok(false)
@@ -171,7 +171,7 @@ thread_local! {
 fn names_match(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
     let compare = || {
         let mut rest = names;
-        fields.iter().all(|field| rest.name().is_ok_and(|name| name == field.as_bytes()))
+        fields.iter().all(|field| rest.read_name().is_ok_and(|name| name == field.as_bytes()))
     };
     let compare_cached = |matches: &RefCell<[FieldMatch; 16]>| {
         let place = fields.as_ptr().addr() / size_of::<&str>() % 16;
@@ -195,20 +195,20 @@ struct Value<'a, 'de> {
     reader: &'a mut Reader<'de>,
     tag: Tag,
     /// Whether the type has called `is_human_readable`.
-    queried_readable: Cell<bool>,
+    asked_human_readable: Cell<bool>,
 }
 
 impl<'a, 'de> Value<'a, 'de> {
     #[inline]
     const fn new(reader: &'a mut Reader<'de>, tag: Tag) -> Self {
-        Self { reader, tag, queried_readable: Cell::new(false) }
+        Self { reader, tag, asked_human_readable: Cell::new(false) }
     }
 
     /// Skips `Some` wrappers and selects one of two forms, for a type that does not expect an
     /// option. Returns the inner tag.
     #[inline]
     fn peel(&mut self) -> Result<Tag> {
-        if matches!(self.tag, SOME | TWO_FORMS) {
+        if matches!(self.tag, SOME | COMPACT_AND_READABLE) {
             self.tag = skip_wrappers(self.reader, self.tag)?;
         }
         Ok(self.tag)
@@ -216,32 +216,32 @@ impl<'a, 'de> Value<'a, 'de> {
 
     /// The text of this value, if it is one.
     #[inline]
-    fn text(&mut self) -> Result<Option<&'de str>> {
+    fn try_read_str(&mut self) -> Result<Option<&'de str>> {
         let bytes = match self.peel()? {
-            TEXT => self.reader.parser.rest.string()?,
-            NAME => self.reader.parser.name,
+            TEXT => self.reader.parser.rest.read_string()?,
+            NAME_TAG => self.reader.parser.current_name,
             _ => return Ok(None),
         };
-        utf8(bytes).map(Some)
+        parse_utf8(bytes).map(Some)
     }
 
     /// The elements of this value, if it has some. Bytes are a sequence, as in serde_json.
     #[inline]
-    fn items(&mut self) -> Result<Option<Items>> {
+    fn try_read_sequence(&mut self) -> Result<Option<SequenceHeader>> {
         let tag = self.peel()?;
         let parser = &mut self.reader.parser;
         match tag {
             BYTES => {
-                Ok(Some(Items { count: parser.rest.count()?, row_tag: Some(U8), is_tuple: false }))
+                Ok(Some(SequenceHeader { count: parser.rest.read_count()?, element_tag: Some(U8), is_tuple: false }))
             }
-            _ => parser.items(tag),
+            _ => parser.read_sequence_header(tag),
         }
     }
 
     /// The error for a value of a type that the visitor does not expect.
     #[cold]
-    fn unexpected(self, expected: &dyn Expected) -> Error {
-        any::unexpected(&mut self.reader.parser, self.tag, expected)
+    fn unexpected_type_error(self, expected: &dyn Expected) -> Error {
+        any::unexpected_type_error(&mut self.reader.parser, self.tag, expected)
     }
 }
 
@@ -249,19 +249,19 @@ impl<'a, 'de> Value<'a, 'de> {
 /// type may write one and read the other.
 #[cold]
 fn skip_wrappers(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
-    while matches!(tag, SOME | TWO_FORMS) {
+    while matches!(tag, SOME | COMPACT_AND_READABLE) {
         tag = if tag == SOME {
-            reader.parser.tag()?
+            reader.parser.read_tag()?
         } else {
-            reader.select_form(tag, reader.is_readable)?
+            reader.select_form(tag, reader.forces_readable_form)?
         };
     }
     Ok(tag)
 }
 
 #[inline]
-fn utf8(bytes: &[u8]) -> Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| Error::damaged())
+fn parse_utf8(bytes: &[u8]) -> Result<&str> {
+    std::str::from_utf8(bytes).map_err(|_| Error::malformed())
 }
 
 macro_rules! numbers {
@@ -302,14 +302,14 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        self.any(visitor)
+        self.visit_any(visitor)
     }
 
     #[inline]
     fn deserialize_bool<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         match self.peel()? {
             tag @ (FALSE | TRUE) => visitor.visit_bool(tag == TRUE),
-            _ => Err(self.unexpected(&visitor)),
+            _ => Err(self.unexpected_type_error(&visitor)),
         }
     }
 
@@ -323,9 +323,9 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn deserialize_str<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        match self.text()? {
+        match self.try_read_str()? {
             Some(text) => visitor.visit_borrowed_str(text),
-            None => visitor.visit_string(any::as_text(self.reader, self.tag)?),
+            None => visitor.visit_string(any::read_as_string(self.reader, self.tag)?),
         }
     }
 
@@ -336,11 +336,11 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn deserialize_identifier<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        match self.text()? {
+        match self.try_read_str()? {
             Some(text) => visitor.visit_borrowed_str(text),
-            None if width(self.tag).is_some() => self.number(visitor),
+            None if number_width(self.tag).is_some() => self.number(visitor),
             // The tag of an adjacently tagged enum is written as a variant.
-            None => visitor.visit_string(any::as_text(self.reader, self.tag)?),
+            None => visitor.visit_string(any::read_as_string(self.reader, self.tag)?),
         }
     }
 
@@ -348,9 +348,9 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         match self.peel()? {
             BYTES if !self.reader.as_json => {
-                visitor.visit_borrowed_bytes(self.reader.parser.rest.string()?)
+                visitor.visit_borrowed_bytes(self.reader.parser.rest.read_string()?)
             }
-            TEXT => visitor.visit_borrowed_bytes(self.reader.parser.rest.string()?),
+            TEXT => visitor.visit_borrowed_bytes(self.reader.parser.rest.read_string()?),
             _ => self.deserialize_seq(visitor),
         }
     }
@@ -362,19 +362,19 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        if self.tag == TWO_FORMS {
-            self.tag = self.reader.select_form(self.tag, self.reader.is_readable)?;
+        if self.tag == COMPACT_AND_READABLE {
+            self.tag = self.reader.select_form(self.tag, self.reader.forces_readable_form)?;
         }
         let tag = match self.tag {
             NONE | UNIT => return visitor.visit_none(),
-            SOME => self.reader.parser.tag()?,
+            SOME => self.reader.parser.read_tag()?,
             bare => bare,
         };
-        self.reader.parser.levels.enter()?;
-        let end = self.reader.end_of_forms(tag)?;
+        self.reader.parser.depth_budget.enter()?;
+        let end = self.reader.end_of_both_forms(tag)?;
         let value = visitor.visit_some(Value::new(self.reader, tag));
         self.reader.skip_to(end);
-        self.reader.parser.levels.leave();
+        self.reader.parser.depth_budget.leave();
         value
     }
 
@@ -382,7 +382,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         match self.peel()? {
             UNIT | NONE => visitor.visit_unit(),
-            _ => Err(self.unexpected(&visitor)),
+            _ => Err(self.unexpected_type_error(&visitor)),
         }
     }
 
@@ -405,35 +405,35 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         if name == "$serde_json::private::RawValue" {
             return self.deserialize_map(visitor);
         }
-        self.reader.parser.levels.enter()?;
+        self.reader.parser.depth_budget.enter()?;
         let inner =
-            Value { reader: self.reader, tag: self.tag, queried_readable: self.queried_readable };
+            Value { reader: self.reader, tag: self.tag, asked_human_readable: self.asked_human_readable };
         let value = visitor.visit_newtype_struct(inner);
-        self.reader.parser.levels.leave();
+        self.reader.parser.depth_budget.leave();
         value
     }
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
-        let Some(mut items) = self.items()? else { return Err(self.unexpected(&visitor)) };
+        let Some(mut items) = self.try_read_sequence()? else { return Err(self.unexpected_type_error(&visitor)) };
         let mut row = None;
-        if items.row_tag.is_some_and(rows::is_plain_vec_visitor::<V, V::Value>) {
+        if items.element_tag.is_some_and(rows::is_plain_vec_visitor::<V, V::Value>) {
             // The visitor builds an empty vector, which then gets the numbers.
-            row = self.reader.parser.row(items)?;
+            row = self.reader.parser.read_packed_numbers(items)?;
             items.count = 0;
         }
-        let mut value = Elements::visit(self.reader, items, visitor)?;
+        let mut value = ElementAccess::visit(self.reader, items, visitor)?;
         if let Some(bytes) = row {
-            rows::fill(&mut value, bytes);
+            rows::fill_number_vec(&mut value, bytes);
         }
         Ok(value)
     }
 
     #[inline]
     fn deserialize_tuple<V: Visitor<'de>>(mut self, _: usize, visitor: V) -> Result<V::Value> {
-        match self.items()? {
-            Some(items) => Elements::visit(self.reader, items, visitor),
-            None => Err(self.unexpected(&visitor)),
+        match self.try_read_sequence()? {
+            Some(items) => ElementAccess::visit(self.reader, items, visitor),
+            None => Err(self.unexpected_type_error(&visitor)),
         }
     }
 
@@ -451,13 +451,13 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let tag = self.peel()?;
         let (count, names) = match tag {
-            MAP => (self.reader.parser.rest.count()?, None),
-            _ => match self.reader.parser.layout_of(tag)?.and_then(Entries::keys_of) {
+            MAP => (self.reader.parser.rest.read_count()?, None),
+            _ => match self.reader.parser.try_layout(tag)?.and_then(EntryAccess::layout_keys) {
                 Some((count, names)) => (count, Some(names)),
-                None => return Err(self.unexpected(&visitor)),
+                None => return Err(self.unexpected_type_error(&visitor)),
             },
         };
-        Entries::visit(self.reader, count, names, visitor)
+        EntryAccess::visit(self.reader, count, names, visitor)
     }
 
     #[inline]
@@ -469,11 +469,11 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     ) -> Result<V::Value> {
         let tag = self.peel()?;
         let items = match self.reader.has_fields(tag, fields)? {
-            true => Some(Items { count: fields.len(), row_tag: None, is_tuple: true }),
-            false => self.items()?,
+            true => Some(SequenceHeader { count: fields.len(), element_tag: None, is_tuple: true }),
+            false => self.try_read_sequence()?,
         };
         match items {
-            Some(items) => Elements::visit(self.reader, items, visitor),
+            Some(items) => ElementAccess::visit(self.reader, items, visitor),
             None => self.deserialize_map(visitor),
         }
     }
@@ -486,9 +486,9 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         visitor: V,
     ) -> Result<V::Value> {
         let tag = self.peel()?;
-        match Variant::parse(self.reader, tag, variants)? {
+        match VariantReader::parse(self.reader, tag, variants)? {
             Some(variant) => visitor.visit_enum(variant),
-            None => Err(self.unexpected(&visitor)),
+            None => Err(self.unexpected_type_error(&visitor)),
         }
     }
 
@@ -499,7 +499,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn is_human_readable(&self) -> bool {
-        self.queried_readable.set(true);
-        self.reader.is_readable
+        self.asked_human_readable.set(true);
+        self.reader.forces_readable_form
     }
 }

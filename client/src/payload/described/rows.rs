@@ -9,7 +9,7 @@ use std::any::{Any, TypeId, type_name};
 use allhands_os::buffer::allocate_buffer;
 use bytemuck::Pod;
 
-use super::{F32, F64, I8, I16, I32, I64, I128, ROW, Tag, U8, U16, U32, U64, U128, put_count};
+use super::{F32, F64, I8, I16, I32, I64, I128, ROW_TAG_OFFSET, Tag, U8, U16, U32, U64, U128, write_varint};
 
 const _: () = assert!(cfg!(target_endian = "little"), "numbers are copied as they are in memory");
 
@@ -23,11 +23,11 @@ macro_rules! each_number {
 }
 
 /// The maximum size of a row's header, which is a tag and a count.
-const HEAD_BYTES_MAX: usize = 11;
+const HEADER_BYTES_MAX: usize = 11;
 
 /// The numbers of a vector or slice.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Row<'a> {
+pub(crate) struct NumberRow<'a> {
     tag: Tag,
     count: usize,
     /// The name of the element type.
@@ -35,17 +35,17 @@ pub(crate) struct Row<'a> {
     pub(crate) bytes: &'a [u8],
 }
 
-impl<'a> Row<'a> {
+impl<'a> NumberRow<'a> {
     /// The numbers of `collection`, if it is a vector of them, or a reference to such a vector or
     /// slice.
     #[inline]
-    pub(super) fn of<C>(collection: &'a C) -> Option<Self> {
+    pub(super) fn from_collection<C>(collection: &'a C) -> Option<Self> {
         // SAFETY: the address and the id are those of the `C` that is borrowed for `'a`.
         unsafe { Self::from_raw(std::ptr::from_ref(collection).cast(), typeid::of::<C>()) }
     }
 
     /// Like [`of`](Self::of), for a value whose type is erased.
-    pub(crate) fn of_any(value: &'a dyn Any) -> Option<Self> {
+    pub(crate) fn from_any(value: &'a dyn Any) -> Option<Self> {
         // SAFETY: the address and the id are those of the value that is borrowed for `'a`.
         unsafe { Self::from_raw(std::ptr::from_ref(value).cast(), value.type_id()) }
     }
@@ -74,15 +74,15 @@ impl<'a> Row<'a> {
     }
 
     pub(super) fn write(self, out: &mut Vec<u8>) {
-        out.reserve(HEAD_BYTES_MAX + self.bytes.len());
-        out.push((self.tag + ROW) as u8);
-        put_count(out, self.count);
+        out.reserve(HEADER_BYTES_MAX + self.bytes.len());
+        out.push((self.tag + ROW_TAG_OFFSET) as u8);
+        write_varint(out, self.count);
         out.extend_from_slice(self.bytes);
     }
 
     /// The encoding of a value that is only this row.
     pub(crate) fn encoded(self) -> Vec<u8> {
-        let mut out = allocate_buffer(HEAD_BYTES_MAX + self.bytes.len());
+        let mut out = allocate_buffer(HEADER_BYTES_MAX + self.bytes.len());
         self.write(&mut out);
         out
     }
@@ -94,11 +94,11 @@ impl<'a> Row<'a> {
 }
 
 /// Takes the numbers out of `value`, if it is a vector of them.
-pub(crate) fn take(value: &mut dyn Any) -> Option<Box<dyn Any + Send + Sync>> {
+pub(crate) fn take_number_vec(value: &mut dyn Any) -> Option<Box<dyn Any + Send + Sync>> {
     macro_rules! find {
         ($number:ident, $tag:ident) => {
             if let Some(vector) = value.downcast_mut::<Vec<$number>>() {
-                return Some(Box::new(std::mem::take(vector)));
+                return Some(Box::new(std::mem::take_number_vec(vector)));
             }
         };
     }
@@ -128,11 +128,11 @@ pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
 /// visitor may do more than collect.
 #[inline]
 pub(super) fn is_plain_vec_visitor<V, T>(tag: Tag) -> bool {
-    is_vector(typeid::of::<T>(), tag) && is_serde_visitor(type_name::<V>())
+    is_number_vec(typeid::of::<T>(), tag) && is_serde_visitor(type_name::<V>())
 }
 
 #[inline]
-fn is_vector(kind: TypeId, tag: Tag) -> bool {
+fn is_number_vec(kind: TypeId, tag: Tag) -> bool {
     macro_rules! find {
         ($number:ident, $tag:ident) => {
             if kind == TypeId::of::<Vec<$number>>() {
@@ -151,14 +151,14 @@ fn is_serde_visitor(visitor: &str) -> bool {
 
 /// Sets `vector`, for which [`is_plain_vec_visitor`] holds, to the numbers in `bytes`.
 #[inline]
-pub(super) fn fill<T>(vector: &mut T, bytes: &[u8]) {
+pub(super) fn fill_number_vec<T>(vector: &mut T, bytes: &[u8]) {
     // SAFETY: the address and the id are those of the `T` that is borrowed mutably.
-    unsafe { fill_at(std::ptr::from_mut(vector).cast(), typeid::of::<T>(), bytes) }
+    unsafe { fill_raw_vec(std::ptr::from_mut(vector).cast(), typeid::of::<T>(), bytes) }
 }
 
 /// # Safety
 /// `vector` is borrowed mutably, and has the type `kind` but for its lifetimes.
-unsafe fn fill_at(vector: *mut (), kind: TypeId, bytes: &[u8]) {
+unsafe fn fill_raw_vec(vector: *mut (), kind: TypeId, bytes: &[u8]) {
     macro_rules! find {
         ($number:ident, $tag:ident) => {
             if kind == TypeId::of::<Vec<$number>>() {

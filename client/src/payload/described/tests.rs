@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 use serde_json::value::RawValue;
 
-use super::depth::LEVELS_MAX;
+use super::depth::NESTING_DEPTH_MAX;
 use super::*;
 
 fn bytes<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
@@ -239,7 +239,7 @@ impl Drop for Link {
 
 #[test]
 fn nesting_up_to_the_limit_needs_no_large_stack_and_more_is_an_error() {
-    let links = LEVELS_MAX / 2;
+    let links = NESTING_DEPTH_MAX / 2;
     let deepest = Link::chain(links);
     assert_eq!(read::<Link>(&bytes(&deepest)).unwrap().count(), links as usize);
     crate::payload::canonical::encode(&deepest, &mut Vec::new()).unwrap();
@@ -258,7 +258,7 @@ fn nesting_up_to_the_limit_needs_no_large_stack_and_more_is_an_error() {
 
 #[test]
 fn forged_count_is_an_error_before_anything_is_allocated() {
-    for tag in [TEXT, SEQUENCE, MAP, U64 + ROW] {
+    for tag in [TEXT, SEQUENCE, MAP, U64 + ROW_TAG_OFFSET] {
         let forged = [tag as u8, 0xff, 0xff, 0xff, 0xff, 0x7f];
         read::<serde_json::Value>(&forged).unwrap_err();
         read::<Vec<u64>>(&forged).unwrap_err();

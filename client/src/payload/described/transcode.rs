@@ -2,38 +2,38 @@
 
 use super::depth::DepthBudget;
 use super::error::{Error, Result};
-use super::parse::{Cursor, Parser, Part};
+use super::parse::{Cursor, Parser, ValueHeader};
 use super::{BYTES, CHAR, FALSE, GAP, NONE, TEXT, TRUE, Tag};
 
 /// The value in bincode, if bincode can hold it.
 pub(super) fn to_bincode(bytes: &[u8], levels: DepthBudget) -> Result<Vec<u8>> {
     let mut parser = Parser::new(bytes, levels);
     let mut out = Vec::new();
-    let tag = parser.tag()?;
+    let tag = parser.read_tag()?;
     transcode(&mut parser, tag, &mut out)?;
     parser.finish().map(|()| out)
 }
 
 fn transcode(parser: &mut Parser<'_>, tag: Tag, out: &mut Vec<u8>) -> Result<()> {
-    let part = parser.part(tag)?;
+    let part = parser.read_header(tag)?;
     let length = |count: usize| (count as u64).to_le_bytes();
     match part {
-        Part::Leaf(GAP, _) => return Err(Error::from_message(&"bincode cannot leave out a field")),
-        Part::Leaf(FALSE | NONE, _) => out.push(0),
-        Part::Leaf(TRUE, _) | Part::Some => out.push(1),
-        Part::Leaf(CHAR, bytes) => {
+        ValueHeader::Leaf(GAP, _) => return Err(Error::from_message(&"bincode cannot leave out a field")),
+        ValueHeader::Leaf(FALSE | NONE, _) => out.push(0),
+        ValueHeader::Leaf(TRUE, _) | ValueHeader::Some => out.push(1),
+        ValueHeader::Leaf(CHAR, bytes) => {
             let letter = char::from_u32(u32::from_le_bytes(Cursor(bytes).array()?));
-            out.extend(letter.ok_or_else(Error::damaged)?.encode_utf8(&mut [0; 4]).bytes());
+            out.extend(letter.ok_or_else(Error::malformed)?.encode_utf8(&mut [0; 4]).bytes());
         }
-        Part::Leaf(TEXT | BYTES, bytes) => out.extend(length(bytes.len()).iter().chain(bytes)),
-        Part::Leaf(_, number) => out.extend_from_slice(number),
-        Part::Items(items) if !items.is_tuple => out.extend(length(items.count)),
-        Part::Map(count) => out.extend(length(count)),
-        Part::Named(layout) if !layout.is_struct() => out.extend(layout.number.to_le_bytes()),
-        Part::Items(_) | Part::Named(_) | Part::TwoForms => {}
+        ValueHeader::Leaf(TEXT | BYTES, bytes) => out.extend(length(bytes.len()).iter().chain(bytes)),
+        ValueHeader::Leaf(_, number) => out.extend_from_slice(number),
+        ValueHeader::Sequence(items) if !items.is_tuple => out.extend(length(items.count)),
+        ValueHeader::Map(count) => out.extend(length(count)),
+        ValueHeader::StructOrVariant(layout) if !layout.is_struct() => out.extend(layout.count_or_index.to_le_bytes()),
+        ValueHeader::Sequence(_) | ValueHeader::StructOrVariant(_) | ValueHeader::CompactAndReadable => {}
     }
     // Of two forms, the first is the compact one.
-    let mut left = if matches!(part, Part::TwoForms) { 1 } else { part.child_count() };
+    let mut left = if matches!(part, ValueHeader::CompactAndReadable) { 1 } else { part.child_count() };
     parser.read_children(&part, &mut |parser, tag| match left.checked_sub(1) {
         Some(fewer) => {
             left = fewer;

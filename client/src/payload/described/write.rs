@@ -10,18 +10,18 @@ use serde::ser::{
 
 use super::depth::{self, DepthBudget};
 use super::error::{Error, Result};
-use super::names::{Names, Path};
-use super::rows::Row;
+use super::names::{LayoutTableBuilder, NamePath};
+use super::rows::NumberRow;
 use super::{
-    BYTES, CHAR, ERR, F32, F64, FALSE, FAR_LAYOUT, GAP, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE,
-    OK, ROW, SEQUENCE, SOME, STRUCT, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW, TWO_FORMS,
-    Tag, U8, U16, U32, U64, U128, UNIT, UNIT_VARIANT, VARIANT, put_count, width,
+    BYTES, CHAR, ERR, F32, F64, FALSE, EXTENDED_LAYOUT, GAP, I8, I16, I32, I64, I128, FIRST_LAYOUT_TAG, MAP, NONE,
+    OK, ROW_TAG_OFFSET, SEQUENCE, SOME, STRUCT, STRUCT_WITH_GAPS, TEXT, TRUE, TUPLE, TUPLE_ROW_TAG_OFFSET, COMPACT_AND_READABLE,
+    Tag, U8, U16, U32, U64, U128, UNIT, UNIT_VARIANT, DATA_VARIANT, write_varint, number_width,
 };
 use crate::payload::locks;
 
 /// The fewest elements that are packed into a row of untagged numbers. Most shorter tuples mix
 /// types anyway.
-const ROW_ELEMENTS_MIN: usize = 8;
+const PACKED_ELEMENTS_MIN: usize = 8;
 
 /// Appends `value` to `out`. After an error, `out` ends in garbage.
 #[inline]
@@ -29,12 +29,12 @@ pub(crate) fn encode<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Res
     encode_with(&|writer| writer.value(value), out)
 }
 
-type Write<'a> = &'a dyn Fn(&mut Writer<'_>) -> Result<()>;
+type SerializeFn<'a> = &'a dyn Fn(&mut Writer<'_>) -> Result<()>;
 
 #[inline]
-fn encode_with(write: Write<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn encode_with(write: SerializeFn<'_>, out: &mut Vec<u8>) -> Result<()> {
     let start = out.len();
-    match try_encode(write, out, DepthBudget::SHALLOW) {
+    match try_encode(write, out, DepthBudget::ON_CALLER_STACK) {
         Err(error) if error.is_too_deep() => depth::retry_on_larger_stack(&mut |levels| {
             out.truncate(start);
             try_encode(write, out, levels)
@@ -44,40 +44,40 @@ fn encode_with(write: Write<'_>, out: &mut Vec<u8>) -> Result<()> {
 }
 
 #[inline]
-fn try_encode(write: Write<'_>, out: &mut Vec<u8>, levels: DepthBudget) -> Result<()> {
-    let names = Names::take();
-    let queried_readable = Cell::new(false);
-    let mut writer = Writer { out, names, levels, is_readable: false, queried_readable };
+fn try_encode(write: SerializeFn<'_>, out: &mut Vec<u8>, depth_budget: DepthBudget) -> Result<()> {
+    let layout_table = LayoutTableBuilder::take();
+    let asked_human_readable = Cell::new(false);
+    let mut writer = Writer { out, layout_table, depth_budget, reports_human_readable: false, asked_human_readable };
     let written = write(&mut writer);
-    if writer.levels.is_exceeded() {
+    if writer.depth_budget.is_exceeded() {
         return Err(Error::too_deep());
     }
     written?;
-    writer.names.finish(writer.out);
+    writer.layout_table.finish(writer.out);
     Ok(())
 }
 
 struct Writer<'a> {
     out: &'a mut Vec<u8>,
-    names: Box<Names>,
-    levels: DepthBudget,
+    layout_table: Box<LayoutTableBuilder>,
+    depth_budget: DepthBudget,
     /// The value that `is_human_readable` returns.
-    is_readable: bool,
+    reports_human_readable: bool,
     /// Whether the current `Serialize` has called `is_human_readable`, and got `false`.
-    queried_readable: Cell<bool>,
+    asked_human_readable: Cell<bool>,
 }
 
 impl<'w> Writer<'w> {
     #[inline(always)]
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-        locks::check_type(type_name::<T>());
+        locks::check_mutability(type_name::<T>());
         let start = self.out.len();
-        let levels = self.levels;
-        let outer = self.queried_readable.replace(false);
+        let levels = self.depth_budget;
+        let outer = self.asked_human_readable.replace(false);
         let written = value.serialize(&mut *self);
-        match self.queried_readable.replace(outer) {
+        match self.asked_human_readable.replace(outer) {
             false => written,
-            true => self.add_readable((start, levels), written, &|writer| value.serialize(writer)),
+            true => self.append_readable_form((start, levels), written, &|writer| value.serialize(writer)),
         }
     }
 
@@ -85,30 +85,30 @@ impl<'w> Writer<'w> {
     /// and flattened structs read their content from a buffer that claims to be readable, and a
     /// writer cannot see that it is inside of one.
     #[cold]
-    fn add_readable(
+    fn append_readable_form(
         &mut self,
         (start, levels): (usize, DepthBudget),
         written: Result<()>,
-        write: Write<'_>,
+        write: SerializeFn<'_>,
     ) -> Result<()> {
-        if self.levels.is_exceeded() {
+        if self.depth_budget.is_exceeded() {
             return written;
         }
         if written.is_err() {
             self.out.truncate(start);
         }
         let middle = self.out.len();
-        self.levels = levels;
-        self.is_readable = true;
+        self.depth_budget = levels;
+        self.reports_human_readable = true;
         let readable = write(self);
-        self.is_readable = false;
-        if self.levels.is_exceeded() {
+        self.reports_human_readable = false;
+        if self.depth_budget.is_exceeded() {
             return readable;
         }
-        self.levels = levels;
+        self.depth_budget = levels;
         match (written, readable) {
             (Ok(()), Ok(())) if self.out[start..middle] != self.out[middle..] => {
-                self.out.insert(start, TWO_FORMS as u8);
+                self.out.insert(start, COMPACT_AND_READABLE as u8);
             }
             (Ok(()), _) => self.out.truncate(middle),
             (Err(_), Ok(())) => {}
@@ -118,10 +118,10 @@ impl<'w> Writer<'w> {
     }
 
     #[inline]
-    fn nested<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-        self.levels.enter()?;
+    fn write_nested<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        self.depth_budget.enter()?;
         self.value(value)?;
-        self.levels.leave();
+        self.depth_budget.leave();
         Ok(())
     }
 
@@ -131,20 +131,20 @@ impl<'w> Writer<'w> {
     }
 
     #[inline]
-    fn string(&mut self, tag: Tag, bytes: &[u8]) -> Result<()> {
+    fn write_string(&mut self, tag: Tag, bytes: &[u8]) -> Result<()> {
         self.tag(tag);
-        put_count(self.out, bytes.len());
+        write_varint(self.out, bytes.len());
         self.out.extend_from_slice(bytes);
         Ok(())
     }
 
     /// Sets the byte at `start` to the tag of a layout.
     #[inline]
-    fn set_layout(&mut self, start: usize, layout: u32) {
-        match u8::try_from(LAYOUT + layout) {
+    fn patch_layout_tag(&mut self, start: usize, layout: u32) {
+        match u8::try_from(FIRST_LAYOUT_TAG + layout) {
             Ok(tag) => self.out[start] = tag,
             Err(_) => {
-                self.out[start] = FAR_LAYOUT as u8;
+                self.out[start] = EXTENDED_LAYOUT as u8;
                 self.replace_count(start + 1..start + 1, layout as usize);
             }
         }
@@ -156,17 +156,17 @@ impl<'w> Writer<'w> {
             Ok(count) if count < 0x80 && place.len() == 1 => self.out[place.start] = count,
             _ => {
                 let mut bytes = Vec::new();
-                put_count(&mut bytes, count);
+                write_varint(&mut bytes, count);
                 self.out.splice(place, bytes);
             }
         }
     }
 
-    fn variant(&mut self, kind: u8, index: u32, name: &'static str) -> Result<()> {
-        let path = self.names.child(Path::EMPTY, name);
-        let layout = self.names.layout(kind, index, path)?;
-        self.tag(LAYOUT);
-        self.set_layout(self.out.len() - 1, layout);
+    fn write_variant_tag(&mut self, kind: u8, index: u32, name: &'static str) -> Result<()> {
+        let path = self.layout_table.child(NamePath::EMPTY, name);
+        let layout = self.layout_table.intern_layout(kind, index, path)?;
+        self.tag(FIRST_LAYOUT_TAG);
+        self.patch_layout_tag(self.out.len() - 1, layout);
         Ok(())
     }
 
@@ -174,19 +174,19 @@ impl<'w> Writer<'w> {
     /// wrong.
     #[inline]
     fn begin_elements(&mut self, tag: Tag, claimed_count: usize) -> Result<Elements<'_, 'w>> {
-        self.levels.enter()?;
-        let start = self.out.len();
+        self.depth_budget.enter()?;
+        let tag_offset = self.out.len();
         self.tag(tag);
-        put_count(self.out, claimed_count);
-        Ok(Elements { first_element: self.out.len(), writer: self, start, claimed_count, count: 0 })
+        write_varint(self.out, claimed_count);
+        Ok(Elements { first_element_offset: self.out.len(), writer: self, tag_offset, claimed_count, count: 0 })
     }
 
     #[inline]
     fn begin_fields(&mut self) -> Result<Fields<'_, 'w>> {
-        self.levels.enter()?;
-        let start = self.out.len();
-        self.tag(LAYOUT);
-        Ok(Fields { writer: self, start, path: Path::EMPTY, count: 0, kind: STRUCT })
+        self.depth_budget.enter()?;
+        let tag_offset = self.out.len();
+        self.tag(FIRST_LAYOUT_TAG);
+        Ok(Fields { writer: self, tag_offset, field_names: NamePath::EMPTY, field_count: 0, kind: STRUCT })
     }
 }
 
@@ -236,12 +236,12 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
 
     #[inline]
     fn serialize_str(self, text: &str) -> Result<()> {
-        self.string(TEXT, text.as_bytes())
+        self.write_string(TEXT, text.as_bytes())
     }
 
     #[inline]
     fn serialize_bytes(self, bytes: &[u8]) -> Result<()> {
-        self.string(BYTES, bytes)
+        self.write_string(BYTES, bytes)
     }
 
     #[inline]
@@ -253,7 +253,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
         self.tag(SOME);
-        self.nested(value)
+        self.write_nested(value)
     }
 
     #[inline]
@@ -269,7 +269,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
 
     #[inline]
     fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Result<()> {
-        self.variant(UNIT_VARIANT, index, name)
+        self.write_variant_tag(UNIT_VARIANT, index, name)
     }
 
     #[inline]
@@ -278,7 +278,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         _: &'static str,
         value: &T,
     ) -> Result<()> {
-        self.nested(value)
+        self.write_nested(value)
     }
 
     #[inline]
@@ -292,9 +292,9 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         match (index, name) {
             (0, "Ok") => self.tag(OK),
             (1, "Err") => self.tag(ERR),
-            _ => self.variant(VARIANT, index, name)?,
+            _ => self.write_variant_tag(DATA_VARIANT, index, name)?,
         }
-        self.nested(value)
+        self.write_nested(value)
     }
 
     #[inline]
@@ -320,7 +320,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         name: &'static str,
         count: usize,
     ) -> Result<Elements<'a, 'w>> {
-        self.variant(VARIANT, index, name)?;
+        self.write_variant_tag(DATA_VARIANT, index, name)?;
         self.begin_elements(TUPLE, count)
     }
 
@@ -342,12 +342,12 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         name: &'static str,
         _: usize,
     ) -> Result<Fields<'a, 'w>> {
-        self.variant(VARIANT, index, name)?;
+        self.write_variant_tag(DATA_VARIANT, index, name)?;
         self.begin_fields()
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, collection: I) -> Result<()> {
-        if let Some(row) = Row::of(&collection) {
+        if let Some(row) = NumberRow::from_collection(&collection) {
             row.write(self.out);
             return Ok(());
         }
@@ -361,10 +361,10 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
 
     #[inline]
     fn is_human_readable(&self) -> bool {
-        if !self.is_readable {
-            self.queried_readable.set(true);
+        if !self.reports_human_readable {
+            self.asked_human_readable.set(true);
         }
-        self.is_readable
+        self.reports_human_readable
     }
 }
 
@@ -372,8 +372,8 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
 struct Elements<'a, 'w> {
     writer: &'a mut Writer<'w>,
     /// The offsets of the tag and of the first element.
-    start: usize,
-    first_element: usize,
+    tag_offset: usize,
+    first_element_offset: usize,
     claimed_count: usize,
     count: usize,
 }
@@ -388,23 +388,23 @@ impl Elements<'_, '_> {
     #[inline]
     fn finish(self) -> Result<()> {
         if self.count != self.claimed_count {
-            self.writer.replace_count(self.start + 1..self.first_element, self.count);
+            self.writer.replace_count(self.tag_offset + 1..self.first_element_offset, self.count);
         }
-        self.writer.levels.leave();
+        self.writer.depth_budget.leave();
         Ok(())
     }
 
     #[inline]
     fn finish_as_row(self) -> Result<()> {
-        if self.count >= ROW_ELEMENTS_MIN {
-            make_row(self.writer.out, self.start, self.first_element, self.count);
+        if self.count >= PACKED_ELEMENTS_MIN {
+            pack_numbers(self.writer.out, self.tag_offset, self.first_element_offset, self.count);
         }
         self.finish()
     }
 }
 
 /// Removes the tags of the `count` elements from `first` on, if they are numbers of one type.
-fn make_row(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
+fn pack_numbers(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
     fn pack<const WIDTH: usize>(elements: &mut [u8], count: usize) {
         for at in 0..count {
             let from = at * (1 + WIDTH) + 1;
@@ -413,7 +413,7 @@ fn make_row(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
     }
     let elements = &mut out[first..];
     let tag = elements[0];
-    let Some(width) = width(tag.into()) else { return };
+    let Some(width) = number_width(tag.into()) else { return };
     if elements.len() != count * (1 + width)
         || elements.iter().step_by(1 + width).any(|other| *other != tag)
     {
@@ -427,7 +427,7 @@ fn make_row(out: &mut Vec<u8>, start: usize, first: usize, count: usize) {
         _ => pack::<16>(elements, count),
     }
     out.truncate(first + count * width);
-    out[start] = tag + if Tag::from(out[start]) == TUPLE { TUPLE_ROW } else { ROW } as u8;
+    out[start] = tag + if Tag::from(out[start]) == TUPLE { TUPLE_ROW_TAG_OFFSET } else { ROW_TAG_OFFSET } as u8;
 }
 
 macro_rules! elements {
@@ -480,24 +480,24 @@ impl SerializeMap for Elements<'_, '_> {
 struct Fields<'a, 'w> {
     writer: &'a mut Writer<'w>,
     /// The offset of the tag, which is known only at the end.
-    start: usize,
-    path: Path,
-    count: u32,
+    tag_offset: usize,
+    field_names: NamePath,
+    field_count: u32,
     kind: u8,
 }
 
 impl Fields<'_, '_> {
     #[inline]
     fn name(&mut self, name: &'static str) {
-        self.path = self.writer.names.child(self.path, name);
-        self.count += 1;
+        self.field_names = self.writer.layout_table.child(self.field_names, name);
+        self.field_count += 1;
     }
 
     #[inline]
     fn finish(self) -> Result<()> {
-        let layout = self.writer.names.layout(self.kind, self.count, self.path)?;
-        self.writer.set_layout(self.start, layout);
-        self.writer.levels.leave();
+        let layout = self.writer.layout_table.intern_layout(self.kind, self.field_count, self.field_names)?;
+        self.writer.patch_layout_tag(self.tag_offset, layout);
+        self.writer.depth_budget.leave();
         Ok(())
     }
 }

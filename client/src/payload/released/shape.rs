@@ -24,7 +24,7 @@ use crate::source::Digest;
 /// Levels of nesting that are walked: a recursive type has no end.
 const DEPTH_MAX: u8 = 12;
 /// The most values in one walk. This ends the walk of a wide recursive type.
-const STEPS_MAX: u32 = 4096;
+const STEPS_PER_WALK_MAX: u32 = 4096;
 /// The most walks of one type. Each walk takes the next variant of every enum.
 const WALKS_MAX: u32 = 64;
 
@@ -34,19 +34,19 @@ pub(crate) struct Shape {
     pub(crate) digest: Digest,
     /// Whether a result that an old release has stored under this digest is either read correctly,
     /// or detected as incompatible.
-    pub(crate) is_sound: bool,
+    pub(crate) trusts_old_results: bool,
     /// Whether the digest changes with every change of the type, so that a result under it need not
     /// be checked.
-    pub(crate) is_exact: bool,
+    pub(crate) detects_all_changes: bool,
 }
 
 /// The shape of `T`.
 #[cold]
-pub(crate) fn of<T: DeserializeOwned>() -> Shape {
+pub(crate) fn visitor_name<T: DeserializeOwned>() -> Shape {
     probe_shape(&|probe| T::deserialize(probe).err())
 }
 
-fn probe_shape(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
+fn probe_shape(deserialize: &dyn Fn(ShapeProbe<'_, '_>) -> Option<Stop>) -> Shape {
     let mut seen = Observations::default();
     let mut walks = 1;
     let mut walk = 0;
@@ -54,24 +54,24 @@ fn probe_shape(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
     let _quiet = PanicSilencer::begin();
     while walk < walks {
         let mut state =
-            Walk { variant: walk, steps: 0, max_variants: 1, is_error: false, seen: &mut seen };
-        let probe = Probe { walk: &mut state, depth: 0, part: None };
+            Walk { variant_index: walk, steps: 0, max_variants: 1, is_inside_err: false, observations: &mut seen };
+        let probe = ShapeProbe { walk: &mut state, depth: 0, part: None };
         match catch_unwind(AssertUnwindSafe(|| deserialize(probe))) {
             Ok(None) => {}
             // Such results are in CBOR, which names its fields.
-            Ok(Some(Stop::NeedsNames)) => {
-                let is_sound = !seen.has_null_in_option;
-                return Shape { digest: Digest(seen.digest), is_sound, is_exact: false };
+            Ok(Some(Stop::NeedsSelfDescribing)) => {
+                let trusts_old_results = !seen.has_null_in_option;
+                return Shape { digest: Digest(seen.digest), trusts_old_results, detects_all_changes: false };
             }
-            Ok(Some(Stop::Aborted)) | Err(_) => is_accepted &= state.is_error,
+            Ok(Some(Stop::Aborted)) | Err(_) => is_accepted &= state.is_inside_err,
         }
         walks = walks.max(state.max_variants).min(WALKS_MAX);
         walk += 1;
     }
-    let is_sound = seen.parts.is_subset(&seen.reached);
+    let trusts_old_results = seen.declared_parts.is_subset(&seen.visited_parts);
     // The numbers of variants that `skip_deserializing` has shifted show only in a real value.
-    let is_exact = is_sound && is_accepted && !seen.has_enum;
-    Shape { digest: Digest(seen.digest), is_sound, is_exact }
+    let detects_all_changes = trusts_old_results && is_accepted && !seen.has_enum;
+    Shape { digest: Digest(seen.digest), trusts_old_results, detects_all_changes }
 }
 
 thread_local! {
@@ -106,15 +106,15 @@ impl Drop for PanicSilencer {
 
 /// Identifies a field, element or variant by the type name of its parent's visitor, and its index
 /// in the parent.
-type Part = (&'static str, usize);
+type PartId = (&'static str, usize);
 
 /// What all walks have seen.
 #[derive(Default)]
 struct Observations {
     digest: u128,
     /// `parts` are all parts that the type declares. `reached` are those that the digest covers.
-    parts: BTreeSet<Part>,
-    reached: BTreeSet<Part>,
+    declared_parts: BTreeSet<PartId>,
+    visited_parts: BTreeSet<PartId>,
     /// Whether it has an enum other than `Result`.
     has_enum: bool,
     /// Whether the type has an `Option` whose content CBOR may write as null, just like `None`.
@@ -123,19 +123,19 @@ struct Observations {
 
 struct Walk<'a> {
     /// Which variant enums take in this walk.
-    variant: u32,
+    variant_index: u32,
     steps: u32,
     /// The largest number of variants in an enum so far.
     max_variants: u32,
     /// Whether this walk is in the `Err` of a whole result, which is never cached.
-    is_error: bool,
-    seen: &'a mut Observations,
+    is_inside_err: bool,
+    observations: &'a mut Observations,
 }
 
 /// Why a walk ended early.
 #[derive(Debug, PartialEq)]
 enum Stop {
-    NeedsNames,
+    NeedsSelfDescribing,
     /// The walk has exceeded `DEPTH_MAX` or `STEPS_MAX`, or the type rejects the dummy values.
     Aborted,
 }
@@ -157,68 +157,68 @@ impl serde::de::Error for Stop {
     }
 }
 
-struct Probe<'a, 'w> {
+struct ShapeProbe<'a, 'w> {
     walk: &'a mut Walk<'w>,
     depth: u8,
     /// Which part of its parent this value is.
-    part: Option<Part>,
+    part: Option<PartId>,
 }
 
-impl<'a, 'w> Probe<'a, 'w> {
+impl<'a, 'w> ShapeProbe<'a, 'w> {
     /// Mixes a requested value into the digest: its kind, its name, and the names of its fields or
     /// variants.
     fn saw(&mut self, kind: &str, name: &str, parts: &[&str]) {
-        let seen = &mut *self.walk.seen;
+        let seen = &mut *self.walk.observations;
         let own = Digest(seen.digest).bytes(kind.as_bytes()).bytes(name.as_bytes());
         seen.digest = parts.iter().fold(own, |seen, part| seen.bytes(part.as_bytes())).0;
-        seen.reached.extend(self.part);
+        seen.visited_parts.extend(self.part);
     }
 
     /// Records that the value which the visitor `of` reads has `count` parts.
-    fn record_parts(&mut self, of: &'static str, count: usize) {
+    fn record_parts(&mut self, visitor_name: &'static str, count: usize) {
         // The handle of a shared array is a released format, and does not change.
         let is_ours =
-            ["allhands_common::", "allhands::shared::handle::"].map(|it| of.starts_with(it));
-        if !self.walk.is_error && !is_ours.contains(&true) {
-            self.walk.seen.parts.extend((0..count).map(|number| (of, number)));
+            ["allhands_common::", "allhands::shared::handle::"].map(|it| visitor_name.starts_with(it));
+        if !self.walk.is_inside_err && !is_ours.contains(&true) {
+            self.walk.observations.declared_parts.extend((0..count).map(|number| (visitor_name, number)));
         }
     }
 
     /// Notes that this value may be written as CBOR's null.
     fn record_nullable(&mut self) {
-        let is_in_option = self.part.is_some_and(|(of, _)| of.contains("OptionVisitor<"));
-        self.walk.seen.has_null_in_option |= is_in_option && !self.walk.is_error;
+        let is_in_option = self.part.is_some_and(|(visitor_name, _)| visitor_name.contains("OptionVisitor<"));
+        self.walk.observations.has_null_in_option |= is_in_option && !self.walk.is_inside_err;
     }
 
     /// Descends into the single part of the value that the visitor `of` reads.
-    fn enter(mut self, of: &'static str) -> Self {
-        self.record_parts(of, 1);
-        Self { depth: self.depth + 1, part: Some((of, 0)), ..self }
+    fn enter(mut self, visitor_name: &'static str) -> Self {
+        self.record_parts(visitor_name, 1);
+        Self { depth: self.depth + 1, part: Some((visitor_name, 0)), ..self }
     }
 
     /// Begins a tuple of `count` elements, for a visitor `of` that has `parts`.
-    fn elements(
+    fn begin_elements(
         mut self,
-        of: &'static str,
+        visitor_name: &'static str,
         parts: usize,
         count: usize,
-    ) -> Result<Elements<'a, 'w>, Stop> {
-        self.record_parts(of, parts);
+    ) -> Result<DummyElements<'a, 'w>, Stop> {
+        self.record_parts(visitor_name, parts);
         self.step()?;
         self.saw("parts", "", &vec![""; count.min(usize::from(u8::MAX))]);
-        Ok(Elements { walk: self.walk, depth: self.depth + 1, left: count, next: (of, 0) })
+        Ok(DummyElements { walk: self.walk, depth: self.depth + 1, remaining: count, next_part: (visitor_name, 0) })
     }
 
     fn step(&mut self) -> Result<(), Stop> {
         self.walk.steps += 1;
-        if self.walk.steps > STEPS_MAX || self.depth > DEPTH_MAX {
+        if self.walk.steps > STEPS_PER_WALK_MAX || self.depth > DEPTH_MAX {
             return Err(Stop::Aborted);
         }
         Ok(())
     }
 
     /// Whether to leave out optional values here, to end a recursion.
-    fn is_deep(&self) -> bool {
+    fn is_near_depth_limit(&self) -> bool {
         self.depth + 4 > DEPTH_MAX
     }
 }
@@ -233,7 +233,7 @@ macro_rules! dummy_values {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Probe<'_, '_> {
+impl<'de> Deserializer<'de> for ShapeProbe<'_, '_> {
     type Error = Stop;
 
     dummy_values! {
@@ -258,25 +258,25 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(mut self, _: V) -> Result<V::Value, Stop> {
-        if self.part.is_some_and(|(of, _)| of.contains("serde_json::value::Value>")) {
+        if self.part.is_some_and(|(visitor_name, _)| visitor_name.contains("serde_json::value::Value>")) {
             self.record_nullable();
         }
-        Err(Stop::NeedsNames)
+        Err(Stop::NeedsSelfDescribing)
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
-        Err(Stop::NeedsNames)
+        Err(Stop::NeedsSelfDescribing)
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
-        Err(Stop::NeedsNames)
+        Err(Stop::NeedsSelfDescribing)
     }
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
         self.step()?;
         self.saw("option", "", &[]);
         self.record_nullable();
-        let is_deep = self.is_deep();
+        let is_deep = self.is_near_depth_limit();
         let inner = self.enter(type_name::<V>());
         if is_deep { visitor.visit_none() } else { visitor.visit_some(inner) }
     }
@@ -309,18 +309,18 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
 
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
         self.saw("sequence", "", &[]);
-        let count = usize::from(!self.is_deep());
-        visitor.visit_seq(self.elements(type_name::<V>(), 1, count)?)
+        let count = usize::from(!self.is_near_depth_limit());
+        visitor.visit_seq(self.begin_elements(type_name::<V>(), 1, count)?)
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Stop> {
-        let of = type_name::<V>();
+        let visitor_name = type_name::<V>();
         let Self { walk, depth, part } = self;
-        let elements = Probe { walk: &mut *walk, depth, part }.elements(of, len, len)?;
+        let elements = ShapeProbe { walk: &mut *walk, depth, part }.begin_elements(visitor_name, len, len)?;
         let value = visitor.visit_seq(elements)?;
         // serde lists aliases among a struct's fields. They are never visited, so count them as
         // reached.
-        walk.seen.reached.extend((0..len).map(|number| (of, number)));
+        walk.observations.visited_parts.extend((0..len).map(|number| (visitor_name, number)));
         Ok(value)
     }
 
@@ -337,10 +337,10 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
     fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
         self.step()?;
         self.saw("map", "", &[]);
-        let of = type_name::<V>();
-        let left = usize::from(!self.is_deep());
-        self.record_parts(of, 2);
-        visitor.visit_map(Elements { walk: self.walk, depth: self.depth + 1, left, next: (of, 0) })
+        let visitor_name = type_name::<V>();
+        let remaining = usize::from(!self.is_near_depth_limit());
+        self.record_parts(visitor_name, 2);
+        visitor.visit_map(DummyElements { walk: self.walk, depth: self.depth + 1, remaining, next_part: (visitor_name, 0) })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -362,15 +362,15 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         self.step()?;
         self.saw("enum", name, variants);
         self.record_parts(type_name::<V>(), variants.len());
-        self.walk.seen.has_enum |= name != "Result" && !self.walk.is_error;
+        self.walk.observations.has_enum |= name != "Result" && !self.walk.is_inside_err;
         let count = u32::try_from(variants.len()).unwrap_or(u32::MAX);
         self.walk.max_variants = self.walk.max_variants.max(count);
         // All enums use the same index, so the number of walks is that of the largest enum.
-        let variant = self.walk.variant % count.max(1);
+        let variant = self.walk.variant_index % count.max(1);
         let part = Some((type_name::<V>(), variant as usize));
         if (self.depth, name, variant) == (0, "Result", 1) {
-            self.walk.is_error = true;
-            self.walk.seen.reached.extend(part);
+            self.walk.is_inside_err = true;
+            self.walk.observations.visited_parts.extend(part);
         }
         visitor.visit_enum(VariantChoice {
             probe: Self { depth: self.depth + 1, part, ..self },
@@ -384,27 +384,27 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
 }
 
 /// Elements of a sequence, fields of a struct, entries of a map.
-struct Elements<'a, 'w> {
+struct DummyElements<'a, 'w> {
     walk: &'a mut Walk<'w>,
     depth: u8,
-    left: usize,
-    next: Part,
+    remaining: usize,
+    next_part: PartId,
 }
 
-impl<'w> Elements<'_, 'w> {
-    fn next(&mut self) -> Option<Probe<'_, 'w>> {
-        self.left = self.left.checked_sub(1)?;
+impl<'w> DummyElements<'_, 'w> {
+    fn next(&mut self) -> Option<ShapeProbe<'_, 'w>> {
+        self.remaining = self.remaining.checked_sub(1)?;
         Some(self.probe())
     }
 
-    fn probe(&mut self) -> Probe<'_, 'w> {
-        let part = Some(self.next);
-        self.next.1 += 1;
-        Probe { walk: self.walk, depth: self.depth, part }
+    fn probe(&mut self) -> ShapeProbe<'_, 'w> {
+        let part = Some(self.next_part);
+        self.next_part.1 += 1;
+        ShapeProbe { walk: self.walk, depth: self.depth, part }
     }
 }
 
-impl<'de> SeqAccess<'de> for Elements<'_, '_> {
+impl<'de> SeqAccess<'de> for DummyElements<'_, '_> {
     type Error = Stop;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -415,7 +415,7 @@ impl<'de> SeqAccess<'de> for Elements<'_, '_> {
     }
 }
 
-impl<'de> MapAccess<'de> for Elements<'_, '_> {
+impl<'de> MapAccess<'de> for DummyElements<'_, '_> {
     type Error = Stop;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -431,13 +431,13 @@ impl<'de> MapAccess<'de> for Elements<'_, '_> {
 }
 
 struct VariantChoice<'a, 'w> {
-    probe: Probe<'a, 'w>,
+    probe: ShapeProbe<'a, 'w>,
     variant: u32,
 }
 
 impl<'de, 'a, 'w> EnumAccess<'de> for VariantChoice<'a, 'w> {
     type Error = Stop;
-    type Variant = Probe<'a, 'w>;
+    type Variant = ShapeProbe<'a, 'w>;
 
     fn variant_seed<V: DeserializeSeed<'de>>(
         self,
@@ -447,17 +447,17 @@ impl<'de, 'a, 'w> EnumAccess<'de> for VariantChoice<'a, 'w> {
         let variant = seed.deserialize(index);
         if variant.is_err() {
             // The list of variants has their aliases too.
-            self.probe.walk.seen.reached.extend(self.probe.part);
+            self.probe.walk.observations.visited_parts.extend(self.probe.part);
         }
         Ok((variant?, self.probe))
     }
 }
 
-impl<'de> VariantAccess<'de> for Probe<'_, '_> {
+impl<'de> VariantAccess<'de> for ShapeProbe<'_, '_> {
     type Error = Stop;
 
     fn unit_variant(self) -> Result<(), Stop> {
-        self.walk.seen.reached.extend(self.part);
+        self.walk.observations.visited_parts.extend(self.part);
         Ok(())
     }
 

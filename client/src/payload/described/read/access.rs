@@ -9,8 +9,8 @@ use serde::de::{
 
 use super::{Ambiguity, Reader, Value};
 use crate::payload::described::error::{Error, Result};
-use crate::payload::described::parse::{Cursor, Items, Layout, NAME};
-use crate::payload::described::{GAP, MAP, TEXT, Tag, UNIT, UNIT_VARIANT, VARIANT};
+use crate::payload::described::parse::{Cursor, SequenceHeader, Layout, NAME_TAG};
+use crate::payload::described::{GAP, MAP, TEXT, Tag, UNIT, UNIT_VARIANT, DATA_VARIANT};
 
 #[cold]
 fn unread_elements_error(count: usize) -> Error {
@@ -19,22 +19,22 @@ fn unread_elements_error(count: usize) -> Error {
     ))
 }
 
-pub(super) struct Elements<'a, 'de> {
+pub(super) struct ElementAccess<'a, 'de> {
     reader: &'a mut Reader<'de>,
-    items: Items,
+    items: SequenceHeader,
 }
 
-impl<'a, 'de> Elements<'a, 'de> {
+impl<'a, 'de> ElementAccess<'a, 'de> {
     #[inline]
     pub(super) fn visit<V: Visitor<'de>>(
         reader: &'a mut Reader<'de>,
-        items: Items,
+        items: SequenceHeader,
         visitor: V,
     ) -> Result<V::Value> {
-        reader.parser.levels.enter()?;
+        reader.parser.depth_budget.enter()?;
         let mut elements = Self { reader, items };
         let value = visitor.visit_seq(&mut elements)?;
-        elements.reader.parser.levels.leave();
+        elements.reader.parser.depth_budget.leave();
         match elements.items.count {
             0 => Ok(value),
             left => Err(unread_elements_error(left)),
@@ -42,7 +42,7 @@ impl<'a, 'de> Elements<'a, 'de> {
     }
 }
 
-impl<'de> SeqAccess<'de> for &mut Elements<'_, 'de> {
+impl<'de> SeqAccess<'de> for &mut ElementAccess<'_, 'de> {
     type Error = Error;
 
     // serde's default method is not inlined, and would return each field through memory. Debug
@@ -56,11 +56,11 @@ impl<'de> SeqAccess<'de> for &mut Elements<'_, 'de> {
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         let Some(left) = self.items.count.checked_sub(1) else { return Ok(None) };
         self.items.count = left;
-        let tag = match self.items.row_tag {
+        let tag = match self.items.element_tag {
             Some(tag) => tag,
-            None => self.reader.parser.tag()?,
+            None => self.reader.parser.read_tag()?,
         };
-        self.reader.value_with_tag(tag, seed).map(Some)
+        self.reader.read_value_with_tag(tag, seed).map(Some)
     }
 
     #[inline]
@@ -69,33 +69,33 @@ impl<'de> SeqAccess<'de> for &mut Elements<'_, 'de> {
     }
 }
 
-pub(super) struct Entries<'a, 'de> {
+pub(super) struct EntryAccess<'a, 'de> {
     reader: &'a mut Reader<'de>,
-    left: usize,
+    remaining: usize,
     /// The keys, if they are names of fields.
-    names: Option<Cursor<'de>>,
+    field_names: Option<Cursor<'de>>,
 }
 
-impl<'a, 'de> Entries<'a, 'de> {
+impl<'a, 'de> EntryAccess<'a, 'de> {
     /// The count and names of a struct's fields. A variant with content is a map of one entry, as
     /// in serde_json.
-    pub(super) const fn keys_of(layout: Layout<'de>) -> Option<(usize, Cursor<'de>)> {
+    pub(super) const fn layout_keys(layout: Layout<'de>) -> Option<(usize, Cursor<'de>)> {
         match layout.kind {
             UNIT_VARIANT => None,
-            VARIANT => Some((1, layout.names)),
-            _ => Some((layout.number as usize, layout.names)),
+            DATA_VARIANT => Some((1, layout.names)),
+            _ => Some((layout.count_or_index as usize, layout.names)),
         }
     }
 
     #[inline]
     pub(super) fn visit<V: Visitor<'de>>(
         reader: &'a mut Reader<'de>,
-        left: usize,
-        names: Option<Cursor<'de>>,
+        remaining: usize,
+        field_names: Option<Cursor<'de>>,
         visitor: V,
     ) -> Result<V::Value> {
-        reader.parser.levels.enter()?;
-        let mut entries = Self { reader, left, names };
+        reader.parser.depth_budget.enter()?;
+        let mut entries = Self { reader, remaining, field_names };
         let value = visitor.visit_map(&mut entries)?;
         entries.finish().map(|()| value)
     }
@@ -103,53 +103,53 @@ impl<'a, 'de> Entries<'a, 'de> {
     /// The tag of the next key.
     fn next_key_tag(&mut self) -> Result<Option<Tag>> {
         let parser = &mut self.reader.parser;
-        while let Some(left) = self.left.checked_sub(1) {
-            self.left = left;
-            let Some(names) = &mut self.names else { return parser.tag().map(Some) };
-            parser.name = names.name()?;
+        while let Some(left) = self.remaining.checked_sub(1) {
+            self.remaining = left;
+            let Some(names) = &mut self.field_names else { return parser.read_tag().map(Some) };
+            parser.current_name = names.read_name()?;
             match parser.rest.0.strip_prefix(&[GAP as u8]) {
                 Some(rest) => parser.rest.0 = rest,
-                None => return Ok(Some(NAME)),
+                None => return Ok(Some(NAME_TAG)),
             }
         }
         Ok(None)
     }
 
     fn finish(&mut self) -> Result<()> {
-        self.reader.parser.levels.leave();
-        self.next_key_tag()?.map_or(Ok(()), |_| Err(unread_elements_error(self.left + 1)))
+        self.reader.parser.depth_budget.leave();
+        self.next_key_tag()?.map_or(Ok(()), |_| Err(unread_elements_error(self.remaining + 1)))
     }
 }
 
-impl<'de> MapAccess<'de> for &mut Entries<'_, 'de> {
+impl<'de> MapAccess<'de> for &mut EntryAccess<'_, 'de> {
     type Error = Error;
 
     #[inline]
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         let Some(tag) = self.next_key_tag()? else { return Ok(None) };
-        self.reader.is_key = true;
-        let key = self.reader.value_with_tag(tag, seed);
-        self.reader.is_key = false;
+        self.reader.is_reading_map_key = true;
+        let key = self.reader.read_value_with_tag(tag, seed);
+        self.reader.is_reading_map_key = false;
         key.map(Some)
     }
 
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
-        self.reader.value(seed)
+        self.reader.read_value(seed)
     }
 
     #[inline]
     fn size_hint(&self) -> Option<usize> {
-        Some(self.left)
+        Some(self.remaining)
     }
 }
 
-pub(super) struct Variant<'a, 'de> {
+pub(super) struct VariantReader<'a, 'de> {
     reader: &'a mut Reader<'de>,
     has_content: bool,
 }
 
-impl<'a, 'de> Variant<'a, 'de> {
+impl<'a, 'de> VariantReader<'a, 'de> {
     /// The variant with this tag, if it is one. As in serde_json, a text or a map of one entry will
     /// do.
     pub(super) fn parse(
@@ -158,48 +158,48 @@ impl<'a, 'de> Variant<'a, 'de> {
         variants: &[&str],
     ) -> Result<Option<Self>> {
         let parser = &mut reader.parser;
-        let (name, has_content) = match (tag, parser.layout_of(tag)?) {
-            (_, Some(mut layout)) if !layout.is_struct() || layout.number == 1 => {
-                let name = layout.names.name()?;
+        let (name, has_content) = match (tag, parser.try_layout(tag)?) {
+            (_, Some(mut layout)) if !layout.is_struct() || layout.count_or_index == 1 => {
+                let name = layout.names.read_name()?;
                 // `#[serde(other)]` would silently accept an unknown name.
                 let matches_name = |known: &&str| known.as_bytes() == name;
-                let at_same_index = variants.get(layout.number as usize);
+                let at_same_index = variants.get(layout.count_or_index as usize);
                 if at_same_index.is_some_and(|known| !matches_name(known))
                     && !variants.iter().any(matches_name)
                 {
-                    reader.ambiguity = Ambiguity::Renamed;
+                    reader.ambiguity = Ambiguity::PossiblyRenamed;
                 }
                 (name, layout.kind != UNIT_VARIANT)
             }
-            (NAME, _) => (parser.name, false),
-            (TEXT, _) => (parser.rest.string()?, false),
+            (NAME_TAG, _) => (parser.current_name, false),
+            (TEXT, _) => (parser.rest.read_string()?, false),
             (MAP, _) if let Some(rest) = parser.rest.0.strip_prefix(&[1, TEXT as u8]) => {
                 parser.rest.0 = rest;
-                (parser.rest.string()?, true)
+                (parser.rest.read_string()?, true)
             }
             _ => return Ok(None),
         };
-        parser.name = name;
+        parser.current_name = name;
         Ok(Some(Self { reader, has_content }))
     }
 
     #[inline]
     fn content_tag(&mut self) -> Result<Tag> {
-        if self.has_content { self.reader.parser.tag() } else { Ok(UNIT) }
+        if self.has_content { self.reader.parser.read_tag() } else { Ok(UNIT) }
     }
 }
 
-impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
+impl<'de> EnumAccess<'de> for VariantReader<'_, 'de> {
     type Error = Error;
     type Variant = Self;
 
     #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
-        Ok((self.reader.value_with_tag(NAME, seed)?, self))
+        Ok((self.reader.read_value_with_tag(NAME_TAG, seed)?, self))
     }
 }
 
-impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
+impl<'de> VariantAccess<'de> for VariantReader<'_, 'de> {
     type Error = Error;
 
     #[inline]
@@ -210,9 +210,9 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     #[inline]
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<S::Value> {
         let tag = self.content_tag()?;
-        self.reader.parser.levels.enter()?;
-        let value = self.reader.value_with_tag(tag, seed);
-        self.reader.parser.levels.leave();
+        self.reader.parser.depth_budget.enter()?;
+        let value = self.reader.read_value_with_tag(tag, seed);
+        self.reader.parser.depth_budget.leave();
         value
     }
 

@@ -12,8 +12,8 @@ use super::*;
 
 /// Whether the shape is sound, and whether it is exact.
 fn trust<T: DeserializeOwned>() -> (bool, bool) {
-    let shape = of::<T>();
-    (shape.is_sound, shape.is_exact)
+    let shape = visitor_name::<T>();
+    (shape.trusts_old_results, shape.detects_all_changes)
 }
 
 #[derive(Deserialize)]

@@ -387,5 +387,5 @@ fn wait(
 
 /// What a session holds for its cluster.
 pub(super) fn holdings(client: &Cluster) -> Holdings {
-    client.data().data_plane().unwrap().holdings().unwrap()
+    client.blobs().data_plane().unwrap().holdings().unwrap()
 }

@@ -27,7 +27,7 @@ fn made(worker: &TestWorker, bytes: usize) -> (BlobRef, Vec<u8>) {
 
 /// A handle on it, as an outcome that names it gives one.
 fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
-    let data_plane = client.data().data_plane().unwrap();
+    let data_plane = client.blobs().data_plane().unwrap();
     assert!(data_plane.session().keep(KeepRequest {
         blob,
         replicas,
