@@ -10,7 +10,7 @@ use syn::parse::Parser;
 use syn::spanned::Spanned;
 use syn::{Ident, LitBool, LitInt, LitStr, Path, Token, Type, parse_quote};
 
-use cache::Cache;
+use cache::CacheOptions;
 
 use crate::signature::Parameter;
 use crate::units;
@@ -23,7 +23,7 @@ pub(crate) struct TaskAttribute {
     /// First and longest wait, in milliseconds.
     pub(crate) backoff: Option<(u64, u64)>,
     /// The predicate that decides whether a failure is retried.
-    pub(crate) when: Option<Path>,
+    pub(crate) retry_when: Option<Path>,
     pub(crate) delay_ms: Option<u64>,
     pub(crate) memo: bool,
     pub(crate) defer: bool,
@@ -37,11 +37,11 @@ pub(crate) struct TaskAttribute {
     pub(crate) idempotent: Option<bool>,
     pub(crate) speculate: Option<bool>,
     pub(crate) codec: Option<String>,
-    pub(crate) wait: Option<Wait>,
-    pub(crate) cache: Option<Cache>,
+    pub(crate) wait: Option<WaitFor>,
+    pub(crate) cache: Option<CacheOptions>,
     /// Other tasks whose source is mixed into this task's digest.
     pub(crate) depends_on: Vec<Path>,
-    krate: Option<Path>,
+    crate_path: Option<Path>,
 }
 
 /// `resources(...)`
@@ -52,7 +52,7 @@ pub(crate) struct Resources {
 }
 
 /// `wait`, `wait(...)`
-pub(crate) enum Wait {
+pub(crate) enum WaitFor {
     /// For all executions among the arguments.
     All,
     /// For the executions in these parameters.
@@ -78,14 +78,14 @@ impl TaskAttribute {
                  remove one of the two options",
             ));
         }
-        if let Some(when) = &parsed.when
+        if let Some(when) = &parsed.retry_when
             && parsed.retries.unwrap_or(0) == 0
         {
             let message = "`when` selects which failures are retried, so it needs `retries = n`";
             return Err(syn::Error::new_spanned(when, message));
         }
         if let Some(cache) = &parsed.cache {
-            cache.check(&parsed)?;
+            cache.check_conflicts(&parsed)?;
         }
         Ok(parsed)
     }
@@ -100,29 +100,29 @@ impl TaskAttribute {
             return Err(meta.error(format!("`{key}` is given twice")));
         }
         match key.as_str() {
-            "name" => self.name = Some(name(meta, "a task's name")?),
-            "retries" => self.retries = Some(number(meta)?),
-            "backoff" => self.backoff = Some(backoff(meta)?),
-            "when" => self.when = Some(path(meta)?),
-            "delay" => self.delay_ms = Some(units::millis(&meta.value()?.parse()?)?),
-            "memo" => self.memo = flag(meta)?,
-            "defer" => self.defer = flag(meta)?,
-            "group" => self.group = Some(group(meta)?),
-            "recurrent" => self.recurrent = flag(meta)?,
-            "deadline" => self.deadline_ms = Some(units::millis(&meta.value()?.parse()?)?),
-            "timeout" => self.timeout_ms = Some(units::millis(&meta.value()?.parse()?)?),
+            "name" => self.name = Some(parse_name(meta, "a task's name")?),
+            "retries" => self.retries = Some(parse_number(meta)?),
+            "backoff" => self.backoff = Some(parse_backoff(meta)?),
+            "when" => self.retry_when = Some(parse_path(meta)?),
+            "delay" => self.delay_ms = Some(units::parse_millis(&meta.value()?.parse()?)?),
+            "memo" => self.memo = parse_flag(meta)?,
+            "defer" => self.defer = parse_flag(meta)?,
+            "group" => self.group = Some(parse_group(meta)?),
+            "recurrent" => self.recurrent = parse_flag(meta)?,
+            "deadline" => self.deadline_ms = Some(units::parse_millis(&meta.value()?.parse()?)?),
+            "timeout" => self.timeout_ms = Some(units::parse_millis(&meta.value()?.parse()?)?),
             "queue_timeout" => {
-                self.queue_timeout_ms = Some(units::millis(&meta.value()?.parse()?)?);
+                self.queue_timeout_ms = Some(units::parse_millis(&meta.value()?.parse()?)?);
             }
             "priority" => self.priority = Some(parse_priority(meta)?),
-            "resources" => self.resources = Some(resources(meta)?),
-            "idempotent" => self.idempotent = Some(flag(meta)?),
-            "speculate" => self.speculate = Some(flag(meta)?),
-            "codec" => self.codec = Some(codec(meta)?),
-            "wait" => self.wait = Some(wait(meta)?),
-            "cache" => self.cache = Some(Cache::parse(meta)?),
-            "depends_on" => self.depends_on = depends_on(meta)?,
-            "crate" => self.krate = Some(path(meta)?),
+            "resources" => self.resources = Some(parse_resources(meta)?),
+            "idempotent" => self.idempotent = Some(parse_flag(meta)?),
+            "speculate" => self.speculate = Some(parse_flag(meta)?),
+            "codec" => self.codec = Some(parse_codec(meta)?),
+            "wait" => self.wait = Some(parse_wait(meta)?),
+            "cache" => self.cache = Some(CacheOptions::parse(meta)?),
+            "depends_on" => self.depends_on = parse_depends_on(meta)?,
+            "crate" => self.crate_path = Some(parse_path(meta)?),
             _ => {
                 return Err(meta.error(
                     "#[task] takes `name`, `retries`, `when`, `backoff`, `delay`, `recurrent`, `memo`, `defer`, \
@@ -136,8 +136,8 @@ impl TaskAttribute {
     }
 
     /// The path of the crate `allhands`.
-    pub(crate) fn krate(&self) -> Path {
-        self.krate.clone().unwrap_or_else(|| parse_quote!(::allhands))
+    pub(crate) fn crate_path(&self) -> Path {
+        self.crate_path.clone().unwrap_or_else(|| parse_quote!(::allhands))
     }
 }
 
@@ -148,18 +148,18 @@ pub(crate) fn parse_crate_path(tokens: Tokens, attribute: &str) -> syn::Result<P
         if !meta.path.is_ident("crate") {
             return Err(meta.error(format!("#[{attribute}] takes only `crate = path`")));
         }
-        krate = path(&meta)?;
+        krate = parse_path(&meta)?;
         Ok(())
     });
     parser.parse2(tokens)?;
     Ok(krate)
 }
 
-fn path(meta: &ParseNestedMeta<'_>) -> syn::Result<Path> {
+fn parse_path(meta: &ParseNestedMeta<'_>) -> syn::Result<Path> {
     meta.value()?.call(Path::parse_mod_style)
 }
 
-pub(crate) fn name(meta: &ParseNestedMeta<'_>, what: &str) -> syn::Result<LitStr> {
+pub(crate) fn parse_name(meta: &ParseNestedMeta<'_>, what: &str) -> syn::Result<LitStr> {
     let name: LitStr = meta.value()?.parse()?;
     if name.value().trim().is_empty() {
         return Err(syn::Error::new(name.span(), format!("{what} must not be empty")));
@@ -167,7 +167,7 @@ pub(crate) fn name(meta: &ParseNestedMeta<'_>, what: &str) -> syn::Result<LitStr
     Ok(name)
 }
 
-fn depends_on(meta: &ParseNestedMeta<'_>) -> syn::Result<Vec<Path>> {
+fn parse_depends_on(meta: &ParseNestedMeta<'_>) -> syn::Result<Vec<Path>> {
     let listed;
     syn::parenthesized!(listed in meta.input);
     if listed.is_empty() {
@@ -179,7 +179,7 @@ fn depends_on(meta: &ParseNestedMeta<'_>) -> syn::Result<Vec<Path>> {
     Ok(paths.into_iter().collect())
 }
 
-fn group(meta: &ParseNestedMeta<'_>) -> syn::Result<LitStr> {
+fn parse_group(meta: &ParseNestedMeta<'_>) -> syn::Result<LitStr> {
     /// This must match the limit in `allhands_common::policy`.
     const GROUP_BYTES_MAX: usize = 128;
 
@@ -190,7 +190,7 @@ fn group(meta: &ParseNestedMeta<'_>) -> syn::Result<LitStr> {
     }
 }
 
-pub(crate) fn number(meta: &ParseNestedMeta<'_>) -> syn::Result<u32> {
+pub(crate) fn parse_number(meta: &ParseNestedMeta<'_>) -> syn::Result<u32> {
     meta.value()?.parse::<LitInt>()?.base10_parse()
 }
 
@@ -204,16 +204,16 @@ fn parse_priority(meta: &ParseNestedMeta<'_>) -> syn::Result<i16> {
         .map_err(|_| syn::Error::new(number.span(), "a priority must be between -32768 and 32767"))
 }
 
-fn flag(meta: &ParseNestedMeta<'_>) -> syn::Result<bool> {
+fn parse_flag(meta: &ParseNestedMeta<'_>) -> syn::Result<bool> {
     if !meta.input.peek(Token![=]) {
         return Ok(true);
     }
     Ok(meta.value()?.parse::<LitBool>()?.value)
 }
 
-fn wait(meta: &ParseNestedMeta<'_>) -> syn::Result<Wait> {
+fn parse_wait(meta: &ParseNestedMeta<'_>) -> syn::Result<WaitFor> {
     if !meta.input.peek(syn::token::Paren) {
-        return Ok(Wait::All);
+        return Ok(WaitFor::All);
     }
     let listed;
     syn::parenthesized!(listed in meta.input);
@@ -224,12 +224,12 @@ fn wait(meta: &ParseNestedMeta<'_>) -> syn::Result<Wait> {
         ));
     }
     let names = listed.parse_terminated(Ident::parse_any, Token![,])?;
-    Ok(Wait::Only(names.into_iter().collect()))
+    Ok(WaitFor::Only(names.into_iter().collect()))
 }
 
 /// `codec = "..."` has no effect, except that it is part of the digest, and so of the keys of
 /// cached results.
-fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
+fn parse_codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
     let name: LitStr = meta.value()?.parse()?;
     match name.value().as_str() {
         "bincode" | "cbor" => Ok(name.value()),
@@ -237,13 +237,13 @@ fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
     }
 }
 
-fn backoff(meta: &ParseNestedMeta<'_>) -> syn::Result<(u64, u64)> {
+fn parse_backoff(meta: &ParseNestedMeta<'_>) -> syn::Result<(u64, u64)> {
     /// This must match `allhands_common::policy::Backoff::default()`.
-    const DEFAULT: (u64, u64) = (100, 30_000);
+    const DEFAULT_BACKOFF_MS: (u64, u64) = (100, 30_000);
 
     if meta.input.peek(Token![=]) {
-        let first = units::millis(&meta.value()?.parse()?)?;
-        return Ok((first, first.max(DEFAULT.1)));
+        let first = units::parse_millis(&meta.value()?.parse()?)?;
+        return Ok((first, first.max(DEFAULT_BACKOFF_MS.1)));
     }
     let mut first = None;
     let mut max = None;
@@ -253,35 +253,35 @@ fn backoff(meta: &ParseNestedMeta<'_>) -> syn::Result<(u64, u64)> {
             Some("max") => &mut max,
             _ => return Err(part.error("`backoff` takes `first` and `max`")),
         };
-        *place = Some(units::millis(&part.value()?.parse()?)?);
+        *place = Some(units::parse_millis(&part.value()?.parse()?)?);
         Ok(())
     })?;
-    let first = first.unwrap_or(DEFAULT.0);
-    let max = max.unwrap_or_else(|| first.max(DEFAULT.1));
+    let first = first.unwrap_or(DEFAULT_BACKOFF_MS.0);
+    let max = max.unwrap_or_else(|| first.max(DEFAULT_BACKOFF_MS.1));
     if max < first {
         return Err(meta.error("`max` of a backoff must be at least its `first`"));
     }
     Ok((first, max))
 }
 
-fn resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
+fn parse_resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
     let mut parsed = Resources { cpus: 1, memory_bytes: 0, custom: Vec::new() };
     meta.parse_nested_meta(|part| {
         let name = part.path.require_ident().map(Ident::unraw)?.to_string();
         match name.as_str() {
             "cpus" => {
-                parsed.cpus = number(&part)?;
+                parsed.cpus = parse_number(&part)?;
                 if parsed.cpus == 0 {
                     return Err(
                         part.error("a task needs at least one cpu: set `cpus` to 1 or more")
                     );
                 }
             }
-            "memory" => parsed.memory_bytes = units::bytes(&part.value()?.parse()?)?,
+            "memory" => parsed.memory_bytes = units::parse_bytes(&part.value()?.parse()?)?,
             _ if parsed.custom.iter().any(|(there, _)| *there == name) => {
                 return Err(part.error(format!("`{name}` is given twice")));
             }
-            _ => parsed.custom.push((name, number(&part)?)),
+            _ => parsed.custom.push((name, parse_number(&part)?)),
         }
         Ok(())
     })?;
@@ -291,15 +291,15 @@ fn resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
 impl TaskAttribute {
     /// The expression for the cache settings. `ignored` has a bit for each parameter that is left
     /// out of the key.
-    pub(crate) fn caching(&self, private: &Tokens, ignored: u8) -> Tokens {
-        let depends_on = self.digest_with(&quote!(#private::Digest(0)), private);
+    pub(crate) fn quote_caching(&self, private: &Tokens, ignored: u8) -> Tokens {
+        let depends_on = self.digest_with_dependencies(&quote!(#private::Digest(0)), private);
         let depends_on = quote_option((!self.depends_on.is_empty()).then_some(depends_on));
-        quote_option(self.cache.as_ref().map(|cache| cache.constant(private, ignored, &depends_on)))
+        quote_option(self.cache.as_ref().map(|cache| cache.quote_task_caching(private, ignored, &depends_on)))
     }
 
     /// The expression for the `CallOptions` of a function that returns `output`.
-    pub(crate) fn options(&self, private: &Tokens, output: &Type) -> Tokens {
-        let retry_when = quote_option(self.when.as_ref().map(|when| {
+    pub(crate) fn quote_call_options(&self, private: &Tokens, output: &Type) -> Tokens {
+        let retry_when = quote_option(self.retry_when.as_ref().map(|when| {
             quote_spanned!(when.span()=> #private::judge_of_output::<#output, _, _, _>(&#when))
         }));
         let equal_calls = quote_option(match (self.memo, self.defer) {
@@ -350,7 +350,7 @@ impl TaskAttribute {
     }
 
     /// The expression for the digest `own`, with the digests from `depends_on` mixed in.
-    pub(crate) fn digest_with(&self, own: &Tokens, private: &Tokens) -> Tokens {
+    pub(crate) fn digest_with_dependencies(&self, own: &Tokens, private: &Tokens) -> Tokens {
         let others = self.depends_on.iter().map(
             |other| quote_spanned!(other.span()=> <#other as #private::Source>::DIGEST.to_bytes()),
         );
@@ -361,14 +361,14 @@ impl TaskAttribute {
     pub(crate) fn wait_mask(&self, parameters: &[Parameter]) -> syn::Result<u8> {
         match &self.wait {
             None => Ok(0),
-            Some(Wait::All) => Ok(u8::MAX),
-            Some(Wait::Only(names)) => parameter_mask(names, parameters),
+            Some(WaitFor::All) => Ok(u8::MAX),
+            Some(WaitFor::Only(names)) => parameter_mask(names, parameters),
         }
     }
 
     /// A bit for each argument that is left out of the cache key.
     pub(crate) fn ignored_mask(&self, parameters: &[Parameter]) -> syn::Result<u8> {
-        self.cache.as_ref().map_or(Ok(0), |cache| parameter_mask(&cache.ignore, parameters))
+        self.cache.as_ref().map_or(Ok(0), |cache| parameter_mask(&cache.ignored_parameters, parameters))
     }
 }
 
@@ -419,7 +419,7 @@ mod tests {
         .unwrap();
         assert_eq!(parsed.name.as_ref().unwrap().value(), "a.b");
         assert_eq!((parsed.retries, parsed.backoff), (Some(3), Some((10, 1000))));
-        assert!(parsed.when.is_some() && parsed.recurrent);
+        assert!(parsed.retry_when.is_some() && parsed.recurrent);
         assert_eq!((parsed.delay_ms, parsed.deadline_ms), (Some(2000), Some(3_600_000)));
         assert_eq!((parsed.timeout_ms, parsed.queue_timeout_ms), (Some(30_000), Some(300_000)));
         assert_eq!((parsed.priority, parsed.idempotent), (Some(-4), Some(false)));
@@ -427,7 +427,7 @@ mod tests {
         assert_eq!((resources.cpus, resources.memory_bytes), (2, 2 << 30));
         assert_eq!(resources.custom, [("gpu".to_owned(), 1)]);
         assert_eq!(parsed.codec.as_deref(), Some("cbor"));
-        let krate = parsed.krate();
+        let krate = parsed.crate_path();
         assert_eq!(quote!(#krate).to_string(), "crate :: inner");
     }
 
@@ -444,7 +444,7 @@ mod tests {
         let function = syn::parse_quote!(
             fn f(user: u8, product: &str, _: u8) {}
         );
-        let parameters = crate::signature::parameters(&function).unwrap();
+        let parameters = crate::signature::parse_parameters(&function).unwrap();
         let waits = |tokens| TaskAttribute::parse(tokens).unwrap().wait_mask(&parameters);
         assert_eq!(waits(Tokens::new()).unwrap(), 0);
         assert_eq!(waits(quote!(wait)).unwrap(), u8::MAX);

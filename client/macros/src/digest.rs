@@ -23,14 +23,14 @@ const OPERATORS: [&str; 25] = [
 
 /// The offset basis and prime of 128-bit FNV-1a. `allhands::__private::Digest` continues the same
 /// hash.
-const OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
-const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
+const FNV_OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+const FNV_PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 
 /// The expression for the `Digest` of the function `item`. The name of its `codec` is hashed too.
-pub(crate) fn constant(item: Tokens, codec: &str, private: &Tokens) -> Tokens {
-    let mut walker = TokenHasher { state: OFFSET_BASIS, decided_later: Vec::new() };
-    walker.token(b'C', codec);
-    walker.tokens(item);
+pub(crate) fn quote_digest(item: Tokens, codec: &str, private: &Tokens) -> Tokens {
+    let mut walker = TokenHasher { state: FNV_OFFSET_BASIS, decided_later: Vec::new() };
+    walker.hash_token(b'C', codec);
+    walker.hash_tokens(item);
     let TokenHasher { state, decided_later } = walker;
     quote!(#private::Digest(#state).crate_of(::core::module_path!()) #(#decided_later)*)
 }
@@ -42,31 +42,31 @@ struct TokenHasher {
 }
 
 impl TokenHasher {
-    fn byte(&mut self, byte: u8) {
-        self.state = (self.state ^ u128::from(byte)).wrapping_mul(PRIME);
+    fn hash_byte(&mut self, byte: u8) {
+        self.state = (self.state ^ u128::from(byte)).wrapping_mul(FNV_PRIME);
     }
 
-    fn token(&mut self, kind: u8, text: &str) {
-        self.byte(kind);
+    fn hash_token(&mut self, kind: u8, text: &str) {
+        self.hash_byte(kind);
         for byte in (text.len() as u64).to_le_bytes() {
-            self.byte(byte);
+            self.hash_byte(byte);
         }
         for byte in text.bytes() {
-            self.byte(byte);
+            self.hash_byte(byte);
         }
     }
 
-    fn tokens(&mut self, tokens: Tokens) {
+    fn hash_tokens(&mut self, tokens: Tokens) {
         let mut tokens = tokens.into_iter().peekable();
         while let Some(token) = tokens.next() {
             match token {
                 TokenTree::Ident(ident) => {
                     let text = ident.to_string();
-                    self.token(b'I', &text);
-                    self.macro_call(&text, &tokens);
+                    self.hash_token(b'I', &text);
+                    self.mix_in_macro_value(&text, &tokens);
                 }
-                TokenTree::Literal(literal) => self.token(b'L', &literal.to_string()),
-                TokenTree::Group(group) => self.group(&group),
+                TokenTree::Literal(literal) => self.hash_token(b'L', &literal.to_string()),
+                TokenTree::Group(group) => self.hash_group(&group),
                 token if is_punct(&token, ',') && tokens.peek().is_none() => {}
                 TokenTree::Punct(punct) => {
                     let mut run = String::from(punct.as_char());
@@ -76,55 +76,55 @@ impl TokenHasher {
                         joint = next.spacing() == Spacing::Joint;
                         tokens.next();
                     }
-                    self.punctuation(&run, &mut tokens);
+                    self.hash_punctuation(&run, &mut tokens);
                 }
             }
         }
     }
 
-    fn group(&mut self, group: &Group) {
+    fn hash_group(&mut self, group: &Group) {
         let (open, close) = match group.delimiter() {
             Delimiter::Parenthesis => ("(", ")"),
             Delimiter::Brace => ("{", "}"),
             Delimiter::Bracket => ("[", "]"),
-            Delimiter::None => return self.tokens(group.stream()),
+            Delimiter::None => return self.hash_tokens(group.stream()),
         };
-        self.token(b'G', open);
-        self.tokens(group.stream());
-        self.token(b'G', close);
+        self.hash_token(b'G', open);
+        self.hash_tokens(group.stream());
+        self.hash_token(b'G', close);
     }
 
     /// Hashes a run of punctuation, and handles the attribute that it opens, if any.
-    fn punctuation(&mut self, run: &str, rest: &mut Peekable<IntoIter>) {
+    fn hash_punctuation(&mut self, run: &str, rest: &mut Peekable<IntoIter>) {
         let before = run.strip_suffix("#!").or_else(|| run.strip_suffix('#'));
         let Some(before) = before else {
-            return self.operators(run);
+            return self.hash_operators(run);
         };
         // Whether `#` and `!` are joint is not the same everywhere.
         let mut ahead = rest.clone();
         let apart = run.ends_with('#') && ahead.next_if(|token| is_punct(token, '!')).is_some();
         let Some(TokenTree::Group(group)) = ahead.next() else {
-            return self.operators(run);
+            return self.hash_operators(run);
         };
         if group.delimiter() == Delimiter::Bracket && is_doc(&group) {
             rest.nth(usize::from(apart));
-            return self.operators(before);
+            return self.hash_operators(before);
         }
-        self.attribute(&group);
-        self.operators(run);
+        self.mix_in_cfg_attribute(&group);
+        self.hash_operators(run);
     }
 
-    fn operators(&mut self, mut run: &str) {
+    fn hash_operators(&mut self, mut run: &str) {
         while let Some(first) = run.chars().next() {
             let operator = OPERATORS.into_iter().find(|operator| run.starts_with(operator));
             let length = operator.map_or_else(|| first.len_utf8(), str::len);
-            self.token(b'P', &run[..length]);
+            self.hash_token(b'P', &run[..length]);
             run = &run[length..];
         }
     }
 
     /// Mixes in the value of `p` in `#[cfg(p)]` and `#[cfg_attr(p, ...)]`.
-    fn attribute(&mut self, group: &Group) {
+    fn mix_in_cfg_attribute(&mut self, group: &Group) {
         let mut inside = group.stream().into_iter();
         let (Some(TokenTree::Ident(name)), Some(TokenTree::Group(arguments))) =
             (inside.next(), inside.next())
@@ -139,7 +139,7 @@ impl TokenHasher {
     }
 
     /// Mixes in the value of `cfg!(..)`, `include_str!(..)`, `env!(..)` and similar macros.
-    fn macro_call(&mut self, name: &str, rest: &Peekable<IntoIter>) {
+    fn mix_in_macro_value(&mut self, name: &str, rest: &Peekable<IntoIter>) {
         let kinds = ["cfg", "env", "include", "include_bytes", "include_str", "option_env"];
         if !kinds.contains(&name) {
             return;
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     fn digest(source: &str) -> String {
-        constant(source.parse().unwrap(), "", &quote!(p)).to_string()
+        quote_digest(source.parse().unwrap(), "", &quote!(p)).to_string()
     }
 
     #[track_caller]
@@ -215,7 +215,7 @@ mod tests {
     fn source_hash_ignores_invisible_delimiters_from_macro_expansion() {
         let inner: Tokens = "1 + 2".parse().unwrap();
         let group = TokenTree::Group(Group::new(Delimiter::None, inner.clone()));
-        let of = |tokens| constant(tokens, "", &quote!(p)).to_string();
+        let of = |tokens| quote_digest(tokens, "", &quote!(p)).to_string();
         assert_eq!(of(quote!(a(#group))), of(quote!(a(#inner))));
     }
 
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn source_hash_changes_with_the_serialization_format() {
-        let of = |codec| constant(quote!(a), codec, &quote!(p)).to_string();
+        let of = |codec| quote_digest(quote!(a), codec, &quote!(p)).to_string();
         assert_ne!(of("bincode"), of("cbor"));
     }
 

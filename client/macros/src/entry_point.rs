@@ -12,10 +12,10 @@ use crate::attribute::parse_crate_path;
 /// Generates `fn main() { enter; <the original, renamed>; }`, with attributes such as
 /// `#[tokio::main]` on the inner function. The guard outlives that function, and shuts down
 /// afterwards.
-pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
+pub(crate) fn expand_main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = parse_crate_path(attribute, "allhands::main")?;
-    let function = function(item, "#[allhands::main] goes on `fn main()`")?;
-    if function.sig.asyncness.is_some() && !function.attrs.iter().any(is_runtime) {
+    let function = parse_function(item, "#[allhands::main] goes on `fn main()`")?;
+    if function.sig.asyncness.is_some() && !function.attrs.iter().any(is_runtime_attribute) {
         return Err(Error::new_spanned(
             function.sig.asyncness,
             "`main` is async and nothing runs it: put #[tokio::main] below #[allhands::main]",
@@ -39,17 +39,17 @@ pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
 }
 
 /// `#[test] fn name() { enter_test("path::of::name"); ... }`
-pub(crate) fn test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
+pub(crate) fn expand_test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = parse_crate_path(attribute, "allhands::test")?;
-    let function = function(item, "#[allhands::test] goes on a function without parameters")?;
-    if let Some(second) = function.attrs.iter().find(|attribute| ends_with(attribute, "test")) {
+    let function = parse_function(item, "#[allhands::test] goes on a function without parameters")?;
+    if let Some(second) = function.attrs.iter().find(|attribute| path_ends_with(attribute, "test")) {
         return Err(Error::new_spanned(
             second,
             "#[allhands::test] already includes #[test]: remove this second test attribute (for \
              an async test put #[tokio::main(flavor = \"current_thread\")] in its place)",
         ));
     }
-    let (inner, outer): (Vec<_>, Vec<_>) = function.attrs.iter().cloned().partition(is_runtime);
+    let (inner, outer): (Vec<_>, Vec<_>) = function.attrs.iter().cloned().partition(is_runtime_attribute);
     if function.sig.asyncness.is_some() && inner.is_empty() {
         return Err(Error::new_spanned(
             function.sig.asyncness,
@@ -70,7 +70,7 @@ pub(crate) fn test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     Ok(wrap_function(&function, &outer, &inner, &enter, |call| call))
 }
 
-fn function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
+fn parse_function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
     let function: ItemFn = syn::parse2(item)
         .map_err(|error| Error::new(error.span(), format!("{message}: {error}")))?;
     match function.sig.inputs.first() {
@@ -107,11 +107,11 @@ fn wrap_function(
 }
 
 /// Whether the attribute starts an async runtime, as `#[tokio::main]` does.
-fn is_runtime(attribute: &Attribute) -> bool {
-    ends_with(attribute, "main")
+fn is_runtime_attribute(attribute: &Attribute) -> bool {
+    path_ends_with(attribute, "main")
 }
 
-fn ends_with(attribute: &Attribute, name: &str) -> bool {
+fn path_ends_with(attribute: &Attribute, name: &str) -> bool {
     attribute.path().segments.last().is_some_and(|last| last.ident == name)
 }
 
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn main_attribute_initializes_allhands_before_the_tokio_runtime() {
-        let made = main(
+        let made = expand_main(
             Tokens::new(),
             quote!(
                 #[tokio::main]
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn test_attribute_initializes_allhands_with_the_test_name_before_the_body() {
-        let made = test(
+        let made = expand_test(
             quote!(crate = a::b),
             quote!(
                 #[should_panic]
@@ -179,14 +179,14 @@ mod tests {
     #[test]
     fn errors_of_the_main_and_test_attributes_suggest_a_fix() {
         let nothing = Tokens::new;
-        let runtime = text(test(
+        let runtime = text(expand_test(
             nothing(),
             quote!(
                 async fn t() {}
             ),
         ));
         assert!(runtime.contains("#[tokio::main(flavor = \"current_thread\")] below"), "{runtime}");
-        let twice = text(test(
+        let twice = text(expand_test(
             nothing(),
             quote!(
                 #[tokio::test]
@@ -194,14 +194,14 @@ mod tests {
             ),
         ));
         assert!(twice.starts_with("#[allhands::test] already includes #[test]"), "{twice}");
-        let parameter = text(main(
+        let parameter = text(expand_main(
             nothing(),
             quote!(
                 fn main(n: u8) {}
             ),
         ));
         assert_eq!(parameter, "#[allhands::main] goes on `fn main()`");
-        let other = text(main(
+        let other = text(expand_main(
             quote!(x = y),
             quote!(
                 fn main() {}

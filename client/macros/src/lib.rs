@@ -138,7 +138,7 @@ pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
 /// Works above and below `#[tokio::main]`. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
-    expand_entry_point(entry_point::main, attribute.into(), item.into())
+    expand_entry_point(entry_point::expand_main, attribute.into(), item.into())
 }
 
 /// Replaces `#[test]` for tests that use allhands. Workers run the tasks in copies of the test
@@ -150,7 +150,7 @@ pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
 /// `#[tokio::main(flavor = "current_thread")]` below it. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn test(attribute: TokenStream, item: TokenStream) -> TokenStream {
-    expand_entry_point(entry_point::test, attribute.into(), item.into())
+    expand_entry_point(entry_point::expand_test, attribute.into(), item.into())
 }
 
 fn expand_entry_point(

@@ -26,7 +26,7 @@ pub(crate) struct Parameter {
 }
 
 /// The parameters of a function that can be a task.
-pub(crate) fn parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>> {
+pub(crate) fn parse_parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>> {
     let signature = &function.sig;
     let mut errors = Errors::default();
     reject_unsupported(signature, &mut errors);
@@ -44,7 +44,7 @@ pub(crate) fn parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>> {
             }
             FnArg::Typed(typed) => {
                 reject_impl_trait(&typed.ty, "parameter", &mut errors);
-                parameters.push(parameter(place, &typed.pat, &typed.ty, &mut errors));
+                parameters.push(parse_parameter(place, &typed.pat, &typed.ty, &mut errors));
             }
         }
     }
@@ -90,7 +90,7 @@ fn reject_unsupported(signature: &Signature, errors: &mut Errors) {
     }
 }
 
-fn parameter(place: usize, pattern: &Pat, ty: &Type, errors: &mut Errors) -> Parameter {
+fn parse_parameter(place: usize, pattern: &Pat, ty: &Type, errors: &mut Errors) -> Parameter {
     let name = match pattern {
         Pat::Ident(ident) if ident.subpat.is_none() => ident.ident.clone(),
         _ => format_ident!("arg{place}", span = pattern.span()),
@@ -107,7 +107,7 @@ fn parameter(place: usize, pattern: &Pat, ty: &Type, errors: &mut Errors) -> Par
         Type::Reference(reference) => (reference.elem.as_ref().clone(), true),
         owned => (owned.clone(), false),
     };
-    StaticLifetimes.visit_type_mut(&mut ty);
+    MakeLifetimesStatic.visit_type_mut(&mut ty);
     Parameter { name, ty, is_reference }
 }
 
@@ -129,9 +129,9 @@ fn reject_impl_trait(ty: &Type, what: &str, errors: &mut Errors) {
 }
 
 /// Replaces all lifetimes by `'static`, because values that are sent cannot borrow.
-struct StaticLifetimes;
+struct MakeLifetimesStatic;
 
-impl VisitMut for StaticLifetimes {
+impl VisitMut for MakeLifetimesStatic {
     fn visit_lifetime_mut(&mut self, lifetime: &mut Lifetime) {
         *lifetime = Lifetime::new("'static", lifetime.span());
     }
@@ -148,19 +148,19 @@ pub(crate) fn is_result(output: &Type) -> bool {
 }
 
 /// The type that the function returns.
-pub(crate) fn output(signature: &Signature) -> Type {
+pub(crate) fn return_type(signature: &Signature) -> Type {
     match &signature.output {
         ReturnType::Default => parse_quote!(()),
         ReturnType::Type(_, ty) => {
             let mut ty = ty.as_ref().clone();
-            StaticLifetimes.visit_type_mut(&mut ty);
+            MakeLifetimesStatic.visit_type_mut(&mut ty);
             ty
         }
     }
 }
 
 /// The generics of the generated functions: types and constants, no lifetimes.
-pub(crate) fn generics(signature: &Signature) -> Generics {
+pub(crate) fn generics_without_lifetimes(signature: &Signature) -> Generics {
     let mut generics = signature.generics.clone();
     let kept = |parameter: &GenericParam| !matches!(parameter, GenericParam::Lifetime(_));
     generics.params = generics.params.into_iter().filter(kept).collect();
@@ -169,7 +169,7 @@ pub(crate) fn generics(signature: &Signature) -> Generics {
         bounds.predicates =
             std::mem::take(&mut bounds.predicates).into_iter().filter(kept).collect();
     }
-    StaticLifetimes.visit_generics_mut(&mut generics);
+    MakeLifetimesStatic.visit_generics_mut(&mut generics);
     generics
 }
 

@@ -18,31 +18,31 @@ pub(crate) fn expand(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
         syn::Error::new(error.span(), format!("#[task] goes on free functions: {error}"))
     })?;
     let attribute = TaskAttribute::parse(attribute)?;
-    let parameters = signature::parameters(&function)?;
-    if let Some(when) = &attribute.when
-        && !signature::generics(&function.sig).params.is_empty()
+    let parameters = signature::parse_parameters(&function)?;
+    if let Some(when) = &attribute.retry_when
+        && !signature::generics_without_lifetimes(&function.sig).params.is_empty()
     {
         let message = "`when` is not supported on a generic task: use `.retry_when(predicate)` on \
              each call instead";
         return Err(syn::Error::new_spanned(when, message));
     }
-    let krate = attribute.krate();
-    let task = Task {
+    let krate = attribute.crate_path();
+    let task = TaskGenerator {
         wait: attribute.wait_mask(&parameters)?,
         ignored: attribute.ignored_mask(&parameters)?,
         private: quote!(#krate::__private),
         krate: quote!(#krate),
         name: &function.sig.ident,
-        output: signature::output(&function.sig),
-        generics: signature::generics(&function.sig),
+        output: signature::return_type(&function.sig),
+        generics: signature::generics_without_lifetimes(&function.sig),
         parameters,
         attribute,
         function: &function,
     };
-    Ok(task.items(item))
+    Ok(task.quote_items(item))
 }
 
-struct Task<'a> {
+struct TaskGenerator<'a> {
     krate: Tokens,
     private: Tokens,
     name: &'a Ident,
@@ -57,14 +57,14 @@ struct Task<'a> {
     function: &'a ItemFn,
 }
 
-impl Task<'_> {
-    fn items(&self, item: Tokens) -> Tokens {
+impl TaskGenerator<'_> {
+    fn quote_items(&self, item: Tokens) -> Tokens {
         let Self { name, function, .. } = self;
         let vis = &function.vis;
         let cfgs: Vec<&Attribute> =
             function.attrs.iter().filter(|attribute| attribute.path().is_ident("cfg")).collect();
         let parts =
-            [self.record(item), self.marker(), self.wrapper(), self.delayed(), self.checks()];
+            [self.quote_registration(item), self.quote_marker_impl(), self.quote_owning_wrapper(), self.quote_call_methods(), self.quote_type_checks()];
         quote! {
             #(#cfgs)*
             #[doc(hidden)]
@@ -77,7 +77,7 @@ impl Task<'_> {
     }
 
     /// The task's record, in the program's list of tasks.
-    fn record(&self, item: Tokens) -> Tokens {
+    fn quote_registration(&self, item: Tokens) -> Tokens {
         let Self { private, name, attribute, wait, ignored, output, .. } = self;
         let full_name = match &attribute.name {
             Some(given) => quote!(#given),
@@ -87,11 +87,11 @@ impl Task<'_> {
             }
         };
         let digest =
-            digest::constant(item, attribute.codec.as_deref().unwrap_or_default(), private);
-        let digest = attribute.digest_with(&digest, private);
-        let options = attribute.options(private, output);
-        let caching = attribute.caching(private, *ignored);
-        let begin = self.begin();
+            digest::quote_digest(item, attribute.codec.as_deref().unwrap_or_default(), private);
+        let digest = attribute.digest_with_dependencies(&digest, private);
+        let options = attribute.quote_call_options(private, output);
+        let caching = attribute.quote_caching(private, *ignored);
+        let begin = self.quote_async_begin();
         // A generic function has many types, known only where it is used.
         let function = (!self.is_generic()).then(|| quote!(#private::type_id_of(&#name)));
         quote! {
@@ -114,8 +114,8 @@ impl Task<'_> {
         }
     }
 
-    /// The expression for `Task::begin`. It is `None` unless the function is async and not generic.
-    fn begin(&self) -> Tokens {
+    /// The expression for `TaskGenerator::quote_async_begin`. It is `None` unless the function is async and not generic.
+    fn quote_async_begin(&self) -> Tokens {
         let Self { private, name, function, .. } = self;
         if function.sig.asyncness.is_none() || self.is_generic() {
             return quote!(::core::option::Option::None);
@@ -132,7 +132,7 @@ impl Task<'_> {
         }}
     }
 
-    fn marker(&self) -> Tokens {
+    fn quote_marker_impl(&self) -> Tokens {
         let Self { private, name, .. } = self;
         let parameters = self.parameters.iter().map(|parameter| parameter.name.to_string());
         quote! {
@@ -145,7 +145,7 @@ impl Task<'_> {
     }
 
     /// For a function with reference parameters: a wrapper that takes owned values and lends them.
-    fn wrapper(&self) -> Tokens {
+    fn quote_owning_wrapper(&self) -> Tokens {
         if !self.takes_references() {
             return Tokens::new();
         }
@@ -171,7 +171,7 @@ impl Task<'_> {
         }
     }
 
-    fn delayed(&self) -> Tokens {
+    fn quote_call_methods(&self) -> Tokens {
         let Self { krate, private, name, output, .. } = self;
         let vis = &self.function.vis;
         let turbofish = self.turbofish();
@@ -259,7 +259,7 @@ impl Task<'_> {
     }
 
     /// Checks each type separately, so that an error points at it even if the task is never used.
-    fn checks(&self) -> Tokens {
+    fn quote_type_checks(&self) -> Tokens {
         let Self { krate, output, generics, .. } = self;
         let bounds = &generics.where_clause;
         let parameters = self.parameters.iter().map(|parameter| {

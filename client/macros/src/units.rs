@@ -6,8 +6,8 @@ use bytesize::ByteSize;
 use syn::LitStr;
 
 /// `"30s"` in milliseconds, rounded up.
-pub(crate) fn millis(text: &LitStr) -> syn::Result<u64> {
-    let time = humantime::parse_duration(&text.value()).ok().and_then(whole_millis);
+pub(crate) fn parse_millis(text: &LitStr) -> syn::Result<u64> {
+    let time = humantime::parse_duration(&text.value()).ok().and_then(ceil_millis);
     time.ok_or_else(|| {
         let message =
             "a time is a number with a unit, as in \"250ms\", \"30s\", \"1.5h\" or \"2days\"";
@@ -16,7 +16,7 @@ pub(crate) fn millis(text: &LitStr) -> syn::Result<u64> {
 }
 
 /// `"2GiB"` in bytes.
-pub(crate) fn bytes(text: &LitStr) -> syn::Result<u64> {
+pub(crate) fn parse_bytes(text: &LitStr) -> syn::Result<u64> {
     // The parser saturates, so `u64::MAX` means overflow.
     let size = text.value().parse::<ByteSize>().ok().filter(|size| *size != ByteSize(u64::MAX));
     size.map(|size| size.0).ok_or_else(|| {
@@ -26,7 +26,7 @@ pub(crate) fn bytes(text: &LitStr) -> syn::Result<u64> {
     })
 }
 
-fn whole_millis(time: Duration) -> Option<u64> {
+fn ceil_millis(time: Duration) -> Option<u64> {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).ok()
 }
 
@@ -37,11 +37,11 @@ mod tests {
     use super::*;
 
     fn time(text: &str) -> Option<u64> {
-        millis(&LitStr::new(text, Span::call_site())).ok()
+        parse_millis(&LitStr::new(text, Span::call_site())).ok()
     }
 
     fn size(text: &str) -> Option<u64> {
-        bytes(&LitStr::new(text, Span::call_site())).ok()
+        parse_bytes(&LitStr::new(text, Span::call_site())).ok()
     }
 
     #[test]

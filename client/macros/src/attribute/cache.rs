@@ -7,11 +7,11 @@ use syn::meta::ParseNestedMeta;
 use syn::spanned::Spanned;
 use syn::{Ident, LitStr, Token};
 
-use super::{TaskAttribute, name, number, quote_option};
+use super::{TaskAttribute, parse_name, parse_number, quote_option};
 use crate::units;
 
 /// How the results of a task are cached.
-pub(crate) struct Cache {
+pub(crate) struct CacheOptions {
     /// The span of `cache`, for errors.
     span: Span,
     version: Option<u32>,
@@ -20,22 +20,22 @@ pub(crate) struct Cache {
     namespace: Option<LitStr>,
     max_age_ms: Option<u64>,
     /// Parameters that are left out of the key.
-    pub(crate) ignore: Vec<Ident>,
+    pub(crate) ignored_parameters: Vec<Ident>,
 }
 
-impl Cache {
+impl CacheOptions {
     pub(crate) fn parse(meta: &ParseNestedMeta<'_>) -> syn::Result<Self> {
         let span = meta.path.span();
-        let mut read = Self {
+        let mut options = Self {
             span,
             version: None,
             is_keyed_by_program: false,
             namespace: None,
             max_age_ms: None,
-            ignore: Vec::new(),
+            ignored_parameters: Vec::new(),
         };
         if !meta.input.peek(syn::token::Paren) {
-            return Ok(read);
+            return Ok(options);
         }
         let mut seen = Vec::new();
         meta.parse_nested_meta(|part| {
@@ -44,11 +44,11 @@ impl Cache {
                 return Err(part.error(format!("`{key}` is given twice")));
             }
             match key.as_str() {
-                "version" => read.version = Some(number(&part)?),
-                "key" => read.is_keyed_by_program = parse_key(&part)?,
-                "namespace" => read.namespace = Some(name(&part, "a namespace")?),
-                "max_age" => read.max_age_ms = Some(units::millis(&part.value()?.parse()?)?),
-                "ignore" => read.ignore = ignore(&part)?,
+                "version" => options.version = Some(parse_number(&part)?),
+                "key" => options.is_keyed_by_program = parse_key(&part)?,
+                "namespace" => options.namespace = Some(parse_name(&part, "a namespace")?),
+                "max_age" => options.max_age_ms = Some(units::parse_millis(&part.value()?.parse()?)?),
+                "ignore" => options.ignored_parameters = parse_ignore(&part)?,
                 _ => {
                     return Err(part.error(
                         "`cache` takes `max_age`, `ignore`, `version`, `namespace` and `key`",
@@ -58,16 +58,16 @@ impl Cache {
             seen.push(key);
             Ok(())
         })?;
-        if read.is_keyed_by_program && read.version.is_some() {
+        if options.is_keyed_by_program && options.version.is_some() {
             let message = "`version` and `key = \"program\"` both decide when cached results become \
                  outdated: use only one of them";
             return Err(syn::Error::new(span, message));
         }
-        Ok(read)
+        Ok(options)
     }
 
     /// Rejects `cache` together with options that contradict it.
-    pub(crate) fn check(&self, attribute: &TaskAttribute) -> syn::Result<()> {
+    pub(crate) fn check_conflicts(&self, attribute: &TaskAttribute) -> syn::Result<()> {
         let message = if attribute.recurrent {
             "a recurrent task cannot be cached, because its result changes between runs: cache a \
              function that it calls"
@@ -85,7 +85,7 @@ impl Cache {
 
     /// The expression for the `TaskCaching`. `ignored` has a bit for each parameter that is left
     /// out of the key. `depends_on` is an `Option<Digest>`.
-    pub(crate) fn constant(&self, private: &Tokens, ignored: u8, depends_on: &Tokens) -> Tokens {
+    pub(crate) fn quote_task_caching(&self, private: &Tokens, ignored: u8, depends_on: &Tokens) -> Tokens {
         let version = match self.version {
             Some(number) => {
                 quote!(#private::Version::Number { number: #number, depends_on: #depends_on })
@@ -116,7 +116,7 @@ fn parse_key(part: &ParseNestedMeta<'_>) -> syn::Result<bool> {
     }
 }
 
-fn ignore(part: &ParseNestedMeta<'_>) -> syn::Result<Vec<Ident>> {
+fn parse_ignore(part: &ParseNestedMeta<'_>) -> syn::Result<Vec<Ident>> {
     let listed;
     syn::parenthesized!(listed in part.input);
     if listed.is_empty() {
