@@ -12,11 +12,11 @@ use super::{Action, Client, Peer, RESEND_WINDOW};
 
 /// Acknowledgements are delayed so that they can travel with another message, until this many
 /// batches are waiting. That many fit in one frame.
-const WAITING_MAX: usize = 64;
+const UNSENT_BATCHES_MAX: usize = 64;
 
 /// Acknowledgements are sent at once when they cover this many bytes. An eighth of the delivery
 /// window keeps outcomes flowing.
-const WAITING_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
+const UNACKNOWLEDGED_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
 
 /// The maximum number of batches in one message. Each adds 16 bytes and a number to the log entry.
 const BATCHES_PER_MESSAGE_MAX: usize = 1024;
@@ -25,30 +25,30 @@ const BATCHES_PER_MESSAGE_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Acknowledgements {
     /// Batches whose acknowledgement is not sent.
-    pub(crate) waiting: Vec<BatchId>,
+    pub(crate) unsent_batches: Vec<BatchId>,
     /// The bytes of outcomes that the waiting acknowledgements cover.
-    pub(crate) bytes: usize,
+    pub(crate) unacknowledged_bytes: usize,
     /// The final acknowledgements of finished batches, with the time at which each was sent.
-    pub(crate) recent_final: VecDeque<(Instant, BatchId, u32)>,
+    pub(crate) recent_final_acks: VecDeque<(Instant, BatchId, u32)>,
 }
 
 impl Acknowledgements {
     /// Whether enough acknowledgements are waiting to justify a message of their own.
     pub(crate) const fn are_due(&self) -> bool {
-        self.waiting.len() >= WAITING_MAX || self.bytes >= WAITING_BYTES_MAX
+        self.unsent_batches.len() >= UNSENT_BATCHES_MAX || self.unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX
     }
 
     /// Forgets the final acknowledgements that the leader is assumed to have committed.
-    pub(crate) fn forget_old(&mut self, now: Instant) {
-        while self.recent_final.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
-            self.recent_final.pop_front();
+    pub(crate) fn prune_final_acks(&mut self, now: Instant) {
+        while self.recent_final_acks.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
+            self.recent_final_acks.pop_front();
         }
     }
 
     /// Resends the recent final acknowledgements to a new leader.
     pub(crate) fn resend(&mut self, now: Instant, peer: Peer, out: &mut Vec<Action>) {
-        let mut again = Vec::with_capacity(self.recent_final.len());
-        for (sent, batch, segments) in &mut self.recent_final {
+        let mut again = Vec::with_capacity(self.recent_final_acks.len());
+        for (sent, batch, segments) in &mut self.recent_final_acks {
             *sent = now;
             again.push((*batch, *segments));
         }
@@ -60,25 +60,25 @@ impl Acknowledgements {
 
 impl Client {
     /// Acknowledges consumed outcomes. Returns whether anything was sent.
-    pub(crate) fn acknowledge(&mut self, peer: Peer, out: &mut Vec<Action>) -> bool {
-        let due = core::mem::take(&mut self.acknowledgements.waiting);
-        self.acknowledgements.bytes = 0;
-        self.send_dropped(peer, out);
+    pub(crate) fn send_acknowledgements(&mut self, peer: Peer, out: &mut Vec<Action>) -> bool {
+        let due = core::mem::take(&mut self.acknowledgements.unsent_batches);
+        self.acknowledgements.unacknowledged_bytes = 0;
+        self.report_dropped_values(peer, out);
         let mut acknowledged = Vec::with_capacity(due.len());
         for id in due {
             let Some(batch) = self.batches.get_mut(&id) else {
-                acknowledged.extend(self.acknowledge_attached(id).map(|segments| (id, segments)));
+                acknowledged.extend(self.take_attached_ack(id).map(|segments| (id, segments)));
                 continue;
             };
             batch.inbox.is_ack_queued = false;
             let segments = match batch.is_done() {
                 true => DONE_WITH_BATCH,
-                false => batch.inbox.consumed,
+                false => batch.inbox.consumed_segments,
             };
             acknowledged.push((id, segments));
             if batch.is_done() {
                 self.batches.remove(&id);
-                self.acknowledgements.recent_final.push_back((self.now, id, segments));
+                self.acknowledgements.recent_final_acks.push_back((self.now, id, segments));
             }
         }
         for chunk in acknowledged.chunks(BATCHES_PER_MESSAGE_MAX) {

@@ -53,15 +53,15 @@ pub(crate) struct Attachment {
     /// Batches listed so far by the leader's response, which may span several messages.
     listed_batches: Vec<JobBatch>,
     /// Whether the caller was told that the session is attached.
-    is_announced: bool,
+    is_caller_notified: bool,
     /// Batches waiting to be read, in order.
-    waiting: VecDeque<BatchId>,
+    queued_batches: VecDeque<BatchId>,
     /// Batches being read.
-    reading: SortedMap<BatchId, Inbox>,
+    active_reads: SortedMap<BatchId, Inbox>,
     /// Whether the caller waits for the job's summary.
     wants_summary: bool,
     /// Why the job was refused or lost.
-    refusal: Option<String>,
+    refusal_reason: Option<String>,
     /// Coordinators that have the program.
     program_holders: SortedSet<Peer>,
 }
@@ -73,10 +73,10 @@ impl Client {
             return;
         }
         self.job = JobState::Requested;
-        let request = self.job_request;
-        let Config { program, name, job_kind, .. } = &self.config;
+        let request = self.job_request_id;
+        let Config { program, job_name, job_kind, .. } = &self.config;
         let program = program.clone();
-        let name = name.clone();
+        let name = job_name.clone();
         let message = match *job_kind {
             JobKind::Ordinary => {
                 FromClient::OpenJob { request, program, name, detached_retention_ms: None }
@@ -133,12 +133,12 @@ impl Client {
 
     /// Whether `request` is the unanswered request for the job.
     pub(crate) fn is_pending_job_request(&self, request: RequestId) -> bool {
-        request == self.job_request && self.job == JobState::Requested
+        request == self.job_request_id && self.job == JobState::Requested
     }
 
     const fn finish_job_request(&mut self) {
-        self.job_request.0 += 1;
-        self.first_pending_request = self.job_request;
+        self.job_request_id.0 += 1;
+        self.first_pending_request = self.job_request_id;
     }
 
     pub(crate) fn on_job_opened(&mut self, request: RequestId, job: JobId, out: &mut Vec<Action>) {
@@ -150,7 +150,7 @@ impl Client {
         self.send_job_cancel(out);
         self.send_summary_request(out);
         if self.config.job_kind.opens_detached() {
-            let name = self.config.name.clone();
+            let name = self.config.job_name.clone();
             out.push(Action::JobOpen(AttachedJob { job, name, batches: Vec::new() }));
         }
     }
@@ -168,52 +168,52 @@ impl Client {
         self.finish_job_request();
         self.job = JobState::Idle;
         if self.config.job_kind == JobKind::Ordinary {
-            return self.end_all(&BatchEnd::ProgramRefused(reason), out);
+            return self.end_all_batches(&BatchEnd::ProgramRefused(reason), out);
         }
-        self.lose_job(reason, out);
+        self.mark_job_refused(reason, out);
     }
 
     /// Marks the job as refused or lost, for good.
-    fn lose_job(&mut self, reason: String, out: &mut Vec<Action>) {
+    fn mark_job_refused(&mut self, reason: String, out: &mut Vec<Action>) {
         self.job = JobState::Refused;
-        self.attachment.refusal = Some(reason.clone());
+        self.attachment.refusal_reason = Some(reason.clone());
         out.push(Action::JobRefused(reason));
         self.end_batches_if_refused(out);
     }
 
     /// If the job is refused, ends all batches, including those submitted since.
     pub(crate) fn end_batches_if_refused(&mut self, out: &mut Vec<Action>) {
-        if let Some(reason) = self.attachment.refusal.clone() {
-            self.queue.entries.clear();
-            self.end_all(&BatchEnd::Refused(reason.clone()), out);
-            self.end_attachment(&BatchEnd::Refused(reason), out);
+        if let Some(reason) = self.attachment.refusal_reason.clone() {
+            self.send_queue.entries.clear();
+            self.end_all_batches(&BatchEnd::Refused(reason.clone()), out);
+            self.end_attached_batches(&BatchEnd::Refused(reason), out);
         }
     }
 
     /// Ends the batches that are being read or waiting to be read.
-    fn end_attachment(&mut self, end: &BatchEnd, out: &mut Vec<Action>) {
+    fn end_attached_batches(&mut self, end: &BatchEnd, out: &mut Vec<Action>) {
         self.attachment.wants_summary = false;
-        let reading = core::mem::take(&mut self.attachment.reading).into_iter();
+        let reading = core::mem::take(&mut self.attachment.active_reads).into_iter();
         let open = reading.filter(|(_, inbox)| !inbox.has_ended).map(|(batch, _)| batch);
-        for batch in open.chain(core::mem::take(&mut self.attachment.waiting)) {
-            out.push(Action::End { batch, end: end.clone() });
+        for batch in open.chain(core::mem::take(&mut self.attachment.queued_batches)) {
+            out.push(Action::EndBatch { batch, end: end.clone() });
         }
     }
 
     /// When the session stops waiting for a leader's response about a detached job.
     pub(crate) fn attachment_deadline(&self) -> Option<Instant> {
         let waits = self.attachment.wants_summary
-            || !self.attachment.reading.is_empty()
+            || !self.attachment.active_reads.is_empty()
             || self.job == JobState::Requested;
         let attaches =
-            self.config.job_kind != JobKind::Ordinary && self.attachment.refusal.is_none();
+            self.config.job_kind != JobKind::Ordinary && self.attachment.refusal_reason.is_none();
         (attaches && waits).then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
     /// Ends the reading if no leader has appeared in time.
-    pub(crate) fn give_up_attachment(&mut self, out: &mut Vec<Action>) {
+    pub(crate) fn time_out_attachment(&mut self, out: &mut Vec<Action>) {
         if self.attachment_deadline().is_some_and(|until| until <= self.now) {
-            self.end_attachment(
+            self.end_attached_batches(
                 &BatchEnd::Leaderless {
                     waited: self.now - self.leaderless_since,
                     reached: !self.peers.is_empty(),
@@ -231,9 +231,9 @@ impl Client {
         end: BatchEnd,
         out: &mut Vec<Action>,
     ) {
-        self.attachment.reading.remove(&batch);
-        out.push(Action::End { batch, end });
-        self.read_more(out);
+        self.attachment.active_reads.remove(&batch);
+        out.push(Action::EndBatch { batch, end });
+        self.start_queued_reads(out);
     }
 
     /// Handles an expired lease. A session that was attached to another session's job reattaches
@@ -248,7 +248,7 @@ impl Client {
                      the cluster for too long. The calls already submitted continue: get their \
                      results with `Cluster::job`"
                 );
-                self.lose_job(reason, out);
+                self.mark_job_refused(reason, out);
             }
             (
                 JobKind::Ordinary
@@ -281,7 +281,7 @@ impl Client {
         self.job = JobState::Open(job);
         self.finish_job_request();
         let batches = core::mem::take(&mut self.attachment.listed_batches);
-        if !core::mem::replace(&mut self.attachment.is_announced, true) {
+        if !core::mem::replace(&mut self.attachment.is_caller_notified, true) {
             out.push(Action::JobOpen(AttachedJob { job, name, batches }));
         }
         self.resume_attachment(peer, out);
@@ -294,8 +294,8 @@ impl Client {
             return;
         }
         self.send_job_cancel(out);
-        let open = self.attachment.reading.iter().filter(|(_, inbox)| !inbox.has_ended);
-        let open: Vec<_> = open.map(|(id, inbox)| (*id, inbox.received)).collect();
+        let open = self.attachment.active_reads.iter().filter(|(_, inbox)| !inbox.has_ended);
+        let open: Vec<_> = open.map(|(id, inbox)| (*id, inbox.received_segments)).collect();
         if !open.is_empty() {
             self.send(peer, FromClient::Read(open), out);
         }
@@ -303,25 +303,25 @@ impl Client {
     }
 
     /// Queues these batches for reading.
-    pub(crate) fn read(&mut self, batches: Vec<BatchId>, out: &mut Vec<Action>) {
-        self.attachment.waiting.extend(batches);
-        self.read_more(out);
+    pub(crate) fn queue_reads(&mut self, batches: Vec<BatchId>, out: &mut Vec<Action>) {
+        self.attachment.queued_batches.extend(batches);
+        self.start_queued_reads(out);
     }
 
     pub(crate) fn stop_reading(&mut self) {
-        self.attachment.waiting.clear();
-        self.attachment.reading.clear();
+        self.attachment.queued_batches.clear();
+        self.attachment.active_reads.clear();
     }
 
-    fn read_more(&mut self, out: &mut Vec<Action>) {
-        let room = READ_BATCHES_MAX - self.attachment.reading.len().min(READ_BATCHES_MAX);
-        let count = room.min(self.attachment.waiting.len());
+    fn start_queued_reads(&mut self, out: &mut Vec<Action>) {
+        let room = READ_BATCHES_MAX - self.attachment.active_reads.len().min(READ_BATCHES_MAX);
+        let count = room.min(self.attachment.queued_batches.len());
         let more: Vec<(BatchId, u32)> =
-            self.attachment.waiting.drain(..count).map(|id| (id, 0)).collect();
+            self.attachment.queued_batches.drain(..count).map(|id| (id, 0)).collect();
         if more.is_empty() {
             return;
         }
-        self.attachment.reading.extend(more.iter().map(|(id, _)| (*id, Inbox::default())));
+        self.attachment.active_reads.extend(more.iter().map(|(id, _)| (*id, Inbox::default())));
         if let (Some(peer), JobState::Open(_)) = (self.leader, self.job) {
             self.send(peer, FromClient::Read(more), out);
         }
@@ -329,13 +329,13 @@ impl Client {
 
     /// The inbox of a batch that is being read.
     pub(crate) fn attached_inbox(&mut self, id: BatchId) -> Option<&mut Inbox> {
-        self.attachment.reading.get_mut(&id)
+        self.attachment.active_reads.get_mut(&id)
     }
 
     /// Reports the end of a batch that is being read, once all its segments have arrived.
     pub(crate) fn end_attached_if_complete(&mut self, id: BatchId, out: &mut Vec<Action>) {
         if let Some(rest) = self.attached_inbox(id).and_then(Inbox::take_end) {
-            out.push(Action::End { batch: id, end: BatchEnd::Complete { rest } });
+            out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { rest } });
             self.advance_reading(id, out);
         }
     }
@@ -343,28 +343,28 @@ impl Client {
     /// Notes that the caller has consumed the first `segments` outcome segments of a batch that is
     /// being read.
     pub(crate) fn consume_attached(&mut self, id: BatchId, segments: u32, out: &mut Vec<Action>) {
-        let Some(inbox) = self.attachment.reading.get_mut(&id) else { return };
+        let Some(inbox) = self.attachment.active_reads.get_mut(&id) else { return };
         let Some(bytes) = inbox.consume(segments) else { return };
-        self.acknowledgements.bytes += bytes;
+        self.acknowledgements.unacknowledged_bytes += bytes;
         if !inbox.is_ack_queued {
             inbox.is_ack_queued = true;
-            self.acknowledgements.waiting.push(id);
+            self.acknowledgements.unsent_batches.push(id);
         }
         self.advance_reading(id, out);
     }
 
     /// The number of consumed segments to acknowledge for a batch that is being read.
-    pub(crate) fn acknowledge_attached(&mut self, id: BatchId) -> Option<u32> {
-        let inbox = self.attachment.reading.get_mut(&id)?;
+    pub(crate) fn take_attached_ack(&mut self, id: BatchId) -> Option<u32> {
+        let inbox = self.attachment.active_reads.get_mut(&id)?;
         inbox.is_ack_queued = false;
-        Some(inbox.consumed)
+        Some(inbox.consumed_segments)
     }
 
     /// If a batch has been read completely, starts on the next.
     fn advance_reading(&mut self, id: BatchId, out: &mut Vec<Action>) {
-        if self.attachment.reading.get(&id).is_some_and(Inbox::is_finished) {
-            self.attachment.reading.remove(&id);
-            self.read_more(out);
+        if self.attachment.active_reads.get(&id).is_some_and(Inbox::is_finished) {
+            self.attachment.active_reads.remove(&id);
+            self.start_queued_reads(out);
         }
     }
 

@@ -22,15 +22,15 @@ pub(crate) struct AwaitedOutcomes {
 
 impl Client {
     pub(crate) fn await_outcomes(&mut self, more: Vec<Awaited>, out: &mut Vec<Action>) {
-        self.awaited
+        self.awaited_outcomes
             .to_request
-            .extend(more.into_iter().filter(|one| !self.awaited.requested.contains(one)));
+            .extend(more.into_iter().filter(|one| !self.awaited_outcomes.requested.contains(one)));
         self.request_more_awaited(out);
     }
 
     pub(crate) fn stop_awaiting(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
         gone.retain(|one| {
-            !self.awaited.to_request.remove(one) && self.awaited.requested.remove(one)
+            !self.awaited_outcomes.to_request.remove(one) && self.awaited_outcomes.requested.remove(one)
         });
         if let Some(peer) = self.leader.filter(|_| !gone.is_empty()) {
             self.send(peer, FromClient::Unawait(gone), out);
@@ -42,7 +42,7 @@ impl Client {
         mut given: Vec<OutcomeReply>,
         out: &mut Vec<Action>,
     ) {
-        given.retain(|one| self.awaited.requested.remove(&one.awaited));
+        given.retain(|one| self.awaited_outcomes.requested.remove(&one.awaited));
         if !given.is_empty() {
             out.push(Action::AwaitedOutcomes(given));
         }
@@ -50,16 +50,16 @@ impl Client {
     }
 
     /// Asks for awaited outcomes of a batch, after more of its tasks were committed.
-    pub(crate) fn request_awaited_in(&mut self, batch: BatchId, out: &mut Vec<Action>) {
-        if self.awaited.to_request.iter().any(|one| one.task.batch == batch) {
+    pub(crate) fn request_awaited_for_batch(&mut self, batch: BatchId, out: &mut Vec<Action>) {
+        if self.awaited_outcomes.to_request.iter().any(|one| one.task.batch == batch) {
             self.request_more_awaited(out);
         }
     }
 
     /// Repeats all requests for a new leader.
     pub(crate) fn resend_awaited(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        if !self.awaited.requested.is_empty() {
-            let all = self.awaited.requested.iter().copied().collect();
+        if !self.awaited_outcomes.requested.is_empty() {
+            let all = self.awaited_outcomes.requested.iter().copied().collect();
             self.send(peer, FromClient::Await(all), out);
         }
         self.request_more_awaited(out);
@@ -67,23 +67,23 @@ impl Client {
 
     /// Asks for more outcomes, up to `AWAITED_MAX` at a time.
     fn request_more_awaited(&mut self, out: &mut Vec<Action>) {
-        let Some(peer) = self.leader.filter(|_| !self.awaited.to_request.is_empty()) else {
+        let Some(peer) = self.leader.filter(|_| !self.awaited_outcomes.to_request.is_empty()) else {
             return;
         };
         let is_known = |one: &&Awaited| {
             let own = self.batches.get(&one.task.batch);
             // If the batch is over, all its tasks are committed, even if no confirmation came.
-            own.is_none_or(|own| own.inbox.has_ended || own.outbox.committed > one.task.index)
+            own.is_none_or(|own| own.inbox.has_ended || own.outbox.committed_tasks > one.task.index)
         };
-        let room = AWAITED_MAX - self.awaited.requested.len();
+        let room = AWAITED_MAX - self.awaited_outcomes.requested.len();
         let ask: Vec<Awaited> =
-            self.awaited.to_request.iter().filter(is_known).take(room).copied().collect();
+            self.awaited_outcomes.to_request.iter().filter(is_known).take(room).copied().collect();
         if ask.is_empty() {
             return;
         }
         for one in &ask {
-            self.awaited.to_request.remove(one);
-            self.awaited.requested.insert(*one);
+            self.awaited_outcomes.to_request.remove(one);
+            self.awaited_outcomes.requested.insert(*one);
         }
         self.send(peer, FromClient::Await(ask), out);
     }

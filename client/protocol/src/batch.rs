@@ -26,22 +26,22 @@ use allhands_common::sorted::SortedMap;
 pub(crate) struct Batch {
     pub(crate) sequence: u32,
     /// The sequence number of the first batch of the same call.
-    pub(crate) call: u32,
+    pub(crate) first_sequence: u32,
     pub(crate) spec: Arc<BatchSpec>,
     pub(crate) context: Bytes,
     pub(crate) opened_at: Instant,
     pub(crate) outbox: Outbox,
     pub(crate) inbox: Inbox,
     /// Whether its tasks are executions, whose outcomes stay in the cluster.
-    pub(crate) is_kept: bool,
+    pub(crate) keeps_outcomes: bool,
     /// Whether this process may still hold one of those executions.
     pub(crate) has_handles: bool,
     /// The reason, if it was cancelled. Outcomes that still arrive are dropped.
     pub(crate) cancel_reason: Option<String>,
     /// Since when the leader has not known the batch, although it was committed.
-    pub(crate) unknown_since: Option<Instant>,
+    pub(crate) unknown_to_leader_since: Option<Instant>,
     /// The tasks whose large values the program has dropped.
-    pub(crate) dropped: RangeSet,
+    pub(crate) dropped_values: RangeSet,
 }
 
 /// The caller's input to a batch, and how much of it is sent and committed.
@@ -50,13 +50,13 @@ pub(crate) struct Outbox {
     /// Segments that are not known to be committed, in order.
     pub(crate) uncommitted: VecDeque<PendingSegment>,
     /// How many of the uncommitted segments were sent to the current leader.
-    pub(crate) sent: usize,
+    pub(crate) sent_segments: usize,
     /// The number of tasks that the caller has appended.
-    pub(crate) appended: u32,
+    pub(crate) appended_tasks: u32,
     /// The number of tasks that are committed.
-    pub(crate) committed: u32,
+    pub(crate) committed_tasks: u32,
     /// The `order` of the last committed segment, plus one.
-    pub(crate) committed_to: u64,
+    pub(crate) committed_order_end: u64,
     pub(crate) open_state: SendState,
     /// Whether any leader may know the batch. If so, a cancel must be sent.
     pub(crate) was_sent: bool,
@@ -67,7 +67,7 @@ pub(crate) struct Outbox {
     /// The part of `cancelled_tasks` that has not been sent to the current leader.
     pub(crate) unsent_cancels: RangeSet,
     /// Whether the batch is in the send queue.
-    pub(crate) queued: bool,
+    pub(crate) is_queued: bool,
 }
 
 /// The state of a message that is sent once to each leader until it is known to be committed.
@@ -81,7 +81,7 @@ pub(crate) enum SendState {
     /// Sent to the current leader.
     Sent,
     /// Committed.
-    Done,
+    Committed,
 }
 
 impl SendState {
@@ -96,8 +96,8 @@ impl SendState {
 /// An argument segment that is kept until it is committed.
 #[derive(Debug)]
 pub(crate) struct PendingSegment {
-    pub(crate) first: u32,
-    pub(crate) tasks: u32,
+    pub(crate) first_task: u32,
+    pub(crate) task_count: u32,
     pub(crate) segment: Bytes,
     pub(crate) dependencies: Vec<Dependency>,
     /// The data that its tasks map.
@@ -107,7 +107,7 @@ pub(crate) struct PendingSegment {
 }
 
 /// The leader's approximate memory for one run of a segment's `needs`.
-const NEEDS_RUN_BYTES: usize = 128;
+const NEEDS_ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The leader's approximate memory per segment besides its bytes: the message, and the command that
 /// waits for its entry.
@@ -117,14 +117,14 @@ impl PendingSegment {
     /// The `Needs` message that precedes the segment, if any.
     pub(crate) fn needs_message(&self, batch: BatchId) -> Option<FromClient> {
         let needs = (**self.needs.as_ref()?).clone();
-        Some(FromClient::Needs { batch, first: self.first, needs })
+        Some(FromClient::Needs { batch, first: self.first_task, needs })
     }
 
     /// The bytes that it takes of the session's send credit.
-    pub(crate) fn cost(&self) -> usize {
+    pub(crate) fn credit_bytes(&self) -> usize {
         let runs = self.needs.as_ref().map_or(0, |needs| needs.runs.len());
         let dependencies = self.dependencies.len() * size_of::<Dependency>();
-        SEGMENT_OVERHEAD_BYTES + NEEDS_RUN_BYTES * runs + dependencies + self.segment.len()
+        SEGMENT_OVERHEAD_BYTES + NEEDS_ENTRY_OVERHEAD_BYTES * runs + dependencies + self.segment.len()
     }
 }
 
@@ -132,24 +132,24 @@ impl PendingSegment {
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     /// The number of segments delivered to the caller.
-    pub(crate) received: u32,
+    pub(crate) received_segments: u32,
     /// Segments that came before their predecessors.
     out_of_order: SortedMap<u32, (TaskRange, Bytes)>,
     /// The number of segments that the caller has consumed.
-    pub(crate) consumed: u32,
+    pub(crate) consumed_segments: u32,
     /// Sizes of the segments that are delivered and not consumed.
-    sizes: VecDeque<usize>,
+    unconsumed_sizes: VecDeque<usize>,
     /// Whether the batch is in `Acknowledgements::waiting`.
     pub(crate) is_ack_queued: bool,
     /// The total number of segments, and the failure of the tasks that have no outcome.
-    pub(crate) end: Option<(u32, Option<Failed>)>,
+    pub(crate) reported_end: Option<(u32, Option<Failed>)>,
     /// Whether the caller was told that the batch has ended.
     pub(crate) has_ended: bool,
 }
 
 impl Batch {
     /// Whether the caller still waits for its end.
-    pub(crate) const fn is_wanted(&self) -> bool {
+    pub(crate) const fn is_awaited(&self) -> bool {
         self.cancel_reason.is_none() && !self.inbox.has_ended
     }
 
@@ -172,24 +172,24 @@ impl Batch {
 impl Outbox {
     /// Adds the caller's next tasks.
     pub(crate) fn append(&mut self, segment: PendingSegment) {
-        let first = self.appended;
-        let tasks = segment.tasks;
-        self.uncommitted.push_back(PendingSegment { first, ..segment });
-        self.appended += tasks;
+        let first_task = self.appended_tasks;
+        let tasks = segment.task_count;
+        self.uncommitted.push_back(PendingSegment { first_task, ..segment });
+        self.appended_tasks += tasks;
     }
 
     /// Notes that the first `tasks` tasks are committed. Returns the bytes of send credit that this
     /// frees.
     pub(crate) fn commit(&mut self, tasks: u32) -> usize {
-        self.committed = self.committed.max(tasks.min(self.appended));
+        self.committed_tasks = self.committed_tasks.max(tasks.min(self.appended_tasks));
         let mut freed = 0;
         while let Some(first) = self.uncommitted.front()
-            && first.first + first.tasks <= self.committed
+            && first.first_task + first.task_count <= self.committed_tasks
         {
-            self.committed_to = first.order + 1;
-            if self.sent > 0 {
-                self.sent -= 1;
-                freed += first.cost();
+            self.committed_order_end = first.order + 1;
+            if self.sent_segments > 0 {
+                self.sent_segments -= 1;
+                freed += first.credit_bytes();
             }
             self.uncommitted.pop_front();
         }
@@ -198,22 +198,22 @@ impl Outbox {
 
     /// Whether the caller has neither added tasks nor sealed the batch.
     pub(crate) fn is_untouched(&self) -> bool {
-        self.appended == 0 && self.seal_state == SendState::Idle
+        self.appended_tasks == 0 && self.seal_state == SendState::Idle
     }
 
     /// Whether a task is committed, or was sent to the current leader.
     pub(crate) fn has_sent(&self, task: u32) -> bool {
-        task < self.uncommitted.get(self.sent).map_or(self.appended, |next| next.first)
+        task < self.uncommitted.get(self.sent_segments).map_or(self.appended_tasks, |next| next.first_task)
     }
 
     /// Bytes sent and not known to be committed.
     pub(crate) fn sent_bytes(&self) -> usize {
-        self.uncommitted.iter().take(self.sent).map(PendingSegment::cost).sum()
+        self.uncommitted.iter().take(self.sent_segments).map(PendingSegment::credit_bytes).sum()
     }
 
     /// Makes everything uncommitted due again, for a new leader.
     pub(crate) fn reset_for_resend(&mut self) {
-        self.sent = 0;
+        self.sent_segments = 0;
         self.open_state.reset_for_resend();
         self.seal_state.reset_for_resend();
         self.cancel_state.reset_for_resend();
@@ -231,13 +231,13 @@ impl Inbox {
         segment: Bytes,
         mut deliver: impl FnMut(TaskRange, Bytes),
     ) {
-        if sequence < self.received || self.has_ended {
+        if sequence < self.received_segments || self.has_ended {
             return;
         }
         self.out_of_order.insert(sequence, (range, segment));
-        while let Some((range, segment)) = self.out_of_order.remove(&self.received) {
-            self.received += 1;
-            self.sizes.push_back(Stub::real_bytes(&segment));
+        while let Some((range, segment)) = self.out_of_order.remove(&self.received_segments) {
+            self.received_segments += 1;
+            self.unconsumed_sizes.push_back(Stub::real_bytes(&segment));
             deliver(range, segment);
         }
     }
@@ -246,17 +246,17 @@ impl Inbox {
     /// or `None` if nothing is new.
     pub(crate) fn consume(&mut self, segments: u32) -> Option<usize> {
         let more =
-            segments.min(self.received).checked_sub(self.consumed).filter(|more| *more > 0)?;
-        self.consumed += more;
-        let sizes = self.sizes.len().min(more as usize);
-        Some(self.sizes.drain(..sizes).sum())
+            segments.min(self.received_segments).checked_sub(self.consumed_segments).filter(|more| *more > 0)?;
+        self.consumed_segments += more;
+        let sizes = self.unconsumed_sizes.len().min(more as usize);
+        Some(self.unconsumed_sizes.drain(..sizes).sum())
     }
 
     /// Returns `Some` exactly once: when the end is known and all segments are delivered. It holds
     /// the failure of the tasks without an outcome.
     pub(crate) fn take_end(&mut self) -> Option<Option<Failed>> {
-        match &mut self.end {
-            Some((segments, rest)) if !self.has_ended && *segments <= self.received => {
+        match &mut self.reported_end {
+            Some((segments, rest)) if !self.has_ended && *segments <= self.received_segments => {
                 self.has_ended = true;
                 Some(rest.take())
             }
@@ -266,6 +266,6 @@ impl Inbox {
 
     /// Whether all outcomes have arrived and are consumed.
     pub(crate) fn is_finished(&self) -> bool {
-        self.has_ended && self.consumed >= self.received
+        self.has_ended && self.consumed_segments >= self.received_segments
     }
 }

@@ -8,12 +8,12 @@ pub struct BatchIdGenerator {
     cluster: ClusterId,
     session: SessionId,
     /// The number of ids generated so far.
-    sequence: u32,
+    next_sequence: u32,
 }
 
 impl BatchIdGenerator {
     pub const fn new(cluster: ClusterId, session: SessionId) -> Self {
-        Self { cluster, session, sequence: 0 }
+        Self { cluster, session, next_sequence: 0 }
     }
 
     pub const fn cluster(&self) -> ClusterId {
@@ -22,8 +22,8 @@ impl BatchIdGenerator {
 
     /// The next batch's id and sequence number.
     pub fn next_batch(&mut self) -> (BatchId, u32) {
-        let sequence = self.sequence;
-        self.sequence += 1;
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
         (BatchId::of_session(self.cluster, self.session, sequence.into()), sequence)
     }
 

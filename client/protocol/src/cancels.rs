@@ -10,7 +10,7 @@ use allhands_common::wire::client::FromClient;
 use super::{Action, Client, Peer, RESEND_WINDOW};
 
 /// The maximum number of cancellations that are kept for resending. Each takes about 60 bytes.
-const CANCELS_MAX: usize = 1 << 12;
+const PENDING_CANCELS_MAX: usize = 1 << 12;
 
 /// A cancel that may have been lost with a leader.
 #[derive(Debug)]
@@ -25,16 +25,16 @@ pub(crate) struct PendingCancel {
 impl Client {
     /// Sends a cancel, and keeps it for the next leader.
     pub(crate) fn send_cancel(&mut self, message: FromClient, out: &mut Vec<Action>) {
-        if self.cancels.len() >= CANCELS_MAX {
-            self.cancels.pop_front();
+        if self.pending_cancels.len() >= PENDING_CANCELS_MAX {
+            self.pending_cancels.pop_front();
         }
         let sent_at = self.leader.map(|peer| {
             self.send(peer, message.clone(), out);
             self.now
         });
-        self.cancels.push_back(PendingCancel {
+        self.pending_cancels.push_back(PendingCancel {
             message,
-            segments_before: self.queue.appended_segments,
+            segments_before: self.send_queue.appended_segments,
             sent_at,
         });
     }
@@ -42,23 +42,23 @@ impl Client {
     /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is
     /// dropped if one of those is committed: the cancel is then committed too.
     pub(crate) fn resend_cancels(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        let committed = self.batches.values().map(|batch| batch.outbox.committed_to).max();
+        let committed = self.batches.values().map(|batch| batch.outbox.committed_order_end).max();
         let committed = committed.unwrap_or(0);
         let is_group = |message: &FromClient| matches!(message, FromClient::CancelGroup { .. });
-        self.cancels.retain(|one| !is_group(&one.message) || one.segments_before >= committed);
-        let mut cancels = core::mem::take(&mut self.cancels);
+        self.pending_cancels.retain(|one| !is_group(&one.message) || one.segments_before >= committed);
+        let mut cancels = core::mem::take(&mut self.pending_cancels);
         for one in &mut cancels {
             self.send(peer, one.message.clone(), out);
             one.sent_at = Some(self.now);
         }
-        self.cancels = cancels;
+        self.pending_cancels = cancels;
     }
 
     /// Drops the cancels that the leader must have committed by now.
-    pub(crate) fn forget_cancels(&mut self) {
+    pub(crate) fn prune_old_cancels(&mut self) {
         let now = self.now;
         let is_old =
             |one: &mut PendingCancel| one.sent_at.is_some_and(|sent| now - sent >= RESEND_WINDOW);
-        while self.cancels.pop_front_if(is_old).is_some() {}
+        while self.pending_cancels.pop_front_if(is_old).is_some() {}
     }
 }

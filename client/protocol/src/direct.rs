@@ -34,15 +34,15 @@ const OUTCOME_BYTES_MAX: usize = 512 << 20;
 /// Fetching a range's arguments costs a round trip, however small they are. It is worth that if
 /// each task has this many bytes, plus [`TASK_BYTES_PER_MS`] for each millisecond of the round
 /// trip.
-const TASK_BYTES_MIN: usize = 512;
-const TASK_BYTES_PER_MS: usize = 256;
+const DIRECT_TASK_BYTES_MIN: usize = 512;
+const TASK_BYTES_PER_RTT_MS: usize = 256;
 
 /// How often a client without a link tries another worker.
-const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+const DIAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Identifies a direct link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WorkerLink(pub u64);
+pub struct WorkerLinkId(pub u64);
 
 /// An event on a direct link.
 #[derive(Debug, Clone, PartialEq)]
@@ -62,26 +62,26 @@ pub enum WorkerEvent {
 #[derive(Debug, Default)]
 pub(crate) struct DirectLinks {
     /// Whether a leader has said that the log accepts stubs.
-    pub(crate) is_allowed: bool,
+    pub(crate) stubs_allowed: bool,
     /// The round trip of each link, and whether it goes through the relay.
-    links: SortedMap<WorkerLink, (Duration, bool)>,
+    links: SortedMap<WorkerLinkId, (Duration, bool)>,
     /// When the leader was last asked for a worker to dial.
-    probed_at: Option<Instant>,
+    worker_requested_at: Option<Instant>,
     /// Until when large arguments wait for the first link. Later probes do not delay them.
     first_link_deadline: Option<Instant>,
-    batches: SortedMap<BatchId, Segments>,
+    batches: SortedMap<BatchId, BatchSegments>,
     argument_bytes: usize,
     outcome_bytes: usize,
 }
 
 /// The segments that one batch's stubs stand for. Each stays until all its tasks have an outcome.
 #[derive(Debug, Default)]
-struct Segments {
+struct BatchSegments {
     /// The argument segments, by the index of their first task.
     arguments: SortedMap<u32, StoredSegment>,
     outcomes: SortedMap<(u32, AttemptId), StoredSegment>,
     /// Tasks whose outcomes were delivered to the caller.
-    ended: RangeSet,
+    delivered_tasks: RangeSet,
 }
 
 #[derive(Debug)]
@@ -97,7 +97,7 @@ impl StoredSegment {
         Some(Self { range, segment })
     }
 
-    fn bytes(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         self.segment.bytes().len()
     }
 
@@ -114,7 +114,7 @@ impl DirectLinks {
 
     /// Returns the segment that committed outcomes stand for. Returns `None` for a stub whose
     /// segment has not arrived.
-    pub(crate) fn resolve(
+    pub(crate) fn resolve_outcomes(
         &mut self,
         batch: BatchId,
         range: TaskRange,
@@ -124,93 +124,93 @@ impl DirectLinks {
         let Some(segments) = self.batches.get_mut(&batch) else {
             return stub.is_none().then_some(outcomes);
         };
-        segments.ended.insert(range);
+        segments.delivered_tasks.insert(range);
         let mut end = range.end;
-        while let Some((&first, real)) = segments.arguments.range(..end).next_back()
-            && real.range.end > range.start
+        while let Some((&first, stored)) = segments.arguments.range(..end).next_back()
+            && stored.range.end > range.start
         {
-            if segments.ended.covers(real.range) || crate::planted("arguments_dropped_early") {
-                self.argument_bytes -= real.bytes();
+            if segments.delivered_tasks.covers(stored.range) || crate::planted("arguments_dropped_early") {
+                self.argument_bytes -= stored.size_bytes();
                 segments.arguments.remove(&first);
             }
             end = first;
         }
         let Some(Stub { origin, first, .. }) = stub else { return Some(outcomes) };
         let Origin::Outcomes(attempt) = origin else { return None };
-        let real = segments.outcomes.get(&(first, attempt))?;
-        let slice = real.slice(range);
-        if segments.ended.covers(real.range) {
-            self.outcome_bytes -= real.bytes();
+        let stored = segments.outcomes.get(&(first, attempt))?;
+        let slice = stored.slice(range);
+        if segments.delivered_tasks.covers(stored.range) {
+            self.outcome_bytes -= stored.size_bytes();
             segments.outcomes.remove(&(first, attempt));
         }
         slice
     }
 
-    pub(crate) fn arguments(&self, wanted: WantArguments) -> Arguments {
+    pub(crate) fn serve_arguments(&self, wanted: WantArguments) -> Arguments {
         let WantArguments { batch, range, .. } = wanted;
         let kept = self.batches.get(&batch).map(|segments| &segments.arguments);
-        let real = kept.and_then(|kept| kept.range(..=range.start).next_back());
-        let segment = real.and_then(|(_, real)| real.slice(range));
+        let stored = kept.and_then(|kept| kept.range(..=range.start).next_back());
+        let segment = stored.and_then(|(_, stored)| stored.slice(range));
         let segment = segment.unwrap_or_else(|| stub::dropped(range.len())).into();
         Arguments { wanted, segment }
     }
 
     /// Keeps outcomes until their stub arrives. Returns `false` if there is no room.
-    fn keep_outcomes(&mut self, batch: BatchId, attempt: AttemptId, real: StoredSegment) -> bool {
-        if self.outcome_bytes + real.bytes() > OUTCOME_BYTES_MAX {
+    fn keep_outcomes(&mut self, batch: BatchId, attempt: AttemptId, stored: StoredSegment) -> bool {
+        if self.outcome_bytes + stored.size_bytes() > OUTCOME_BYTES_MAX {
             self.drop_superseded();
         }
-        if self.outcome_bytes + real.bytes() > OUTCOME_BYTES_MAX {
+        if self.outcome_bytes + stored.size_bytes() > OUTCOME_BYTES_MAX {
             return false;
         }
-        self.outcome_bytes += real.bytes();
+        self.outcome_bytes += stored.size_bytes();
         let outcomes = &mut self.batches.entry(batch).or_default().outcomes;
-        let repeated = outcomes.insert((real.range.start, attempt), real);
-        self.outcome_bytes -= repeated.map_or(0, |real| real.bytes());
+        let repeated = outcomes.insert((stored.range.start, attempt), stored);
+        self.outcome_bytes -= repeated.map_or(0, |stored| stored.size_bytes());
         true
     }
 
     /// Drops outcomes whose tasks have ended through another attempt.
     fn drop_superseded(&mut self) {
-        for Segments { outcomes, ended, .. } in self.batches.values_mut() {
-            outcomes.retain(|_, real| {
-                let is_superseded = ended.covers(real.range);
-                self.outcome_bytes -= if is_superseded { real.bytes() } else { 0 };
+        for BatchSegments { outcomes, delivered_tasks, .. } in self.batches.values_mut() {
+            outcomes.retain(|_, stored| {
+                let is_superseded = delivered_tasks.covers(stored.range);
+                self.outcome_bytes -= if is_superseded { stored.size_bytes() } else { 0 };
                 !is_superseded
             });
         }
     }
 
     /// Drops the segments of batches that are over.
-    pub(crate) fn drop_ended(&mut self, batches: &SortedMap<BatchId, Batch>) {
+    pub(crate) fn drop_ended_batches(&mut self, batches: &SortedMap<BatchId, Batch>) {
         self.batches.retain(|batch, segments| {
             if batches.get(batch).is_some_and(|batch_state| !batch_state.inbox.has_ended) {
                 return true;
             }
             self.argument_bytes -=
-                segments.arguments.values().map(StoredSegment::bytes).sum::<usize>();
+                segments.arguments.values().map(StoredSegment::size_bytes).sum::<usize>();
             self.outcome_bytes -=
-                segments.outcomes.values().map(StoredSegment::bytes).sum::<usize>();
+                segments.outcomes.values().map(StoredSegment::size_bytes).sum::<usize>();
             false
         });
     }
 
     /// Whether the arguments of `pending` should stay here, over a link with this round trip.
-    fn is_worth_keeping(&self, pending: &PendingSegment, round_trip: Duration) -> bool {
+    fn should_bypass_log(&self, pending: &PendingSegment, round_trip: Duration) -> bool {
         let bytes = pending.segment.len();
-        let task_bytes_min = TASK_BYTES_MIN + TASK_BYTES_PER_MS * round_trip.as_millis() as usize;
+        let task_bytes_min = DIRECT_TASK_BYTES_MIN + TASK_BYTES_PER_RTT_MS * round_trip.as_millis() as usize;
         bytes >= DIRECT_BYTES_MIN
-            && bytes / pending.tasks.max(1) as usize >= task_bytes_min
+            && bytes / pending.task_count.max(1) as usize >= task_bytes_min
             && self.argument_bytes + bytes <= ARGUMENT_BYTES_MAX
     }
 
     /// Keeps the arguments of `pending`, and puts a stub in their place.
     fn keep_arguments(&mut self, batch: BatchId, pending: &mut PendingSegment) {
-        let range = TaskRange::new(pending.first, pending.first + pending.tasks);
-        let Some(real) = StoredSegment::parse(range, pending.segment.clone()) else { return };
-        pending.segment = Stub::segment(Origin::ARGUMENTS, range, real.bytes());
-        self.argument_bytes += real.bytes();
-        self.batches.entry(batch).or_default().arguments.insert(range.start, real);
+        let range = TaskRange::new(pending.first_task, pending.first_task + pending.task_count);
+        let Some(stored) = StoredSegment::parse(range, pending.segment.clone()) else { return };
+        pending.segment = Stub::segment(Origin::ARGUMENTS, range, stored.size_bytes());
+        self.argument_bytes += stored.size_bytes();
+        self.batches.entry(batch).or_default().arguments.insert(range.start, stored);
     }
 }
 
@@ -223,15 +223,15 @@ impl Client {
         peer: Peer,
         out: &mut Vec<Action>,
     ) -> bool {
-        let direct = &mut self.direct;
+        let direct = &mut self.direct_links;
         let now = self.now;
-        if !direct.is_allowed || self.config.job_kind != JobKind::Ordinary {
+        if !direct.stubs_allowed || self.config.job_kind != JobKind::Ordinary {
             return true;
         }
-        let may_bypass = |Batch { is_kept, spec, .. }: &&mut Batch| {
+        let may_bypass = |Batch { keeps_outcomes, spec, .. }: &&mut Batch| {
             // The replicated state compares the arguments of equal calls.
             spec.policy.may_bypass_log()
-                && (!is_kept || self.residents.is_allowed && spec.policy.equal_calls.is_none())
+                && (!keeps_outcomes || self.resident_values.is_allowed && spec.policy.equal_calls.is_none())
         };
         let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
             return true;
@@ -239,16 +239,16 @@ impl Client {
         // Use the minimum, because a link that is set up while others are busy overestimates the
         // round trip.
         let round_trip = direct.links.values().map(|(round_trip, _)| *round_trip).min();
-        for pending in outbox.uncommitted.iter_mut().skip(outbox.sent) {
-            if !direct.is_worth_keeping(pending, round_trip.unwrap_or_default()) {
+        for pending in outbox.uncommitted.iter_mut().skip(outbox.sent_segments) {
+            if !direct.should_bypass_log(pending, round_trip.unwrap_or_default()) {
                 continue;
             }
             if round_trip.is_some() {
                 direct.keep_arguments(id, pending);
                 continue;
             }
-            if direct.probed_at.is_none_or(|probed| probed + PROBE_INTERVAL <= now) {
-                if direct.probed_at.replace(now).is_none() {
+            if direct.worker_requested_at.is_none_or(|probed| probed + DIAL_RETRY_INTERVAL <= now) {
+                if direct.worker_requested_at.replace(now).is_none() {
                     direct.first_link_deadline = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
                 }
                 out.push(Action::Send { peer, message: FromClient::WantWorker });
@@ -262,18 +262,18 @@ impl Client {
     }
 
     /// Ends the wait for the first link when its time is up.
-    pub(crate) fn expire_probe(&mut self) {
-        self.direct.first_link_deadline.take_if(|until| *until <= self.now);
+    pub(crate) fn expire_first_link_wait(&mut self) {
+        self.direct_links.first_link_deadline.take_if(|until| *until <= self.now);
     }
 
     /// Dials the worker that the leader has named, if there is one.
-    pub(crate) fn dial(&mut self, worker: Option<Holder>, out: &mut Vec<Action>) {
+    pub(crate) fn dial_worker(&mut self, worker: Option<Holder>, out: &mut Vec<Action>) {
         let (Some(worker), JobState::Open(job)) = (worker, self.job) else {
-            return self.direct.first_link_deadline = None;
+            return self.direct_links.first_link_deadline = None;
         };
         // If all links so far are relayed, request the relay at once instead of waiting for the
         // direct dial to fail.
-        let links = &self.direct.links;
+        let links = &self.direct_links.links;
         if !links.is_empty() && links.values().all(|(_, is_relayed)| *is_relayed) {
             self.request_relay(worker.node.name.clone(), out);
         }
@@ -290,21 +290,21 @@ impl Client {
 
     pub(crate) fn handle_worker_event(
         &mut self,
-        link: WorkerLink,
+        link: WorkerLinkId,
         event: WorkerEvent,
         out: &mut Vec<Action>,
     ) {
-        let direct = &mut self.direct;
+        let direct = &mut self.direct_links;
         let message = match event {
             WorkerEvent::Up { worker, round_trip, is_relayed } => {
-                self.residents.link_up(link, worker);
+                self.resident_values.on_link_up(link, worker);
                 direct.links.insert(link, (round_trip, is_relayed));
                 return direct.first_link_deadline = None;
             }
             WorkerEvent::Down => {
                 direct.links.remove(&link);
                 direct.first_link_deadline = None;
-                return self.replica_link_down(link);
+                return self.on_replica_link_down(link);
             }
             WorkerEvent::Received(WorkerToClient::Resident(response)) => {
                 if let FromReplica::Value(value) = response {
@@ -315,18 +315,18 @@ impl Client {
             // The session's shell prints task output itself.
             WorkerEvent::Received(WorkerToClient::Printed(_)) => return,
             WorkerEvent::Received(WorkerToClient::WantArguments(wanted)) => {
-                ClientToWorker::Arguments(direct.arguments(wanted))
+                ClientToWorker::Arguments(direct.serve_arguments(wanted))
             }
             WorkerEvent::Received(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
                 let is_kept = match self.batches.get(&batch) {
                     // No stub of this batch will be read.
-                    Some(batch_state) if !batch_state.is_wanted() => {
+                    Some(batch_state) if !batch_state.is_awaited() => {
                         self.config.job_kind == JobKind::Ordinary
                     }
                     // The outcomes of a detached job must stay in the cluster for later readers.
                     Some(_) if self.config.job_kind != JobKind::Ordinary => false,
                     Some(_) => StoredSegment::parse(range, segment.bytes)
-                        .is_some_and(|real| direct.keep_outcomes(batch, attempt, real)),
+                        .is_some_and(|stored| direct.keep_outcomes(batch, attempt, stored)),
                     None => false,
                 };
                 ClientToWorker::Received { attempt, first: range.start, is_kept }

@@ -25,7 +25,7 @@ use allhands_common::wire::note::Note;
 use bytes::Bytes;
 
 use super::attachment::AttachedJob;
-use super::direct::{WorkerEvent, WorkerLink};
+use super::direct::{WorkerEvent, WorkerLinkId};
 
 /// The link to one coordinator, by its index in the list of addresses. Stable for the life of the
 /// session.
@@ -46,19 +46,19 @@ pub enum Event {
     /// A message from a coordinator.
     Received { peer: Peer, message: ToClient },
     /// The caller opens a batch.
-    Open {
+    OpenBatch {
         /// Derived from `sequence`.
         batch: BatchId,
         /// The batch's number within the session.
         sequence: u32,
         /// The `sequence` of the call's first batch.
-        call: u32,
+        first_sequence: u32,
         spec: Arc<BatchSpec>,
         /// The data that all tasks share, which `map_with` sends only once.
         context: Bytes,
         /// Whether its tasks are executions, whose outcomes stay in the cluster until the batch is
         /// released. Segments of kept batches are sent in the order in which they were given.
-        kept: bool,
+        keeps_outcomes: bool,
     },
     /// The caller adds tasks to a batch, after those of the last `Append`.
     Append {
@@ -90,7 +90,7 @@ pub enum Event {
     /// The caller cancels all calls of a group, including those made by tasks.
     CancelGroup { group: String },
     /// Nobody in this process has an execution of a kept batch any more.
-    Release { batch: BatchId },
+    ReleaseBatch { batch: BatchId },
     /// The process has dropped its last handle on this task, whose value takes `bytes` on workers.
     DropValue { task: TaskId, bytes: u64 },
     /// Fetch a resident value. It is urgent if a caller waits for it.
@@ -98,15 +98,15 @@ pub enum Event {
     /// The value need not be fetched after all.
     CancelValueFetch(ValueId),
     /// The process waits for these outcomes, which the leader sends only on request.
-    Await(Vec<Awaited>),
+    AwaitOutcomes(Vec<Awaited>),
     /// The process no longer waits for these outcomes.
     StopAwaiting(Vec<Awaited>),
     /// The process serves these blobs to others, or reports that their files have changed.
-    Offer { blobs: Vec<Offer> },
+    OfferBlobs { blobs: Vec<Offer> },
     /// The process no longer serves these blobs.
-    Withdraw { blobs: Vec<BlobId> },
+    WithdrawBlobs { blobs: Vec<BlobId> },
     /// Calls of a detached job refer to these blobs.
-    Persist { blobs: Vec<PersistRequest> },
+    PersistBlobs { blobs: Vec<PersistRequest> },
     /// The process needs a result that a worker stores, and asks for its holders. May be repeated.
     WantBlob {
         blob: BlobRef,
@@ -129,9 +129,9 @@ pub enum Event {
     /// The process has one handle fewer on each of these results.
     Unpin { blobs: Vec<BlobId> },
     /// The blobs that these tasks' outcomes refer to are fetched or kept.
-    Fetched { batch: BatchId, tasks: TaskRange },
+    BlobsFetched { batch: BatchId, tasks: TaskRange },
     /// Read the outcomes of these batches of the attached job.
-    Read { batches: Vec<BatchId> },
+    ReadBatches { batches: Vec<BatchId> },
     /// Stop reading the attached job.
     StopReading,
     /// Ask for the job's summary.
@@ -142,9 +142,9 @@ pub enum Event {
         reason: String,
     },
     /// An event on a direct link.
-    Worker(WorkerLink, WorkerEvent),
+    Worker(WorkerLinkId, WorkerEvent),
     /// The worker of an [`Action::Dial`] cannot be reached.
-    Unreachable { worker: String },
+    WorkerUnreachable { worker: String },
     /// Time has passed.
     Tick,
     /// The last handle is gone.
@@ -169,21 +169,21 @@ pub enum Action {
     /// Open a direct link to a worker through the relay, unless there is one.
     DialRelay { job: JobId, relay: Holder, worker: String },
     /// Send a message on a direct link.
-    SendToWorker { link: WorkerLink, message: ClientToWorker },
+    SendToWorker { link: WorkerLinkId, message: ClientToWorker },
     /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
     /// A batch has ended, and delivers no more outcomes.
-    End { batch: BatchId, end: BatchEnd },
+    EndBatch { batch: BatchId, end: BatchEnd },
     /// The cluster's number of slots. Reported at each attach and each change.
-    Slots(u32),
+    SlotCount(u32),
     /// The names of workers.
-    Workers(Vec<(WorkerId, String)>),
+    WorkerNames(Vec<(WorkerId, String)>),
     /// Log lines and progress from tasks.
     Notes(Vec<Note>),
     /// A worker wants a blob that is offered: dial it.
     BlobWanted { blob: BlobId, by: Holder },
     /// The holders of a wanted result, and whether each has all of it. Empty if there are none.
-    Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
+    BlobHolders { blob: BlobId, holders: Vec<(Holder, bool)> },
     /// Cache hits of a kept batch. They are delivered again once they are committed.
     CacheHits {
         batch: BatchId,
@@ -198,7 +198,7 @@ pub enum Action {
     /// Awaited outcomes have arrived.
     AwaitedOutcomes(Vec<OutcomeReply>),
     /// A resident value has arrived, or never will.
-    Value(ValueId, Result<Bytes, String>),
+    ValueFetched(ValueId, Result<Bytes, String>),
     /// The session has opened its detached job, or attached to another's.
     JobOpen(AttachedJob),
     /// This many coordinators have the detached job's program.
@@ -211,7 +211,7 @@ pub enum Action {
     PlacementsChanged(Vec<(BlobId, Placement)>),
     /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even
     /// without a handle.
-    Hold {
+    HoldBlobs {
         blobs: Vec<BlobId>,
         /// Whether they are needed.
         held: bool,
@@ -221,7 +221,7 @@ pub enum Action {
     /// A new leader was asked for all wanted blobs, and has not answered yet.
     BlobRequestsResent,
     /// Tell the user that calls wait for a first worker.
-    NoWorkers,
+    WarnNoWorkers,
     /// Send this piece of the program.
     SendProgram { peer: Peer, program: ProgramId, piece: Piece },
 }

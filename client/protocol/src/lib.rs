@@ -36,7 +36,7 @@ mod send;
 
 pub use attachment::{AttachedJob, JobKind};
 pub use batch_ids::BatchIdGenerator;
-pub use direct::{WorkerEvent, WorkerLink};
+pub use direct::{WorkerEvent, WorkerLinkId};
 pub use event::{Action, Event, Peer};
 pub use resubmission::Resubmission;
 
@@ -77,7 +77,7 @@ use send::{QueueEntry, SendQueue};
 use allhands_common::sorted::SortedMap;
 
 /// The client sends the leader a message at least this often.
-const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// A leader is assumed to have committed final acknowledgements and cancels after this long. Until
 /// then, a new leader gets them again.
@@ -95,7 +95,7 @@ pub struct Config {
     pub session: SessionId,
     pub program: Program,
     /// The job's name, shown to users.
-    pub name: String,
+    pub job_name: String,
     pub job_kind: JobKind,
     /// How long a call waits for a leader.
     pub leader_timeout: Duration,
@@ -119,34 +119,34 @@ pub struct Client {
     leader: Option<Peer>,
     leaderless_since: Instant,
     /// The peer that reported the previous session as expired, until a leader accepts the new one.
-    expired_by: Option<Peer>,
+    expiry_reported_by: Option<Peer>,
     job: JobState,
     /// The reason, if the caller has cancelled the job. Sent to each leader.
     job_cancel_reason: Option<String>,
     attachment: Attachment,
     /// Number of the request that opens the job, or attaches to it.
-    job_request: RequestId,
+    job_request_id: RequestId,
     /// All requests of this session below this number are answered.
     first_pending_request: RequestId,
     batches: SortedMap<BatchId, Batch>,
-    queue: SendQueue,
+    send_queue: SendQueue,
     acknowledgements: Acknowledgements,
     /// Recent cancels of groups and of batches that the session does not track.
-    cancels: VecDeque<PendingCancel>,
+    pending_cancels: VecDeque<PendingCancel>,
     /// Blobs that this process serves to others.
-    offered: SortedMap<BlobId, Offer>,
+    offered_blobs: SortedMap<BlobId, Offer>,
     /// Blobs that workers must keep for a detached job, and do not keep yet.
-    persisted: SortedMap<BlobId, PersistRequest>,
+    blobs_to_persist: SortedMap<BlobId, PersistRequest>,
     /// Results whose holders this process has asked for, with their lengths.
     wanted_blobs: SortedMap<BlobId, u64>,
     /// Unanswered requests to the result cache.
     cache_requests: SortedMap<u64, CacheRequest>,
-    awaited: AwaitedOutcomes,
+    awaited_outcomes: AwaitedOutcomes,
     pins: Pins,
-    direct: DirectLinks,
-    residents: ResidentValues,
+    direct_links: DirectLinks,
+    resident_values: ResidentValues,
     last_sent_at: Instant,
-    no_workers: NoWorkersWarning,
+    no_workers_warning: NoWorkersWarning,
 }
 
 /// The state of the session's one job.
@@ -168,26 +168,26 @@ impl Client {
             term: Term(0),
             leader: None,
             leaderless_since: now,
-            expired_by: None,
+            expiry_reported_by: None,
             job: JobState::Idle,
             job_cancel_reason: None,
             attachment: Attachment::default(),
-            job_request: RequestId(0),
+            job_request_id: RequestId(0),
             first_pending_request: RequestId(0),
             batches: SortedMap::new(),
-            queue: SendQueue::default(),
+            send_queue: SendQueue::default(),
             acknowledgements: Acknowledgements::default(),
-            cancels: VecDeque::new(),
-            offered: SortedMap::new(),
-            persisted: SortedMap::new(),
+            pending_cancels: VecDeque::new(),
+            offered_blobs: SortedMap::new(),
+            blobs_to_persist: SortedMap::new(),
             wanted_blobs: SortedMap::new(),
             cache_requests: SortedMap::new(),
-            awaited: AwaitedOutcomes::default(),
+            awaited_outcomes: AwaitedOutcomes::default(),
             pins: Pins::default(),
-            direct: DirectLinks::default(),
-            residents: ResidentValues::default(),
+            direct_links: DirectLinks::default(),
+            resident_values: ResidentValues::default(),
             last_sent_at: now,
-            no_workers: NoWorkersWarning::default(),
+            no_workers_warning: NoWorkersWarning::default(),
         }
     }
 
@@ -211,20 +211,20 @@ impl Client {
     pub fn next_deadline(&self) -> Option<Instant> {
         let own = match self.leader {
             Some(_) => {
-                self.direct.next_deadline().into_iter().chain([self.last_sent_at + HEARTBEAT]).min()
+                self.direct_links.next_deadline().into_iter().chain([self.last_sent_at + HEARTBEAT_INTERVAL]).min()
             }
             None => {
-                let waiting = self.batches.values().filter(|batch| batch.is_wanted());
+                let waiting = self.batches.values().filter(|batch| batch.is_awaited());
                 let deadlines = waiting.map(|batch| self.leader_deadline(batch));
                 deadlines.chain(self.attachment_deadline()).chain(self.value_fetch_deadline()).min()
             }
         };
-        own.into_iter().chain(self.residents.fetcher.next_deadline()).min()
+        own.into_iter().chain(self.resident_values.fetcher.next_deadline()).min()
     }
 
     /// When fetches of resident values stop waiting for a leader.
     fn value_fetch_deadline(&self) -> Option<Instant> {
-        (!self.residents.fetcher.is_idle())
+        (!self.resident_values.fetcher.is_idle())
             .then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
@@ -249,10 +249,10 @@ impl Client {
             }
             self.handle_event(event, out);
         }
-        self.expire_probe();
+        self.expire_first_link_wait();
         self.send_due(out);
         self.fetch_values(out);
-        self.direct.drop_ended(&self.batches);
+        self.direct_links.drop_ended_batches(&self.batches);
     }
 
     fn detach(&self, out: &mut Vec<Action>) {
@@ -266,45 +266,45 @@ impl Client {
         match event {
             Event::LinkUp { peer, coordinator } => {
                 self.peers.insert(peer, coordinator);
-                self.attach(peer, out);
+                self.send_attach(peer, out);
                 self.offer_program(peer, out);
             }
             Event::LinkDown { peer } => {
                 self.peers.remove(&peer);
-                self.expired_by.take_if(|on| *on == peer);
+                self.expiry_reported_by.take_if(|on| *on == peer);
                 if self.leader == Some(peer) {
-                    self.lose_leader();
+                    self.clear_leader();
                 }
             }
             Event::Received { peer, message } => self.receive(peer, message, out),
-            Event::Unreachable { worker } => self.request_relay(worker, out),
+            Event::WorkerUnreachable { worker } => self.request_relay(worker, out),
             Event::Worker(link, event) => self.handle_worker_event(link, event, out),
-            Event::Open { batch, sequence, call, spec, context, kept } => {
-                self.open(batch, sequence, call, spec, context, kept);
+            Event::OpenBatch { batch, sequence, first_sequence, spec, context, keeps_outcomes } => {
+                self.open_batch(batch, sequence, first_sequence, spec, context, keeps_outcomes);
             }
-            Event::Append { batch, tasks, segment, dependencies, needs } => {
-                let order = self.queue.appended_segments;
-                self.append(
+            Event::Append { batch, tasks: task_count, segment, dependencies, needs } => {
+                let order = self.send_queue.appended_segments;
+                self.append_segment(
                     batch,
-                    PendingSegment { first: 0, tasks, segment, dependencies, needs, order },
+                    PendingSegment { first_task: 0, task_count, segment, dependencies, needs, order },
                 );
             }
-            Event::Release { batch } => self.release(batch),
-            Event::FetchValue { value, is_urgent } => self.residents.fetcher.want(value, is_urgent),
-            Event::CancelValueFetch(id) => self.residents.fetcher.remove_queued(&id),
+            Event::ReleaseBatch { batch } => self.release_batch(batch),
+            Event::FetchValue { value, is_urgent } => self.resident_values.fetcher.want(value, is_urgent),
+            Event::CancelValueFetch(id) => self.resident_values.fetcher.remove_queued(&id),
             Event::DropValue { task, bytes } => self.drop_value(task, bytes),
-            Event::Await(outcomes) => self.await_outcomes(outcomes, out),
+            Event::AwaitOutcomes(outcomes) => self.await_outcomes(outcomes, out),
             Event::StopAwaiting(outcomes) => self.stop_awaiting(outcomes, out),
             Event::Seal { batch } => {
-                self.change(batch, |outbox| outbox.seal_state = SendState::Due);
+                self.update_outbox(batch, |outbox| outbox.seal_state = SendState::Due);
             }
             Event::Consumed { batch, segments } => match self.batches.contains_key(&batch) {
-                true => self.consume(batch, segments),
+                true => self.mark_consumed(batch, segments),
                 false => self.consume_attached(batch, segments, out),
             },
-            Event::Cancel { batch, reason } => self.cancel(batch, reason),
+            Event::Cancel { batch, reason } => self.cancel_batch(batch, reason),
             Event::CancelTasks { batch, range } => match self.batches.get(&batch) {
-                Some(own) if !own.inbox.has_ended => self.change(batch, |outbox| {
+                Some(own) if !own.inbox.has_ended => self.update_outbox(batch, |outbox| {
                     outbox.cancelled_tasks.insert(range);
                     outbox.unsent_cancels.insert(range);
                 }),
@@ -315,19 +315,19 @@ impl Client {
             Event::CancelGroup { group } => {
                 self.send_cancel(FromClient::CancelGroup { group }, out);
             }
-            Event::Offer { blobs } => self.offer(blobs, out),
-            Event::Withdraw { blobs } => self.withdraw(blobs, out),
-            Event::Persist { blobs } => self.persist(blobs, out),
+            Event::OfferBlobs { blobs } => self.offer_blobs(blobs, out),
+            Event::WithdrawBlobs { blobs } => self.withdraw_blobs(blobs, out),
+            Event::PersistBlobs { blobs } => self.persist_blobs(blobs, out),
             Event::Pin { blobs } => self.pin(blobs, out),
             Event::Recomputed { blob, by } => self.on_recomputed(blob, by, out),
             Event::Unpin { blobs } => self.unpin(blobs, out),
-            Event::Fetched { batch, tasks } => self.note_fetched(batch, tasks),
+            Event::BlobsFetched { batch, tasks } => self.mark_fetched(batch, tasks),
             Event::WantBlob { blob, via_relay } => self.request_blob(blob, via_relay, out),
             Event::CacheRequest { request_id, request: query } => {
                 self.send_cache_request(request_id, query, out);
             }
             Event::UnwantBlob { blob } => self.cancel_blob_request(blob, out),
-            Event::Read { batches } => self.read(batches, out),
+            Event::ReadBatches { batches } => self.queue_reads(batches, out),
             Event::StopReading => self.stop_reading(),
             Event::RequestJobSummary => self.request_summary(out),
             Event::CancelJob { reason } => {
@@ -339,73 +339,73 @@ impl Client {
         }
     }
 
-    fn open(
+    fn open_batch(
         &mut self,
         batch: BatchId,
         sequence: u32,
-        call: u32,
+        first_sequence: u32,
         spec: Arc<BatchSpec>,
         context: Bytes,
-        is_kept: bool,
+        keeps_outcomes: bool,
     ) {
-        let outbox = Outbox { open_state: SendState::Due, queued: !is_kept, ..Outbox::default() };
+        let outbox = Outbox { open_state: SendState::Due, is_queued: !keeps_outcomes, ..Outbox::default() };
         let opened = Batch {
             sequence,
-            call,
+            first_sequence,
             spec,
             context,
             opened_at: self.now,
             outbox,
             inbox: Inbox::default(),
-            is_kept,
-            has_handles: is_kept,
-            dropped: RangeSet::new(),
+            keeps_outcomes,
+            has_handles: keeps_outcomes,
+            dropped_values: RangeSet::new(),
             cancel_reason: None,
-            unknown_since: None,
+            unknown_to_leader_since: None,
         };
         self.batches.insert(batch, opened);
         // A kept batch is opened with its first segment.
-        if !is_kept {
-            self.queue.entries.push_back(QueueEntry::All(batch));
+        if !keeps_outcomes {
+            self.send_queue.entries.push_back(QueueEntry::WholeBatch(batch));
         }
     }
 
-    fn append(&mut self, id: BatchId, segment: PendingSegment) {
+    fn append_segment(&mut self, id: BatchId, segment: PendingSegment) {
         let order = segment.order;
-        self.queue.appended_segments += 1;
+        self.send_queue.appended_segments += 1;
         match self.batches.get_mut(&id) {
-            Some(batch) if batch.is_kept && !batch.inbox.has_ended => {
+            Some(batch) if batch.keeps_outcomes && !batch.inbox.has_ended => {
                 batch.outbox.append(segment);
-                self.queue.entries.push_back(QueueEntry::Segment(id, order));
+                self.send_queue.entries.push_back(QueueEntry::Segment(id, order));
             }
-            _ => self.change(id, |outbox| outbox.append(segment)),
+            _ => self.update_outbox(id, |outbox| outbox.append(segment)),
         }
     }
 
-    fn release(&mut self, id: BatchId) {
+    fn release_batch(&mut self, id: BatchId) {
         if let Some(batch) = self.batches.get_mut(&id) {
             batch.has_handles = false;
-            let consumed = batch.inbox.consumed;
-            self.consume(id, consumed);
+            let consumed = batch.inbox.consumed_segments;
+            self.mark_consumed(id, consumed);
         }
     }
 
     /// Changes a batch's outbox and queues the batch, unless it is over.
-    fn change(&mut self, id: BatchId, change: impl FnOnce(&mut Outbox)) {
+    fn update_outbox(&mut self, id: BatchId, change: impl FnOnce(&mut Outbox)) {
         let Some(batch) = self.batches.get_mut(&id).filter(|batch| !batch.inbox.has_ended) else {
             return;
         };
         change(&mut batch.outbox);
-        if !batch.outbox.queued {
-            batch.outbox.queued = true;
-            self.queue.entries.push_back(match batch.is_kept {
+        if !batch.outbox.is_queued {
+            batch.outbox.is_queued = true;
+            self.send_queue.entries.push_back(match batch.keeps_outcomes {
                 true => QueueEntry::Control(id),
-                false => QueueEntry::All(id),
+                false => QueueEntry::WholeBatch(id),
             });
         }
     }
 
-    fn cancel(&mut self, id: BatchId, reason: String) {
+    fn cancel_batch(&mut self, id: BatchId, reason: String) {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
@@ -416,16 +416,16 @@ impl Client {
         if batch.cancel_reason.is_some() {
             return;
         }
-        self.queue.sent_bytes -= batch.outbox.sent_bytes();
+        self.send_queue.in_flight_bytes -= batch.outbox.sent_bytes();
         batch.outbox.uncommitted.clear();
-        batch.outbox.sent = 0;
+        batch.outbox.sent_segments = 0;
         batch.cancel_reason = Some(reason);
-        let segments = batch.inbox.received;
-        self.change(id, |outbox| outbox.cancel_state = SendState::Due);
-        self.consume(id, segments);
+        let segments = batch.inbox.received_segments;
+        self.update_outbox(id, |outbox| outbox.cancel_state = SendState::Due);
+        self.mark_consumed(id, segments);
     }
 
-    fn consume(&mut self, id: BatchId, segments: u32) {
+    fn mark_consumed(&mut self, id: BatchId, segments: u32) {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
@@ -433,46 +433,46 @@ impl Client {
         if taken.is_none() && !batch.is_done() {
             return;
         }
-        self.acknowledgements.bytes += taken.unwrap_or(0);
+        self.acknowledgements.unacknowledged_bytes += taken.unwrap_or(0);
         if !batch.inbox.is_ack_queued {
             batch.inbox.is_ack_queued = true;
-            self.acknowledgements.waiting.push(id);
+            self.acknowledgements.unsent_batches.push(id);
         }
     }
 
     fn tick(&mut self, out: &mut Vec<Action>) {
         let now = self.now;
         if let Some(peer) = self.leader {
-            self.acknowledgements.forget_old(now);
-            if now - self.last_sent_at >= HEARTBEAT && !self.acknowledge(peer, out) {
+            self.acknowledgements.prune_final_acks(now);
+            if now - self.last_sent_at >= HEARTBEAT_INTERVAL && !self.send_acknowledgements(peer, out) {
                 self.send(peer, FromClient::Heartbeat, out);
             }
-            if self.batches.values().any(|batch| batch.unknown_since.is_some()) {
-                self.attach(peer, out);
+            if self.batches.values().any(|batch| batch.unknown_to_leader_since.is_some()) {
+                self.send_attach(peer, out);
             }
             self.report_no_workers(out);
-            self.forget_cancels();
+            self.prune_old_cancels();
             return;
         }
-        self.give_up_attachment(out);
+        self.time_out_attachment(out);
         if self.value_fetch_deadline().is_some_and(|at| at <= now) {
-            self.give_up_values(out);
+            self.fail_value_fetches(out);
         }
-        let has_timed_out = |batch: &Batch| batch.is_wanted() && self.leader_deadline(batch) <= now;
+        let has_timed_out = |batch: &Batch| batch.is_awaited() && self.leader_deadline(batch) <= now;
         let lost: Vec<(BatchId, BatchEnd)> = self
             .batches
             .iter()
             .filter(|(_, batch)| has_timed_out(batch))
-            .map(|(id, batch)| (*id, self.timeout_end(batch)))
+            .map(|(id, batch)| (*id, self.batch_end_on_timeout(batch)))
             .collect();
         for (batch, end) in lost {
-            out.push(Action::End { batch, end });
-            self.cancel(batch, "the calling program lost contact with all coordinators".into());
+            out.push(Action::EndBatch { batch, end });
+            self.cancel_batch(batch, "the calling program lost contact with all coordinators".into());
         }
     }
 
     /// The end of a batch that has waited too long for a leader.
-    fn timeout_end(&self, batch: &Batch) -> BatchEnd {
+    fn batch_end_on_timeout(&self, batch: &Batch) -> BatchEnd {
         let limit_ms = batch.spec.policy.deadline_ms;
         match limit_ms.filter(|_| batch.deadline().is_some_and(|deadline| deadline <= self.now)) {
             // The same failure that a leader would report.

@@ -10,16 +10,16 @@ use allhands_common::wire::client::{FromClient, PersistRequest, Placement};
 use super::{Action, Client, JobState, Peer};
 
 impl Client {
-    pub(crate) fn persist(&mut self, blobs: Vec<PersistRequest>, out: &mut Vec<Action>) {
-        self.persisted.extend(blobs.iter().map(|persisted| (persisted.blob.id, *persisted)));
+    pub(crate) fn persist_blobs(&mut self, blobs: Vec<PersistRequest>, out: &mut Vec<Action>) {
+        self.blobs_to_persist.extend(blobs.iter().map(|persisted| (persisted.blob.id, *persisted)));
         if let Some(peer) = self.leader {
             self.send_persist(peer, &blobs, out);
         }
     }
 
     /// Resends all persisted blobs: a new leader does not know who waits for them.
-    pub(crate) fn resend_persisted(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        let blobs: Vec<PersistRequest> = self.persisted.values().copied().collect();
+    pub(crate) fn resend_persist_requests(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        let blobs: Vec<PersistRequest> = self.blobs_to_persist.values().copied().collect();
         self.send_persist(peer, &blobs, out);
     }
 
@@ -35,7 +35,7 @@ impl Client {
     pub(crate) fn on_placements(&mut self, news: Vec<(BlobId, Placement)>, out: &mut Vec<Action>) {
         for (blob, placement) in &news {
             if *placement == Placement::Kept {
-                self.persisted.remove(blob);
+                self.blobs_to_persist.remove(blob);
             }
         }
         out.push(Action::PlacementsChanged(news));

@@ -20,39 +20,39 @@ pub(crate) struct Pins {
     /// Results that workers are to keep.
     blobs: BTreeMap<BlobId, CountedPin>,
     /// Whether `blobs` ever had an entry.
-    is_used: bool,
+    has_ever_pinned: bool,
     /// Tasks whose results were fetched or kept, not yet reported to their workers.
-    fetched: BTreeMap<BatchId, RangeSet>,
+    unreported_fetches: BTreeMap<BatchId, RangeSet>,
 }
 
 /// A request to keep a result, with a reference count.
 #[derive(Debug)]
 struct CountedPin {
-    keep: KeepRequest,
-    references: usize,
+    request: KeepRequest,
+    ref_count: usize,
 }
 
 impl Client {
     /// Adds a reference to each of these results.
     pub(crate) fn pin(&mut self, keeps: Vec<KeepRequest>, out: &mut Vec<Action>) {
-        self.pins.is_used = true;
+        self.pins.has_ever_pinned = true;
         let mut new = Vec::new();
-        for keep in keeps {
-            match self.pins.blobs.entry(keep.blob.id) {
+        for request in keeps {
+            match self.pins.blobs.entry(request.blob.id) {
                 Entry::Vacant(vacant) => {
-                    vacant.insert(CountedPin { keep, references: 1 });
-                    new.push(keep);
+                    vacant.insert(CountedPin { request, ref_count: 1 });
+                    new.push(request);
                 }
                 Entry::Occupied(mut occupied) => {
                     let existing = occupied.get_mut();
-                    existing.references += 1;
+                    existing.ref_count += 1;
                     let both = KeepRequest {
-                        replicas: existing.keep.replicas.max(keep.replicas),
-                        is_recomputable: existing.keep.is_recomputable | keep.is_recomputable,
-                        ..existing.keep
+                        replicas: existing.request.replicas.max(request.replicas),
+                        is_recomputable: existing.request.is_recomputable | request.is_recomputable,
+                        ..existing.request
                     };
-                    if both != existing.keep {
-                        existing.keep = both;
+                    if both != existing.request {
+                        existing.request = both;
                         new.push(both);
                     }
                 }
@@ -72,9 +72,9 @@ impl Client {
         out: &mut Vec<Action>,
     ) {
         let Some(entry) = self.pins.blobs.get_mut(&blob) else { return };
-        entry.keep.known_holder = by;
-        entry.keep.is_recomputable &= by.is_some();
-        let keep = entry.keep;
+        entry.request.known_holder = by;
+        entry.request.is_recomputable &= by.is_some();
+        let keep = entry.request;
         if let Some(peer) = self.leader {
             self.send_pins(peer, &[keep], false, out);
         }
@@ -92,8 +92,8 @@ impl Client {
         let mut gone = Vec::new();
         for blob in blobs {
             if let Entry::Occupied(mut occupied) = self.pins.blobs.entry(blob) {
-                occupied.get_mut().references -= 1;
-                if occupied.get().references == 0 {
+                occupied.get_mut().ref_count -= 1;
+                if occupied.get().ref_count == 0 {
                     occupied.remove();
                     gone.push(blob);
                 }
@@ -108,8 +108,8 @@ impl Client {
 
     /// Sends the full list of pins to a new leader, whose own list may be empty or stale.
     pub(crate) fn resend_pins(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        if self.pins.is_used {
-            let keeps: Vec<KeepRequest> = self.pins.blobs.values().map(|kept| kept.keep).collect();
+        if self.pins.has_ever_pinned {
+            let keeps: Vec<KeepRequest> = self.pins.blobs.values().map(|kept| kept.request).collect();
             self.send_pins(peer, &keeps, true, out);
         }
     }
@@ -132,13 +132,13 @@ impl Client {
     }
 
     /// Notes that the blobs in these tasks' outcomes are fetched or kept.
-    pub(crate) fn note_fetched(&mut self, batch: BatchId, tasks: TaskRange) {
-        self.pins.fetched.entry(batch).or_default().insert(tasks);
+    pub(crate) fn mark_fetched(&mut self, batch: BatchId, tasks: TaskRange) {
+        self.pins.unreported_fetches.entry(batch).or_default().insert(tasks);
     }
 
     /// Reports fetched tasks. If the message is lost, the workers drop the blobs with the batch.
     pub(crate) fn send_fetched(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        for (batch, tasks) in core::mem::take(&mut self.pins.fetched) {
+        for (batch, tasks) in core::mem::take(&mut self.pins.unreported_fetches) {
             let tasks: Vec<TaskRange> = tasks.iter().collect();
             for chunk in tasks.chunks(FETCHED_RANGES_MAX) {
                 self.send(peer, FromClient::Fetched { batch, tasks: chunk.to_vec() }, out);

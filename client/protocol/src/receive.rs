@@ -20,23 +20,23 @@ impl Client {
                 }
                 self.term = term;
                 self.leader = Some(peer);
-                self.expired_by = None;
+                self.expiry_reported_by = None;
                 self.update_slots(slots, out);
                 if let Some(lease) = self.config.lease {
                     let ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
                     self.send(peer, FromClient::Lease(ms), out);
                 }
                 self.offer_program(peer, out);
-                self.resume(&batches.into_iter().collect(), peer, out);
+                self.resync_with_leader(&batches.into_iter().collect(), peer, out);
             }
-            ToClient::Leader { term, leader } => self.follow(term, leader, out),
+            ToClient::Leader { term, leader } => self.follow_leader(term, leader, out),
             // The shell handles these: it owns the links and the files.
             ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
-            ToClient::AllowDirect => self.direct.is_allowed = true,
+            ToClient::AllowDirect => self.direct_links.stubs_allowed = true,
             ToClient::Reader(message) => self.on_reader_message(message, out),
-            ToClient::Dial(worker) => self.dial(worker, out),
+            ToClient::Dial(worker) => self.dial_worker(worker, out),
             ToClient::WantArguments(worker, wanted) => {
-                self.send(peer, FromClient::Arguments(worker, self.direct.arguments(wanted)), out);
+                self.send(peer, FromClient::Arguments(worker, self.direct_links.serve_arguments(wanted)), out);
             }
             ToClient::DialRelay { relay, worker } => {
                 if let JobState::Open(job) = self.job {
@@ -62,7 +62,7 @@ impl Client {
             }
             ToClient::Appended(batches) => {
                 for appended in batches {
-                    self.appended(appended, out);
+                    self.on_tasks_committed(appended, out);
                 }
             }
             ToClient::Outcomes { batch: id, sequence, range, segment, last } => {
@@ -72,7 +72,7 @@ impl Client {
                         out.push(Action::Deliver { batch: id, range, segment });
                     });
                     if last {
-                        inbox.end = Some((sequence + 1, None));
+                        inbox.reported_end = Some((sequence + 1, None));
                     }
                     return self.end_attached_if_complete(id, out);
                 };
@@ -83,7 +83,7 @@ impl Client {
                     outbox.cancelled_tasks.remove(range);
                     outbox.unsent_cancels.remove(range);
                     if wanted && is_whole {
-                        match self.direct.resolve(id, range, segment) {
+                        match self.direct_links.resolve_outcomes(id, range, segment) {
                             Some(segment) => {
                                 out.push(Action::Deliver { batch: id, range, segment });
                             }
@@ -125,7 +125,7 @@ impl Client {
                     self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out);
                 }
             }
-            ToClient::SessionExpired => self.expire(peer, out),
+            ToClient::SessionExpired => self.on_session_expired(peer, out),
             ToClient::SegmentUnreadable { batch, segment, reason } => {
                 if self.batches.contains_key(&batch) {
                     self.fail_unreadable(batch, format!("segment {segment}: {reason}"), out);
@@ -136,9 +136,9 @@ impl Client {
             }
             ToClient::Slots { slots } => self.update_slots(slots, out),
             ToClient::Notes(notes) => out.push(Action::Notes(notes)),
-            ToClient::Workers(names) => out.push(Action::Workers(names)),
+            ToClient::Workers(names) => out.push(Action::WorkerNames(names)),
             ToClient::BlobWanted { blob, by } => {
-                if self.offered.get(&blob).is_some_and(|offer| offer.changed_path.is_none()) {
+                if self.offered_blobs.get(&blob).is_some_and(|offer| offer.changed_path.is_none()) {
                     out.push(Action::BlobWanted { blob, by });
                 }
             }
@@ -150,37 +150,37 @@ impl Client {
             }
             ToClient::BlobLost { blob } => self.on_blob_lost(blob, out),
             ToClient::Placements(news) => self.on_placements(news, out),
-            ToClient::Hold(blobs) => self.set_held(blobs, true, out),
-            ToClient::Release(blobs) => self.set_held(blobs, false, out),
+            ToClient::Hold(blobs) => self.set_needed_by_tasks(blobs, true, out),
+            ToClient::Release(blobs) => self.set_needed_by_tasks(blobs, false, out),
             ToClient::AwaitedOutcomes(given) => self.on_awaited_outcomes(given, out),
             ToClient::Holders { blob, holders } => {
                 if self.wanted_blobs.contains_key(&blob) {
-                    out.push(Action::Holders { blob, holders });
+                    out.push(Action::BlobHolders { blob, holders });
                 }
             }
         }
     }
 
     fn fail_unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
-        out.push(Action::End { batch, end: BatchEnd::Unreadable(why) });
-        self.cancel(
+        out.push(Action::EndBatch { batch, end: BatchEnd::Unreadable(why) });
+        self.cancel_batch(
             batch,
             "the calling program could not fetch or decode the results of this call".into(),
         );
     }
 
-    fn appended(&mut self, appended: CommittedTasks, out: &mut Vec<Action>) {
+    fn on_tasks_committed(&mut self, appended: CommittedTasks, out: &mut Vec<Action>) {
         let CommittedTasks { batch: id, tasks, sealed } = appended;
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
-        self.queue.sent_bytes -= batch.outbox.commit(tasks);
-        batch.outbox.open_state = SendState::Done;
+        self.send_queue.in_flight_bytes -= batch.outbox.commit(tasks);
+        batch.outbox.open_state = SendState::Committed;
         if sealed {
-            batch.outbox.seal_state = SendState::Done;
+            batch.outbox.seal_state = SendState::Committed;
         }
         out.push(Action::Committed { batch: id, tasks });
-        self.request_awaited_in(id, out);
+        self.request_awaited_for_batch(id, out);
     }
 
     fn on_batch_ended(
@@ -192,12 +192,12 @@ impl Client {
     ) {
         let Some(batch) = self.batches.get_mut(&id) else {
             let Some(inbox) = self.attached_inbox(id) else { return };
-            inbox.end = Some((segments, rest));
+            inbox.reported_end = Some((segments, rest));
             return self.end_attached_if_complete(id, out);
         };
-        batch.inbox.end = Some((segments, rest));
+        batch.inbox.reported_end = Some((segments, rest));
         if batch.cancel_reason.is_some() {
-            batch.inbox.received = segments;
+            batch.inbox.received_segments = segments;
         }
         self.end_if_complete(id, out);
     }
@@ -207,25 +207,25 @@ impl Client {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
-        let received = batch.inbox.received;
+        let received = batch.inbox.received_segments;
         if let Some(rest) = batch.inbox.take_end() {
-            self.queue.sent_bytes -= batch.outbox.sent_bytes();
-            self.queue.open_batches -= usize::from(!batch.is_kept && batch.outbox.was_sent);
+            self.send_queue.in_flight_bytes -= batch.outbox.sent_bytes();
+            self.send_queue.open_batches -= usize::from(!batch.keeps_outcomes && batch.outbox.was_sent);
             batch.outbox.uncommitted.clear();
-            batch.outbox.sent = 0;
+            batch.outbox.sent_segments = 0;
             if batch.cancel_reason.is_none() {
-                out.push(Action::End { batch: id, end: BatchEnd::Complete { rest } });
+                out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { rest } });
             }
         }
         let is_over = batch.inbox.has_ended;
         if batch.cancel_reason.is_some() {
-            self.consume(id, received);
+            self.mark_consumed(id, received);
         } else if batch.is_done() {
-            let consumed = batch.inbox.consumed;
-            self.consume(id, consumed);
+            let consumed = batch.inbox.consumed_segments;
+            self.mark_consumed(id, consumed);
         }
         if is_over {
-            self.request_awaited_in(id, out);
+            self.request_awaited_for_batch(id, out);
         }
     }
 
@@ -235,43 +235,43 @@ impl Client {
         let Some(batch) = self.batches.get(&id) else {
             return;
         };
-        if batch.outbox.open_state != SendState::Done {
-            return self.end(id, end, out);
+        if batch.outbox.open_state != SendState::Committed {
+            return self.end_batch(id, end, out);
         }
-        if batch.is_wanted() {
-            out.push(Action::End { batch: id, end });
-            self.cancel(id, "the cluster refused to accept other tasks of the same call".into());
+        if batch.is_awaited() {
+            out.push(Action::EndBatch { batch: id, end });
+            self.cancel_batch(id, "the cluster refused to accept other tasks of the same call".into());
         }
     }
 
     /// Ends and removes a batch that the cluster does not have.
-    pub(crate) fn end(&mut self, id: BatchId, end: BatchEnd, out: &mut Vec<Action>) {
+    pub(crate) fn end_batch(&mut self, id: BatchId, end: BatchEnd, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.remove(&id) else {
             return;
         };
-        self.queue.sent_bytes -= batch.outbox.sent_bytes();
-        self.queue.open_batches -= usize::from(!batch.is_kept && batch.is_open());
+        self.send_queue.in_flight_bytes -= batch.outbox.sent_bytes();
+        self.send_queue.open_batches -= usize::from(!batch.keeps_outcomes && batch.is_open());
         if batch.cancel_reason.is_none() && !batch.inbox.has_ended {
-            out.push(Action::End { batch: id, end });
+            out.push(Action::EndBatch { batch: id, end });
         }
     }
 
-    pub(crate) fn end_all(&mut self, end: &BatchEnd, out: &mut Vec<Action>) {
+    pub(crate) fn end_all_batches(&mut self, end: &BatchEnd, out: &mut Vec<Action>) {
         let ids: Vec<BatchId> = self.batches.keys().copied().collect();
         for id in ids {
-            self.end(id, end.clone(), out);
+            self.end_batch(id, end.clone(), out);
         }
     }
 
     /// Handles an expired lease: ends all batches, and starts a new session with a new id.
-    fn expire(&mut self, peer: Peer, out: &mut Vec<Action>) {
+    fn on_session_expired(&mut self, peer: Peer, out: &mut Vec<Action>) {
         // The leader repeats `SessionExpired` for each message that was already on its way.
-        if self.expired_by.replace(peer) == Some(peer) {
+        if self.expiry_reported_by.replace(peer) == Some(peer) {
             return;
         }
-        self.end_all(&BatchEnd::Expired, out);
-        self.acknowledgements.recent_final.clear();
-        self.cancels.clear();
+        self.end_all_batches(&BatchEnd::Expired, out);
+        self.acknowledgements.recent_final_acks.clear();
+        self.pending_cancels.clear();
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());
         out.push(Action::SessionReplaced(self.config.session));
@@ -279,31 +279,31 @@ impl Client {
         // requests as expired.
         self.first_pending_request = RequestId(0);
         self.on_lease_expired(out);
-        self.lose_leader();
-        self.attach(peer, out);
+        self.clear_leader();
+        self.send_attach(peer, out);
     }
 
     /// Attaches to the leader that a coordinator has named.
-    fn follow(&mut self, term: Term, leader: CoordinatorId, out: &mut Vec<Action>) {
+    fn follow_leader(&mut self, term: Term, leader: CoordinatorId, out: &mut Vec<Action>) {
         if term < self.term {
             return;
         }
         if term > self.term {
             self.term = term;
-            self.lose_leader();
+            self.clear_leader();
         }
         if self.leader.is_some() {
             return;
         }
-        let is_it = |id: &Option<CoordinatorId>| id.is_none_or(|id| id == leader);
+        let may_be_leader = |id: &Option<CoordinatorId>| id.is_none_or(|id| id == leader);
         let peers: Vec<Peer> =
-            self.peers.iter().filter(|(_, id)| is_it(id)).map(|(peer, _)| *peer).collect();
+            self.peers.iter().filter(|(_, id)| may_be_leader(id)).map(|(peer, _)| *peer).collect();
         for peer in peers {
-            self.attach(peer, out);
+            self.send_attach(peer, out);
         }
     }
 
-    pub(crate) fn lose_leader(&mut self) {
+    pub(crate) fn clear_leader(&mut self) {
         if self.leader.take().is_some() {
             self.leaderless_since = self.now;
         }

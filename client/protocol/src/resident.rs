@@ -13,7 +13,7 @@ use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
 use allhands_common::wire::resident::{FromReader, ToReader, ToReplica, Value};
 
-use crate::{Action, Client, JobState, Peer, WorkerLink};
+use crate::{Action, Client, JobState, Peer, WorkerLinkId};
 
 #[derive(Debug, Default)]
 pub(crate) struct ResidentValues {
@@ -23,21 +23,21 @@ pub(crate) struct ResidentValues {
     /// The address of each replica that the leader was asked about.
     addresses: BTreeMap<WorkerId, Holder>,
     /// The links that are up, by the worker's name in its certificate.
-    links: BTreeMap<String, WorkerLink>,
+    links: BTreeMap<String, WorkerLinkId>,
     /// Dropped values that the leader was not told of.
-    dropped: BTreeMap<BatchId, RangeSet>,
+    unreported_drops: BTreeMap<BatchId, RangeSet>,
 }
 
 impl ResidentValues {
-    fn link_of(&self, worker: WorkerId) -> Option<WorkerLink> {
+    fn link_to_worker(&self, worker: WorkerId) -> Option<WorkerLinkId> {
         self.links.get(&self.addresses.get(&worker)?.node.name).copied()
     }
 
-    fn workers_on_link(&self, link: WorkerLink) -> Vec<WorkerId> {
-        self.addresses.keys().copied().filter(|it| self.link_of(*it) == Some(link)).collect()
+    fn workers_on_link(&self, link: WorkerLinkId) -> Vec<WorkerId> {
+        self.addresses.keys().copied().filter(|it| self.link_to_worker(*it) == Some(link)).collect()
     }
 
-    pub(crate) fn link_up(&mut self, link: WorkerLink, name: String) {
+    pub(crate) fn on_link_up(&mut self, link: WorkerLinkId, name: String) {
         self.links.insert(name, link);
         for worker in self.workers_on_link(link) {
             self.fetcher.link_up(worker);
@@ -46,8 +46,8 @@ impl ResidentValues {
 }
 
 impl Client {
-    pub(crate) fn replica_link_down(&mut self, link: WorkerLink) {
-        let residents = &mut self.residents;
+    pub(crate) fn on_replica_link_down(&mut self, link: WorkerLinkId) {
+        let residents = &mut self.resident_values;
         for worker in residents.workers_on_link(link) {
             residents.fetcher.link_down(self.now, worker);
         }
@@ -55,46 +55,46 @@ impl Client {
     }
 
     pub(crate) fn on_reader_message(&mut self, message: ToReader, out: &mut Vec<Action>) {
-        let residents = &mut self.residents;
+        let residents = &mut self.resident_values;
         match message {
             ToReader::Allow => residents.is_allowed = true,
             // A direct link can only be opened for an open job.
             ToReader::Address(worker, Some(address)) if matches!(self.job, JobState::Open(_)) => {
                 residents.addresses.insert(worker, address.clone());
-                match residents.link_of(worker) {
+                match residents.link_to_worker(worker) {
                     Some(_) => residents.fetcher.link_up(worker),
-                    None => self.dial(Some(address), out),
+                    None => self.dial_worker(Some(address), out),
                 }
             }
             ToReader::Address(worker, _) => residents.fetcher.link_down(self.now, worker),
-            ToReader::Value(value) => self.take_value(None, &value, out),
+            ToReader::Value(value) => self.on_value_response(None, &value, out),
         }
     }
 
     pub(crate) fn on_replica_value(
         &mut self,
-        link: WorkerLink,
+        link: WorkerLinkId,
         value: &Value,
         out: &mut Vec<Action>,
     ) {
-        for worker in self.residents.workers_on_link(link) {
-            self.residents.fetcher.count_response(self.now, worker);
-            self.take_value(Some(worker), value, out);
+        for worker in self.resident_values.workers_on_link(link) {
+            self.resident_values.fetcher.count_response(self.now, worker);
+            self.on_value_response(Some(worker), value, out);
         }
     }
 
-    fn take_value(&mut self, from: Option<WorkerId>, value: &Value, out: &mut Vec<Action>) {
+    fn on_value_response(&mut self, from: Option<WorkerId>, value: &Value, out: &mut Vec<Action>) {
         if let Some(resident) =
-            self.residents.fetcher.on_response(from, value.id, value.bytes().is_some())
+            self.resident_values.fetcher.on_response(from, value.id, value.bytes().is_some())
         {
-            out.push(Action::Value(value.id, value.bytes().ok_or_else(|| resident.lost_message())));
+            out.push(Action::ValueFetched(value.id, value.bytes().ok_or_else(|| resident.lost_message())));
         }
     }
 
     /// Sends the requests for values that are due.
     pub(crate) fn fetch_values(&mut self, out: &mut Vec<Action>) {
         let mut requests = Vec::new();
-        self.residents.fetcher.poll(self.now, &mut requests);
+        self.resident_values.fetcher.poll(self.now, &mut requests);
         let to_leader = |message| {
             Some(Action::Send { peer: self.leader?, message: FromClient::Reader(message) })
         };
@@ -103,41 +103,41 @@ impl Client {
             FetchAction::Leader(ids) => to_leader(FromReader::Want(ids)),
             FetchAction::Replica(worker, ids) => {
                 let message = ClientToWorker::Resident(ToReplica::Want(ids));
-                Some(Action::SendToWorker { link: self.residents.link_of(worker)?, message })
+                Some(Action::SendToWorker { link: self.resident_values.link_to_worker(worker)?, message })
             }
         }));
     }
 
     /// Ends all fetches, after too long without a leader.
-    pub(crate) fn give_up_values(&mut self, out: &mut Vec<Action>) {
+    pub(crate) fn fail_value_fetches(&mut self, out: &mut Vec<Action>) {
         let why = "the result is on a worker, and this program has lost contact with the cluster";
-        let all = self.residents.fetcher.cancel_all().into_iter();
-        out.extend(all.map(|resident| Action::Value(resident.id, Err(why.into()))));
+        let all = self.resident_values.fetcher.cancel_all().into_iter();
+        out.extend(all.map(|resident| Action::ValueFetched(resident.id, Err(why.into()))));
     }
 
     /// Records that the program has dropped a large value. This is sent to the leader with the next
     /// acknowledgement.
     pub(crate) fn drop_value(&mut self, TaskId { batch, index }: TaskId, bytes: u64) {
-        if let Some(kept) = self.batches.get_mut(&batch).filter(|_| self.residents.is_allowed) {
+        if let Some(kept) = self.batches.get_mut(&batch).filter(|_| self.resident_values.is_allowed) {
             let one = TaskRange::new(index, index + 1);
-            kept.dropped.insert(one);
-            self.residents.dropped.entry(batch).or_default().insert(one);
-            self.acknowledgements.bytes =
-                self.acknowledgements.bytes.saturating_add(bytes as usize);
+            kept.dropped_values.insert(one);
+            self.resident_values.unreported_drops.entry(batch).or_default().insert(one);
+            self.acknowledgements.unacknowledged_bytes =
+                self.acknowledgements.unacknowledged_bytes.saturating_add(bytes as usize);
         }
     }
 
-    pub(crate) fn send_dropped(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        for (batch, tasks) in core::mem::take(&mut self.residents.dropped) {
+    pub(crate) fn report_dropped_values(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        for (batch, tasks) in core::mem::take(&mut self.resident_values.unreported_drops) {
             self.send(peer, FromClient::Dropped { batch, tasks: tasks.iter().collect() }, out);
         }
     }
 
     /// Queues the value requests and the dropped values again for a new leader, since the previous
     /// one may not have forwarded them.
-    pub(crate) fn resume_values(&mut self) {
-        self.residents.fetcher.leader_changed();
-        let dropped = self.batches.iter().filter(|(_, batch)| !batch.dropped.is_empty());
-        self.residents.dropped = dropped.map(|(id, batch)| (*id, batch.dropped.clone())).collect();
+    pub(crate) fn requeue_value_messages(&mut self) {
+        self.resident_values.fetcher.leader_changed();
+        let dropped = self.batches.iter().filter(|(_, batch)| !batch.dropped_values.is_empty());
+        self.resident_values.unreported_drops = dropped.map(|(id, batch)| (*id, batch.dropped_values.clone())).collect();
     }
 }

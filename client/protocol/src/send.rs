@@ -25,21 +25,21 @@ pub(crate) struct SendQueue {
     /// Batches with something to send, in order.
     pub(crate) entries: VecDeque<QueueEntry>,
     /// Batches held back by `batches_max`, in order.
-    waiting: VecDeque<BatchId>,
+    held_back: VecDeque<BatchId>,
     /// The number of argument segments received from callers.
     pub(crate) appended_segments: u64,
     /// Batches that were sent and are not over, which an attach must list. Kept batches do not
     /// count: callers limit those.
     pub(crate) open_batches: usize,
     /// Argument bytes sent to the leader and not known to be committed.
-    pub(crate) sent_bytes: usize,
+    pub(crate) in_flight_bytes: usize,
 }
 
 /// An entry of the send queue: which part of a batch to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueueEntry {
     /// Everything of a batch that is not kept.
-    All(BatchId),
+    WholeBatch(BatchId),
     /// One segment of a kept batch, by its `order`.
     Segment(BatchId, u64),
     /// Everything of a kept batch except its segments.
@@ -49,7 +49,7 @@ pub(crate) enum QueueEntry {
 impl QueueEntry {
     const fn batch(self) -> BatchId {
         match self {
-            Self::All(batch) | Self::Segment(batch, _) | Self::Control(batch) => batch,
+            Self::WholeBatch(batch) | Self::Segment(batch, _) | Self::Control(batch) => batch,
         }
     }
 }
@@ -66,24 +66,24 @@ impl Client {
         let mut deferred = 0;
         while let Some(entry) = self.next_entry() {
             let Some(batch) = self.batches.get(&entry.batch()) else {
-                self.queue.entries.pop_front();
+                self.send_queue.entries.pop_front();
                 continue;
             };
             let JobState::Open(job) = self.job else {
                 self.request_job(peer, out);
                 break;
             };
-            let is_new = !batch.is_kept && !batch.outbox.was_sent;
-            if is_new && self.queue.open_batches >= self.config.batches_max {
-                self.queue.entries.pop_front();
-                self.queue.waiting.push_back(entry.batch());
+            let is_new = !batch.keeps_outcomes && !batch.outbox.was_sent;
+            if is_new && self.send_queue.open_batches >= self.config.batches_max {
+                self.send_queue.entries.pop_front();
+                self.send_queue.held_back.push_back(entry.batch());
                 continue;
             }
             if self.has_unsent_dependencies(batch) {
                 // The tasks that it depends on may be further back in the queue.
-                self.queue.entries.rotate_left(1);
+                self.send_queue.entries.rotate_left(1);
                 deferred += 1;
-                if deferred >= self.queue.entries.len() {
+                if deferred >= self.send_queue.entries.len() {
                     break;
                 }
                 continue;
@@ -94,35 +94,35 @@ impl Client {
                 break;
             }
             deferred = 0;
-            self.queue.entries.pop_front();
+            self.send_queue.entries.pop_front();
         }
         self.send_fetched(peer, out);
         let sent = out.len() > before;
         if sent || self.acknowledgements.are_due() {
             self.last_sent_at = self.now;
-            self.acknowledge(peer, out);
+            self.send_acknowledgements(peer, out);
         }
     }
 
     /// The next queue entry. A batch held back by `batches_max` goes before later ones.
     fn next_entry(&mut self) -> Option<QueueEntry> {
-        if self.queue.open_batches < self.config.batches_max
-            && let Some(id) = self.queue.waiting.pop_front()
+        if self.send_queue.open_batches < self.config.batches_max
+            && let Some(id) = self.send_queue.held_back.pop_front()
         {
-            self.queue.entries.push_front(QueueEntry::All(id));
+            self.send_queue.entries.push_front(QueueEntry::WholeBatch(id));
         }
-        self.queue.entries.front().copied()
+        self.send_queue.entries.front().copied()
     }
 
     /// Whether a batch's unsent segments depend on unsent tasks of this session. Never true of kept
     /// batches, which are sent in order.
     fn has_unsent_dependencies(&self, batch: &Batch) -> bool {
-        let unsent = batch.outbox.uncommitted.iter().skip(batch.outbox.sent);
+        let unsent = batch.outbox.uncommitted.iter().skip(batch.outbox.sent_segments);
         let is_unsent = |dependency: &Dependency| {
             let named = self.batches.get(&dependency.on.batch);
             named.is_some_and(|named| !named.outbox.has_sent(dependency.on.index))
         };
-        !batch.is_kept && unsent.flat_map(|pending| &pending.dependencies).any(is_unsent)
+        !batch.keeps_outcomes && unsent.flat_map(|pending| &pending.dependencies).any(is_unsent)
     }
 
     /// Sends one queue entry. Returns `false` if the credit ran out first.
@@ -137,16 +137,16 @@ impl Client {
         let Some(batch) = self.batches.get_mut(&id) else {
             return true;
         };
-        let Batch { sequence, call, spec, context, outbox, cancel_reason, is_kept, .. } = batch;
+        let Batch { sequence, first_sequence, spec, context, outbox, cancel_reason, keeps_outcomes, .. } = batch;
         // A kept batch opens with its first segment. Opened empty, it could be referred to before
         // it has a task.
-        if *is_kept && cancel_reason.is_none() && outbox.is_untouched() {
-            outbox.queued = false;
+        if *keeps_outcomes && cancel_reason.is_none() && outbox.is_untouched() {
+            outbox.is_queued = false;
             return true;
         }
         // If this entry's segment was committed meanwhile, no other segment takes its turn.
         let has_turn = |pending: &PendingSegment| match entry {
-            QueueEntry::All(_) => true,
+            QueueEntry::WholeBatch(_) => true,
             QueueEntry::Segment(_, order) => pending.order == order,
             QueueEntry::Control(_) => false,
         };
@@ -154,15 +154,15 @@ impl Client {
         // Even a cancelled batch is opened: an earlier message about it may still be on its way to
         // this leader.
         let has_room = |sent: usize, pending: &PendingSegment| {
-            sent == 0 || sent + pending.cost() <= SUBMIT_BYTES_MAX
+            sent == 0 || sent + pending.credit_bytes() <= SUBMIT_BYTES_MAX
         };
         if outbox.open_state == SendState::Due {
-            let first = outbox.uncommitted.get(outbox.sent);
+            let first = outbox.uncommitted.get(outbox.sent_segments);
             let first = first.filter(|pending| cancel_reason.is_none() && has_turn(pending));
-            if first.is_some_and(|pending| !has_room(self.queue.sent_bytes, pending)) {
+            if first.is_some_and(|pending| !has_room(self.send_queue.in_flight_bytes, pending)) {
                 return false;
             }
-            self.queue.open_batches += usize::from(!*is_kept && !outbox.was_sent);
+            self.send_queue.open_batches += usize::from(!*keeps_outcomes && !outbox.was_sent);
             outbox.open_state = SendState::Sent;
             outbox.was_sent = true;
             let first =
@@ -171,17 +171,17 @@ impl Client {
             let mut segment = Bytes::new();
             let mut dependencies = Vec::new();
             if let Some(pending) = first {
-                tasks = pending.tasks;
+                tasks = pending.task_count;
                 segment = pending.segment.clone();
                 dependencies = pending.dependencies.clone();
                 if let Some(message) = pending.needs_message(id) {
                     send(message);
                 }
-                self.queue.sent_bytes += pending.cost();
-                outbox.sent += 1;
+                self.send_queue.in_flight_bytes += pending.credit_bytes();
+                outbox.sent_segments += 1;
             }
             let sealed = outbox.seal_state == SendState::Due
-                && tasks == outbox.appended
+                && tasks == outbox.appended_tasks
                 && cancel_reason.is_none();
             if sealed {
                 outbox.seal_state = SendState::Sent;
@@ -189,14 +189,14 @@ impl Client {
             send(FromClient::OpenBatch {
                 batch: id,
                 sequence: *sequence,
-                call: *call,
+                call: *first_sequence,
                 job,
                 spec: spec.clone(),
                 context: context.clone().into(),
                 tasks,
                 segment: segment.into(),
                 sealed,
-                keeps_outcomes: *is_kept,
+                keeps_outcomes: *keeps_outcomes,
                 dependencies,
             });
         }
@@ -205,31 +205,31 @@ impl Client {
                 outbox.cancel_state = SendState::Sent;
                 send(FromClient::Cancel { batch: id, reason: reason.clone() });
             }
-            outbox.queued = false;
+            outbox.is_queued = false;
             return true;
         }
         while let Some(pending) =
-            outbox.uncommitted.get(outbox.sent).filter(|pending| has_turn(pending))
+            outbox.uncommitted.get(outbox.sent_segments).filter(|pending| has_turn(pending))
         {
-            if !has_room(self.queue.sent_bytes, pending) {
+            if !has_room(self.send_queue.in_flight_bytes, pending) {
                 return false;
             }
-            self.queue.sent_bytes += pending.cost();
-            outbox.sent += 1;
+            self.send_queue.in_flight_bytes += pending.credit_bytes();
+            outbox.sent_segments += 1;
             if let Some(message) = pending.needs_message(id) {
                 send(message);
             }
             send(FromClient::Append {
                 batch: id,
-                first: pending.first,
-                tasks: pending.tasks,
+                first: pending.first_task,
+                tasks: pending.task_count,
                 segment: pending.segment.clone().into(),
                 dependencies: pending.dependencies.clone(),
             });
         }
         // Task cancels and the seal follow the last segment, whichever queue entry sends that.
-        outbox.queued &= matches!(entry, QueueEntry::Segment(..));
-        if outbox.sent < outbox.uncommitted.len() {
+        outbox.is_queued &= matches!(entry, QueueEntry::Segment(..));
+        if outbox.sent_segments < outbox.uncommitted.len() {
             return true;
         }
         for range in core::mem::take(&mut outbox.unsent_cancels).iter() {
@@ -237,7 +237,7 @@ impl Client {
         }
         if outbox.seal_state == SendState::Due {
             outbox.seal_state = SendState::Sent;
-            send(FromClient::Seal { batch: id, tasks: outbox.appended });
+            send(FromClient::Seal { batch: id, tasks: outbox.appended_tasks });
         }
         true
     }
@@ -247,19 +247,19 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    pub(crate) fn attach(&self, peer: Peer, out: &mut Vec<Action>) {
+    pub(crate) fn send_attach(&self, peer: Peer, out: &mut Vec<Action>) {
         let open = self.batches.iter().filter(|(_, batch)| batch.is_open());
         let message = FromClient::Attach {
             session: self.config.session,
             low_water_mark: self.first_pending_request,
-            batches: open.map(|(id, batch)| (*id, batch.inbox.received)).collect(),
+            batches: open.map(|(id, batch)| (*id, batch.inbox.received_segments)).collect(),
         };
         out.push(Action::Send { peer, message });
     }
 
     /// Resynchronises with a leader that has listed the batches it knows: everything else is
     /// resent.
-    pub(crate) fn resume(
+    pub(crate) fn resync_with_leader(
         &mut self,
         task_counts: &SortedMap<BatchId, u32>,
         peer: Peer,
@@ -269,37 +269,37 @@ impl Client {
             self.job = JobState::Idle;
         }
         let mut forgotten = Vec::new();
-        self.queue.entries.clear();
-        self.queue.waiting.clear();
+        self.send_queue.entries.clear();
+        self.send_queue.held_back.clear();
         for (id, batch) in self.batches.iter_mut() {
             batch.outbox.reset_for_resend();
             if let Some(tasks) = task_counts.get(id) {
                 batch.outbox.commit(*tasks);
-                batch.outbox.open_state = SendState::Done;
-                batch.unknown_since = None;
+                batch.outbox.open_state = SendState::Committed;
+                batch.unknown_to_leader_since = None;
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
-            } else if batch.outbox.open_state == SendState::Done && !batch.inbox.has_ended {
+            } else if batch.outbox.open_state == SendState::Committed && !batch.inbox.has_ended {
                 // The response may belong to an attach that predates the batch.
-                let since = *batch.unknown_since.get_or_insert(self.now);
+                let since = *batch.unknown_to_leader_since.get_or_insert(self.now);
                 if self.now - since >= UNKNOWN_BATCH_GRACE {
                     forgotten.push(*id);
                 }
             }
-            batch.outbox.queued = true;
+            batch.outbox.is_queued = true;
         }
-        self.queue.entries = resend_queue(&self.batches);
-        self.queue.sent_bytes = 0;
+        self.send_queue.entries = build_resend_queue(&self.batches);
+        self.send_queue.in_flight_bytes = 0;
         self.resend_offers(peer, out);
-        self.resend_persisted(peer, out);
+        self.resend_persist_requests(peer, out);
         self.resend_pins(peer, out);
         self.resend_blob_requests(peer, out);
-        self.resume_values();
+        self.requeue_value_messages();
         self.resend_cache_requests(peer, out);
         self.resend_awaited(peer, out);
         self.resend_cancels(peer, out);
         self.resume_attachment(peer, out);
         for id in forgotten {
-            self.end(id, BatchEnd::Forgotten, out);
+            self.end_batch(id, BatchEnd::Forgotten, out);
         }
         self.acknowledgements.resend(self.now, peer, out);
     }
@@ -307,17 +307,17 @@ impl Client {
 
 /// The send queue for a new leader: first the segments of kept batches, in their original order,
 /// then all the rest.
-fn resend_queue(batches: &SortedMap<BatchId, Batch>) -> VecDeque<QueueEntry> {
-    let kept = batches.iter().filter(|(_, batch)| batch.is_kept);
+fn build_resend_queue(batches: &SortedMap<BatchId, Batch>) -> VecDeque<QueueEntry> {
+    let kept = batches.iter().filter(|(_, batch)| batch.keeps_outcomes);
     let segments = kept.flat_map(|(id, batch)| {
         batch.outbox.uncommitted.iter().map(|pending| (pending.order, *id))
     });
     let mut segments: Vec<(u64, BatchId)> = segments.collect();
     segments.sort_unstable();
     let segments = segments.into_iter().map(|(order, id)| QueueEntry::Segment(id, order));
-    let rest = batches.iter().map(|(id, batch)| match batch.is_kept {
+    let rest = batches.iter().map(|(id, batch)| match batch.keeps_outcomes {
         true => QueueEntry::Control(*id),
-        false => QueueEntry::All(*id),
+        false => QueueEntry::WholeBatch(*id),
     });
     segments.chain(rest).collect()
 }

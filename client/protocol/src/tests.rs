@@ -38,7 +38,7 @@ fn config() -> Config {
         cluster: ClusterId([1; 16]),
         session: SessionId([2; 16]),
         program,
-        name: "p".into(),
+        job_name: "p".into(),
         job_kind: JobKind::Ordinary,
         leader_timeout: Duration::from_secs(30),
         lease: None,
@@ -99,13 +99,13 @@ impl Bench {
         let (batch, sequence) = self.names.next_batch();
         (
             batch,
-            self.step(Event::Open {
+            self.step(Event::OpenBatch {
                 batch,
                 sequence,
-                call: sequence,
+                first_sequence: sequence,
                 spec: spec().into(),
                 context: Bytes::new(),
-                kept: false,
+                keeps_outcomes: false,
             }),
         )
     }
@@ -163,15 +163,15 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
         held: false,
     };
     let offer = |blobs: &[u8]| FromClient::Offer { blobs: blobs.iter().map(|n| one(*n)).collect() };
-    assert_eq!(bench.step(Event::Offer { blobs: vec![one(1)] }), []);
+    assert_eq!(bench.step(Event::OfferBlobs { blobs: vec![one(1)] }), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     assert_eq!(sent_messages(&bench.hear(attached(1))), [&offer(&[1])]);
     assert_eq!(
-        sent_messages(&bench.step(Event::Offer { blobs: vec![one(1), one(2)] })),
+        sent_messages(&bench.step(Event::OfferBlobs { blobs: vec![one(1), one(2)] })),
         [&offer(&[2])]
     );
-    let actions = bench.step(Event::Withdraw { blobs: vec![blob(1), blob(3)] });
+    let actions = bench.step(Event::WithdrawBlobs { blobs: vec![blob(1), blob(3)] });
     assert_eq!(sent_messages(&actions), [&FromClient::Withdraw { blobs: vec![blob(1)] }]);
     assert_eq!(sent_messages(&bench.hear(attached(2))), [&offer(&[2])]);
 
@@ -183,7 +183,7 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
     assert_eq!(bench.hear(wanted(1)), [], "it is withdrawn");
 
     let changed = vec![Offer { changed_path: Some("/data/cube".into()), ..one(2) }];
-    let actions = bench.step(Event::Offer { blobs: changed.clone() });
+    let actions = bench.step(Event::OfferBlobs { blobs: changed.clone() });
     assert_eq!(sent_messages(&actions), [&FromClient::Offer { blobs: changed.clone() }]);
     assert_eq!(bench.hear(wanted(2)), [], "it is not there any more");
     assert_eq!(sent_messages(&bench.hear(attached(3))), [&FromClient::Offer { blobs: changed }]);
@@ -193,7 +193,7 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
         id[..8].copy_from_slice(&(number as u64).to_le_bytes());
         Offer { blob: BlobRef { id: BlobId(id), bytes: 9 }, changed_path: None, held: false }
     });
-    let actions = bench.step(Event::Offer { blobs: many.collect() });
+    let actions = bench.step(Event::OfferBlobs { blobs: many.collect() });
     assert_eq!(sent_messages(&actions).len(), 2);
 }
 
@@ -209,8 +209,8 @@ fn client_tells_a_new_leader_which_blobs_the_previous_leader_asked_it_to_retain(
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     bench.hear(attached(1));
-    bench.step(Event::Offer { blobs: vec![one(1), one(2)] });
-    let hold = |held| [Action::Hold { blobs: vec![blob(1)], held }];
+    bench.step(Event::OfferBlobs { blobs: vec![one(1), one(2)] });
+    let hold = |held| [Action::HoldBlobs { blobs: vec![blob(1)], held }];
     assert_eq!(
         bench.hear(ToClient::Hold(vec![blob(1), blob(3)])),
         hold(true),
@@ -258,7 +258,7 @@ fn outcomes_are_delivered_once_and_in_order() {
     assert_eq!(bench.hear(outcomes(batch, 0, range(0))), [deliver(0), deliver(1)]);
     assert_eq!(bench.hear(outcomes(batch, 0, range(0))), []);
     assert_eq!(bench.hear(outcomes(batch, 1, range(1))), []);
-    let end = Action::End { batch, end: BatchEnd::Complete { rest: None } };
+    let end = Action::EndBatch { batch, end: BatchEnd::Complete { rest: None } };
     assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, remaining_failure: None }), [end]);
     assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, remaining_failure: None }), []);
 }
@@ -274,7 +274,7 @@ fn client_reports_the_end_of_a_batch_only_after_delivering_its_results() {
         []
     );
     let actions = bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
-    assert_eq!(actions[1], Action::End { batch, end: BatchEnd::Complete { rest } });
+    assert_eq!(actions[1], Action::EndBatch { batch, end: BatchEnd::Complete { rest } });
 }
 
 #[test]
@@ -344,13 +344,13 @@ fn client_sends_a_new_batch_and_its_tasks_separately_if_together_they_are_too_la
         let mut bench = Bench::attached();
         let (batch, sequence) = bench.names.next_batch();
         let context = Bytes::from(vec![0; context]);
-        bench.step(Event::Open {
+        bench.step(Event::OpenBatch {
             batch,
             sequence,
-            call: sequence,
+            first_sequence: sequence,
             spec: spec().into(),
             context,
-            kept: false,
+            keeps_outcomes: false,
         });
         let segment = Bytes::from(vec![0; SEGMENT_BYTES_MAX / 2]);
         bench.step(Event::Append {
@@ -417,7 +417,7 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     assert_eq!(bench.pass(Duration::from_secs(29)), []);
     let end =
         BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
-    assert_eq!(bench.pass(Duration::from_secs(1)), [Action::End { batch, end }]);
+    assert_eq!(bench.pass(Duration::from_secs(1)), [Action::EndBatch { batch, end }]);
     assert_eq!(bench.core.next_deadline(), None);
 
     bench.step(Event::LinkUp { peer: LEADER, coordinator: None });
@@ -426,7 +426,7 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     assert!(matches!(sent_messages(&actions)[..], [FromClient::Cancel { .. }]));
     bench.hear(ToClient::Ended { batch, segments: 0, remaining_failure: None });
     assert!(matches!(
-        sent_messages(&bench.pass(HEARTBEAT))[..],
+        sent_messages(&bench.pass(HEARTBEAT_INTERVAL))[..],
         [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
     ));
     assert!(bench.core.batches.is_empty());
@@ -440,14 +440,14 @@ fn client_ends_a_batch_at_its_deadline_even_if_no_leader_is_reachable() {
     let policy = Policy { deadline_ms: Some(1500), ..Policy::default() };
     let spec = BatchSpec { policy, ..spec() }.into();
     let context = Bytes::new();
-    bench.step(Event::Open { batch, sequence, call: sequence, spec, context, kept: false });
+    bench.step(Event::OpenBatch { batch, sequence, first_sequence: sequence, spec, context, keeps_outcomes: false });
     bench.pass(Duration::from_millis(500));
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), Some(Instant(1_500_000)));
     assert_eq!(bench.pass(Duration::from_millis(999)), []);
     let cause = Cause::DeadlinePassed { limit_ms: 1500 };
     let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-    let end = Action::End { batch, end: BatchEnd::Complete { rest } };
+    let end = Action::EndBatch { batch, end: BatchEnd::Complete { rest } };
     assert_eq!(bench.pass(Duration::from_millis(1)), [end]);
     // Who has set none waits on.
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_500_000)));
@@ -477,11 +477,11 @@ fn client_times_out_waiting_for_a_leader_even_if_the_batch_has_a_later_deadline(
     let policy = Policy { deadline_ms: Some(40_000), ..Policy::default() };
     let spec = BatchSpec { policy, ..spec() }.into();
     let context = Bytes::new();
-    bench.step(Event::Open { batch, sequence, call: sequence, spec, context, kept: false });
+    bench.step(Event::OpenBatch { batch, sequence, first_sequence: sequence, spec, context, keeps_outcomes: false });
     bench.step(Event::LinkDown { peer: LEADER });
     let end =
         BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
-    assert_eq!(bench.pass(Duration::from_secs(30)), [Action::End { batch, end }]);
+    assert_eq!(bench.pass(Duration::from_secs(30)), [Action::EndBatch { batch, end }]);
 }
 
 #[test]
@@ -497,7 +497,7 @@ fn idle_client_sends_heartbeats() {
 fn client_warns_once_that_the_cluster_has_no_workers() {
     let mut bench = Bench::attached();
     bench.hear(ToClient::Slots { slots: 0 });
-    let told = |bench: &mut Bench, time| bench.pass(time).contains(&Action::NoWorkers);
+    let told = |bench: &mut Bench, time| bench.pass(time).contains(&Action::WarnNoWorkers);
     assert!(!told(&mut bench, Duration::from_secs(9)), "nobody waits");
     bench.one_task();
     assert!(!told(&mut bench, NO_WORKERS_DELAY - Duration::from_millis(1)));
@@ -516,7 +516,7 @@ fn client_ends_its_batches_and_starts_a_new_session_when_its_session_expires() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let actions = bench.hear(ToClient::SessionExpired);
-    assert_eq!(actions[0], Action::End { batch, end: BatchEnd::Expired });
+    assert_eq!(actions[0], Action::EndBatch { batch, end: BatchEnd::Expired });
     let [FromClient::Attach { session, low_water_mark, batches }] = sent_messages(&actions)[..]
     else {
         panic!("{actions:?}")
@@ -548,7 +548,7 @@ fn batch_fails_if_its_job_is_refused_and_the_next_batch_requests_a_new_job() {
         reason: "needs glibc 9.9".into(),
     };
     let end = BatchEnd::ProgramRefused("needs glibc 9.9".into());
-    assert_eq!(bench.hear(refused), [Action::End { batch, end }]);
+    assert_eq!(bench.hear(refused), [Action::EndBatch { batch, end }]);
     // The next call asks again, by another number: an operator may have helped.
     let (_, actions) = bench.open();
     assert!(matches!(
@@ -585,7 +585,7 @@ fn client_cancels_the_whole_batch_if_the_leader_refuses_some_of_its_tasks() {
         });
         let refusal = refused(named.then_some(batch));
         let actions = bench.hear(refusal.clone());
-        assert_eq!(actions[0], Action::End { batch, end: BatchEnd::Refused("too long".into()) });
+        assert_eq!(actions[0], Action::EndBatch { batch, end: BatchEnd::Refused("too long".into()) });
         assert!(matches!(sent_messages(&actions)[..], [FromClient::Cancel { .. }]), "{actions:?}");
         assert_eq!(bench.hear(refusal), []);
 
@@ -594,11 +594,11 @@ fn client_cancels_the_whole_batch_if_the_leader_refuses_some_of_its_tasks() {
         assert!(matches!(sent_messages(&bench.hear(view))[..], [FromClient::Cancel { .. }]));
         bench.hear(ToClient::Ended { batch, segments: 0, remaining_failure: None });
         assert!(matches!(
-            sent_messages(&bench.pass(HEARTBEAT))[..],
+            sent_messages(&bench.pass(HEARTBEAT_INTERVAL))[..],
             [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
         ));
         assert!(bench.core.batches.is_empty());
-        assert_eq!((bench.core.queue.sent_bytes, bench.core.queue.open_batches), (0, 0));
+        assert_eq!((bench.core.send_queue.in_flight_bytes, bench.core.send_queue.open_batches), (0, 0));
     }
 }
 
@@ -607,10 +607,10 @@ fn client_sends_no_cancel_for_a_batch_that_the_leader_refused_entirely() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
-    let end = Action::End { batch, end: BatchEnd::Refused("too long".into()) };
+    let end = Action::EndBatch { batch, end: BatchEnd::Refused("too long".into()) };
     assert_eq!(bench.hear(refused(Some(batch))), [end]);
     assert!(bench.core.batches.is_empty());
-    assert_eq!(bench.core.queue.open_batches, 0);
+    assert_eq!(bench.core.send_queue.open_batches, 0);
 }
 
 #[test]
@@ -619,14 +619,14 @@ fn batch_unknown_to_the_leader_is_reported_lost() {
     let batch = bench.one_task();
     // This may be the response to an attach that predates the batch, so the client asks again.
     let view = ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 };
-    assert_eq!(bench.hear(view.clone()), [Action::Slots(2)]);
-    let actions = bench.pass(HEARTBEAT);
+    assert_eq!(bench.hear(view.clone()), [Action::SlotCount(2)]);
+    let actions = bench.pass(HEARTBEAT_INTERVAL);
     assert!(matches!(
         sent_messages(&actions)[..],
         [FromClient::Heartbeat, FromClient::Attach { batches, .. }] if batches.len() == 1
     ));
     bench.pass(send::UNKNOWN_BATCH_GRACE);
-    assert!(bench.hear(view).contains(&Action::End { batch, end: BatchEnd::Forgotten }));
+    assert!(bench.hear(view).contains(&Action::EndBatch { batch, end: BatchEnd::Forgotten }));
 }
 
 proptest! {

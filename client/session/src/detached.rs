@@ -331,7 +331,7 @@ impl Session {
             let batches: Vec<_> = batches.map(|(id, tasks)| (id, read(tasks))).collect();
             let named = batches.iter().map(|(id, _)| *id).collect();
             table.to_read.extend(batches);
-            table.events.push(Event::Read { batches: named });
+            table.events.push(Event::ReadBatches { batches: named });
         });
     }
 

@@ -14,7 +14,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::dial::{self, Event, LinkDown};
 use allhands_common::net::handshake::open_link;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
-use allhands_protocol::WorkerLink;
+use allhands_protocol::WorkerLinkId;
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{AbortHandle, JoinSet};
@@ -81,7 +81,7 @@ impl WorkerLinks {
                 continue;
             }
             self.last_link_id += 1;
-            let link = WorkerLink(self.last_link_id);
+            let link = WorkerLinkId(self.last_link_id);
             match connection {
                 Some(connection) => self.open(link, connection.clone(), order),
                 None if order.is_relayed => {
@@ -94,7 +94,7 @@ impl WorkerLinks {
         }
     }
 
-    fn open(&mut self, link: WorkerLink, connection: Connection, order: LinkRequest) {
+    fn open(&mut self, link: WorkerLinkId, connection: Connection, order: LinkRequest) {
         let session = Arc::clone(&self.session);
         let job = order.job;
         let worker = order.worker.clone();
@@ -111,7 +111,7 @@ impl WorkerLinks {
 async fn serve(
     connection: &Connection,
     LinkRequest { job, worker, is_relayed }: LinkRequest,
-    id: WorkerLink,
+    id: WorkerLinkId,
     session: &Session,
 ) -> Result<(), LinkDown> {
     let (mut link, _) = open_link(connection, Purpose::Direct, BUILD).await?;

@@ -61,7 +61,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
 use allhands_common::batch_end::BatchEnd;
-use allhands_protocol::{Event, JobKind, WorkerLink};
+use allhands_protocol::{Event, JobKind, WorkerLinkId};
 use cache_requests::CacheRequests;
 use data_plane::DialRequest;
 use detached::DetachedJobs;
@@ -141,7 +141,7 @@ struct State {
     /// Tells the data plane which workers to dial.
     dials: Option<mpsc::Sender<DialRequest>>,
     /// Events on direct links that the loop has not seen.
-    direct: Vec<(WorkerLink, DirectEvent)>,
+    direct: Vec<(WorkerLinkId, DirectEvent)>,
     /// Tells the data plane which results to fetch.
     fetching: Option<mpsc::UnboundedSender<FetchOrder>>,
     /// Events that start and end queries to the leader for a blob's holders, in order.
@@ -249,7 +249,7 @@ impl Session {
     }
 
     /// Reports an event on a direct link to the loop.
-    fn queue_direct_event(&self, link: WorkerLink, event: DirectEvent) {
+    fn queue_direct_event(&self, link: WorkerLinkId, event: DirectEvent) {
         let mut state = self.state();
         if state.ended.is_some() {
             return;

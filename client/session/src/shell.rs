@@ -266,8 +266,8 @@ impl Shell {
         for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
             let blobs: Vec<Offer> = some.iter().filter_map(|(_, offer)| offer.clone()).collect();
             self.events.push(match blobs.is_empty() {
-                false => Event::Offer { blobs },
-                true => Event::Withdraw { blobs: some.iter().map(|(blob, _)| *blob).collect() },
+                false => Event::OfferBlobs { blobs },
+                true => Event::WithdrawBlobs { blobs: some.iter().map(|(blob, _)| *blob).collect() },
             });
         }
         self.events.extend(wants);
@@ -422,22 +422,22 @@ impl Shell {
                         None => self.session.on_submits_committed(batch, tasks),
                     }
                 }
-                Action::End { batch, end: BatchEnd::Leaderless { waited, reached, .. } } => {
+                Action::EndBatch { batch, end: BatchEnd::Leaderless { waited, reached, .. } } => {
                     let fatal_error = self.session.fatal_error();
                     self.end_in_order(batch, BatchEnd::Leaderless { waited, reached, fatal_error });
                 }
                 // `SessionReplaced` follows, and its handler resubmits or ends the batch.
-                Action::End { batch, end: BatchEnd::Expired }
+                Action::EndBatch { batch, end: BatchEnd::Expired }
                     if self.batches.contains_key(&batch) =>
                 {
                     self.session.close_batch(batch);
                 }
-                Action::End { batch, end: end @ BatchEnd::Complete { .. } } => {
+                Action::EndBatch { batch, end: end @ BatchEnd::Complete { .. } } => {
                     self.session.close_batch(batch);
                     self.route_arrival(Arrival::End(batch, end));
                 }
-                Action::End { batch, end } => self.end_in_order(batch, end),
-                Action::Slots(slots) => {
+                Action::EndBatch { batch, end } => self.end_in_order(batch, end),
+                Action::SlotCount(slots) => {
                     self.session.slots.store(slots, Ordering::Relaxed);
                     let mut state = self.session.state();
                     if !state.attached {
@@ -446,7 +446,7 @@ impl Shell {
                     }
                 }
                 Action::Notes(notes) => self.on_notes(notes),
-                Action::Workers(names) => self.session.workers().update(names),
+                Action::WorkerNames(names) => self.session.workers().update(names),
                 Action::BlobWanted { by: node, .. } => {
                     self.session.request_dial(DialRequest { node, link: None });
                 }
@@ -458,7 +458,7 @@ impl Shell {
                     self.dial(relay, LinkRequest { job, worker, is_relayed: true });
                 }
                 Action::SendToWorker { link, message } => self.direct.send(link, message),
-                Action::Holders { blob, holders } => {
+                Action::BlobHolders { blob, holders } => {
                     // If the fetcher has ended, it has already notified the loop.
                     _ = self.session.send_to_fetcher(FetchOrder::Holders { blob, holders });
                 }
@@ -470,13 +470,13 @@ impl Shell {
                 }
                 Action::BlobLost(blob) => self.recompute(blob, Requester::Task),
                 Action::AwaitedOutcomes(given) => self.deliver_awaited(given),
-                Action::Value(id, value) => self.session.on_value_fetched(id, value),
+                Action::ValueFetched(id, value) => self.session.on_value_fetched(id, value),
                 Action::JobOpen(attached) => self.session.detached.set_job(Ok(attached)),
                 Action::ProgramStored(by) => self.session.detached.set_program_copies(by),
                 Action::JobRefused(reason) => self.session.detached.set_job(Err(reason)),
                 Action::JobSummary(summary) => self.session.detached.set_summary(summary),
                 Action::PlacementsChanged(news) => self.session.record_placements(news),
-                Action::Hold { blobs, held } => self.hold(blobs, held),
+                Action::HoldBlobs { blobs, held } => self.hold(blobs, held),
                 Action::SessionReplaced(session) => {
                     self.session.replace_session_id(session);
                     self.session.reset_plans();
@@ -486,7 +486,7 @@ impl Shell {
                 Action::BlobRequestsResent => {
                     _ = self.session.send_to_fetcher(FetchOrder::RequestsResent);
                 }
-                Action::NoWorkers => notice(
+                Action::WarnNoWorkers => notice(
                     "no worker is connected, so calls are waiting: start `allhands worker` on \
                      some machine, unless `allhands scale` does that (`allhands status` lists the workers)",
                 ),

@@ -200,7 +200,7 @@ impl Table {
         }
         if !batch.is_released {
             batch.is_released = true;
-            self.events.push(Event::Release { batch: id });
+            self.events.push(Event::ReleaseBatch { batch: id });
         }
         if batch.is_over {
             self.batches.remove(&id);
@@ -424,7 +424,7 @@ impl Session {
             names.set_session(session);
         }
         // The other queued events use ids of the old session.
-        table.events.retain(|event| matches!(event, Event::Await(_) | Event::StopAwaiting(_)));
+        table.events.retain(|event| matches!(event, Event::AwaitOutcomes(_) | Event::StopAwaiting(_)));
         let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
         drop(table);

@@ -380,10 +380,10 @@ pub(super) fn config(
     let program = executable.program.clone();
     let JobSpec { name, job_kind } = job;
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
-    let name = name.unwrap_or_else(program_name);
+    let job_name = name.unwrap_or_else(program_name);
     let batches_max = BATCHES_MAX;
     let SessionTimeouts { leader_timeout, lease } = timeouts;
     let config =
-        Config { cluster, session, program, name, job_kind, leader_timeout, lease, batches_max };
+        Config { cluster, session, program, job_name, job_kind, leader_timeout, lease, batches_max };
     Ok((config, executable))
 }

@@ -244,7 +244,7 @@ fn half_of(session: SessionId, program: Program, job_kind: JobKind) -> half::Cli
         cluster: ClusterId([0; 16]),
         session,
         program,
-        name: "job".into(),
+        job_name: "job".into(),
         job_kind,
         leader_timeout: TIMEOUT,
         lease: None,
@@ -299,12 +299,12 @@ impl World {
             Action::Deliver { batch, range, segment } => {
                 self.caller_gets(number, batch, (range, segment), events)?;
             }
-            Action::End { batch, end } if attaches => self.has_read(number, batch, end, events)?,
-            Action::End { batch, end } => self.call_ends(number, batch, end)?,
+            Action::EndBatch { batch, end } if attaches => self.has_read(number, batch, end, events)?,
+            Action::EndBatch { batch, end } => self.call_ends(number, batch, end)?,
             Action::Dial { job, worker } => self.dial(number, job, &worker),
             Action::SendToWorker { link, message } => self.respond_to_worker(link, message),
             Action::AwaitedOutcomes(given) => self.client_is_given(number, given)?,
-            Action::Value(id, value) => self.client_has_value(number, id, &value)?,
+            Action::ValueFetched(id, value) => self.client_has_value(number, id, &value)?,
             Action::SessionReplaced(session) => self.expired(number, session)?,
             Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
             Action::JobOpen(_) => events.push(self.persist()),
@@ -315,20 +315,20 @@ impl World {
                     batch.committed |= tasks > 0;
                 }
             }
-            Action::Slots(_)
-            | Action::Workers(_)
+            Action::SlotCount(_)
+            | Action::WorkerNames(_)
             | Action::Notes(_)
             | Action::BlobWanted { .. }
             | Action::DialRelay { .. }
-            | Action::Holders { .. }
+            | Action::BlobHolders { .. }
             | Action::CacheHits { .. }
             | Action::CacheResponse { .. }
             | Action::BlobLost(_)
             | Action::ProgramStored(_)
             | Action::PlacementsChanged(_)
-            | Action::Hold { .. }
+            | Action::HoldBlobs { .. }
             | Action::BlobRequestsResent
-            | Action::NoWorkers
+            | Action::WarnNoWorkers
             | Action::SendProgram { .. } => {}
         }
         Ok(())
@@ -409,13 +409,13 @@ impl World {
         if !std::mem::replace(&mut batch.opened, true) {
             let owner = client.owner.as_bytes().last().copied().unwrap_or_default();
             self.oracle.submit(self.now, id, &plan, (client.session, batch.call), owner);
-            events.push(Event::Open {
+            events.push(Event::OpenBatch {
                 batch: id,
                 sequence: batch.sequence,
-                call: batch.call,
+                first_sequence: batch.call,
                 spec: plan.spec.clone().into(),
                 context: plan.context.clone(),
-                kept: batch.is_kept(),
+                keeps_outcomes: batch.is_kept(),
             });
         }
         for _ in 0..steps {
@@ -653,7 +653,7 @@ impl World {
         if let Ok(segment) = Segment::parse(bytes) {
             let leads: Vec<_> = forwards(&batch.plan.nodes, range, &segment).collect();
             if !leads.is_empty() {
-                events.push(Event::Await(leads.iter().map(|(of, _)| *of).collect()));
+                events.push(Event::AwaitOutcomes(leads.iter().map(|(of, _)| *of).collect()));
                 client.awaiting.extend(leads);
             }
         }

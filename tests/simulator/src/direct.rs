@@ -14,7 +14,7 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_common::wire::direct::{ClientToWorker, WantArguments, WorkerToClient};
 use allhands_common::wire::worker::ToWorker;
-use allhands_protocol::{Event, WorkerEvent, WorkerLink};
+use allhands_protocol::{Event, WorkerEvent, WorkerLinkId};
 use bytes::Bytes;
 
 use super::Violation;
@@ -141,7 +141,7 @@ impl World {
         }
     }
 
-    pub(crate) fn respond_to_worker(&mut self, link: WorkerLink, message: ClientToWorker) {
+    pub(crate) fn respond_to_worker(&mut self, link: WorkerLinkId, message: ClientToWorker) {
         self.stats.count(match &message {
             ClientToWorker::Arguments(_) => "arguments sent over direct links",
             ClientToWorker::Resident(_) => "requests of clients to keepers",
@@ -196,7 +196,7 @@ impl World {
                 Ok(())
             }
             LinkEvent::AtClient(event) => {
-                self.client_gets(client, Event::Worker(WorkerLink(id as u64), event))
+                self.client_gets(client, Event::Worker(WorkerLinkId(id as u64), event))
             }
             LinkEvent::AtWorker(_) if self.workers[worker].start != start => Ok(()),
             LinkEvent::AtWorker(event) => {

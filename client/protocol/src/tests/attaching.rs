@@ -71,12 +71,12 @@ fn client_reads_the_results_of_a_detached_job_a_few_batches_at_a_time() {
     let most = u8::try_from(READ_BATCHES_MAX).unwrap();
     let mut bench = detached(most + 2);
     let all = (0..most + 2).map(id).collect();
-    let first = reads(&bench.step(Event::Read { batches: all }));
+    let first = reads(&bench.step(Event::ReadBatches { batches: all }));
     assert_eq!(first, (0..most).map(|number| (id(number), 0)).collect::<Vec<_>>());
     let early = bench.hear(last(id(3), 1));
     assert_eq!(early, [], "the first segment comes later");
     let came = bench.hear(outcomes(id(3), 0, TaskRange::new(0, 1)));
-    let ended = Action::End { batch: id(3), end: BatchEnd::Complete { rest: None } };
+    let ended = Action::EndBatch { batch: id(3), end: BatchEnd::Complete { rest: None } };
     assert!(matches!(came[..], [Action::Deliver { .. }, Action::Deliver { .. }, ..]));
     assert!(came.contains(&ended) && reads(&came).is_empty(), "nobody has taken them");
     let taken = bench.step(Event::Consumed { batch: id(3), segments: 2 });
@@ -84,21 +84,21 @@ fn client_reads_the_results_of_a_detached_job_a_few_batches_at_a_time() {
     bench.step(Event::Consumed { batch: id(4), segments: 1 });
     bench.hear(outcomes(id(4), 0, TaskRange::new(0, 1)));
     bench.step(Event::Consumed { batch: id(4), segments: 1 });
-    let beat = bench.pass(HEARTBEAT);
+    let beat = bench.pass(HEARTBEAT_INTERVAL);
     assert!(sent_messages(&beat).contains(&&FromClient::Acknowledge(vec![(id(4), 1)])), "{beat:?}");
 }
 
 #[test]
 fn client_resumes_reading_a_detached_job_after_a_reconnect_or_session_expiry() {
     let mut bench = detached(2);
-    bench.step(Event::Read { batches: vec![id(0), id(1)] });
+    bench.step(Event::ReadBatches { batches: vec![id(0), id(1)] });
     bench.hear(outcomes(id(0), 0, TaskRange::new(0, 1)));
     let on = [(id(0), 1), (id(1), 0)];
     bench.step(Event::LinkDown { peer: LEADER });
     let again = bench.attach();
     assert_eq!(reads(&again), on);
     let expired = bench.hear(ToClient::SessionExpired);
-    assert!(!expired.iter().any(|action| matches!(action, Action::End { .. })), "{expired:?}");
+    assert!(!expired.iter().any(|action| matches!(action, Action::EndBatch { .. })), "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     let request = RequestId(1);
     assert!(
@@ -122,18 +122,18 @@ fn refusal_to_attach_to_a_detached_job_is_reported_once() {
         || ToClient::Refused { batch: None, request: Some(RequestId(0)), reason: reason() };
     assert_eq!(bench.hear(refused()), [Action::JobRefused(reason())]);
     assert_eq!(bench.hear(refused()), []);
-    let read = bench.step(Event::Read { batches: vec![id(0)] });
-    assert_eq!(read, [Action::End { batch: id(0), end: BatchEnd::Refused(reason()) }]);
+    let read = bench.step(Event::ReadBatches { batches: vec![id(0)] });
+    assert_eq!(read, [Action::EndBatch { batch: id(0), end: BatchEnd::Refused(reason()) }]);
 }
 
 #[test]
 fn reading_a_detached_job_times_out_without_a_leader() {
     let mut bench = detached(2);
-    bench.step(Event::Read { batches: vec![id(0), id(1)] });
+    bench.step(Event::ReadBatches { batches: vec![id(0), id(1)] });
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), Some(bench.now + config().leader_timeout));
     let given_up = bench.pass(config().leader_timeout);
-    let ends = [0, 1].map(|number| Action::End {
+    let ends = [0, 1].map(|number| Action::EndBatch {
         batch: id(number),
         end: BatchEnd::Leaderless {
             waited: config().leader_timeout,
@@ -156,13 +156,13 @@ fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() 
     assert!(matches!(&opened[..], [Action::JobOpen(AttachedJob { job: JOB, .. })]));
     let (batch, _) = bench.open();
     let expired = bench.hear(ToClient::SessionExpired);
-    let ended = expired.iter().any(|a| matches!(a, Action::End { batch: id, .. } if *id == batch));
+    let ended = expired.iter().any(|a| matches!(a, Action::EndBatch { batch: id, .. } if *id == batch));
     let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 accepts no"));
     assert!(ended && expired.iter().filter(lost).count() == 1, "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     assert_eq!(sent_messages(&attach).iter().filter(opens).count(), 0, "no second one");
     let (batch, actions) = bench.open();
-    let refused = |action: &Action| matches!(action, Action::End { batch: id, end: BatchEnd::Refused(_) } if *id == batch);
+    let refused = |action: &Action| matches!(action, Action::EndBatch { batch: id, end: BatchEnd::Refused(_) } if *id == batch);
     assert!(actions.iter().any(refused), "{actions:?}");
 }
 
@@ -183,7 +183,7 @@ fn unconfirmed_blob_retention_requests_are_resent_to_a_new_leader() {
         sent.flatten().collect::<Vec<_>>()
     };
     let both = vec![one(1), one(2)];
-    assert_eq!(persisted(&bench.step(Event::Persist { blobs: both.clone() })), both);
+    assert_eq!(persisted(&bench.step(Event::PersistBlobs { blobs: both.clone() })), both);
     let news = vec![(one(1).blob.id, Placement::Kept), (one(2).blob.id, Placement::Coming)];
     assert_eq!(bench.hear(ToClient::Placements(news.clone())), [Action::PlacementsChanged(news)]);
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });

@@ -23,7 +23,7 @@ fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     let unreached = FromClient::WantBlob { blob: large(2), use_relay: true };
     assert_eq!(sent_messages(&bench.step(wants(2, true))), [&unreached], "and once more");
     let holders = |number| ToClient::Holders { blob: blob(number), holders: Vec::new() };
-    let heard = Action::Holders { blob: blob(2), holders: Vec::new() };
+    let heard = Action::BlobHolders { blob: blob(2), holders: Vec::new() };
     assert_eq!(bench.hear(holders(2)), [heard]);
     let unwant = FromClient::UnwantBlob { blob: blob(2) };
     assert_eq!(sent_messages(&bench.step(Event::UnwantBlob { blob: blob(2) })), [&unwant]);

@@ -17,9 +17,9 @@ fn append(bench: &mut Bench, batch: BatchId, names: Option<TaskId>) -> Vec<Actio
 
 fn open(bench: &mut Bench) -> BatchId {
     let (batch, sequence) = bench.names.next_batch();
-    let call = sequence;
+    let first_sequence = sequence;
     let context = Bytes::new();
-    bench.step(Event::Open { batch, sequence, call, spec: spec().into(), context, kept: true });
+    bench.step(Event::OpenBatch { batch, sequence, first_sequence, spec: spec().into(), context, keeps_outcomes: true });
     batch
 }
 
@@ -106,16 +106,16 @@ fn client_forgets_a_batch_once_it_has_finished_and_its_handles_are_dropped() {
         bench.step(Event::Seal { batch });
         bench.hear(appended(batch, 1, true));
         if released_first {
-            bench.step(Event::Release { batch });
+            bench.step(Event::ReleaseBatch { batch });
         }
         bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
         bench.step(Event::Consumed { batch, segments: 1 });
         bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: None });
-        let mut actions = bench.pass(HEARTBEAT);
+        let mut actions = bench.pass(HEARTBEAT_INTERVAL);
         assert_eq!(done(&actions, batch), released_first);
         if !released_first {
-            bench.step(Event::Release { batch });
-            actions = bench.pass(HEARTBEAT);
+            bench.step(Event::ReleaseBatch { batch });
+            actions = bench.pass(HEARTBEAT_INTERVAL);
         }
         assert!(done(&actions, batch) && bench.core.batches.is_empty());
     }
@@ -136,8 +136,8 @@ fn client_requests_an_awaited_result_from_each_new_leader_until_it_arrives() {
         });
         all.flatten().collect()
     };
-    assert_eq!(asked(&bench.step(Event::Await(vec![foreign, of_own]))), [foreign]);
-    assert_eq!(asked(&bench.step(Event::Await(vec![foreign]))), []);
+    assert_eq!(asked(&bench.step(Event::AwaitOutcomes(vec![foreign, of_own]))), [foreign]);
+    assert_eq!(asked(&bench.step(Event::AwaitOutcomes(vec![foreign]))), []);
     assert_eq!(asked(&bench.hear(appended(own, 1, false))), [of_own]);
     let again = bench.hear(ToClient::Attached { term: Term(2), batches: vec![(own, 1)], slots: 2 });
     assert_eq!(asked(&again).len(), 2);
@@ -165,7 +165,7 @@ fn client_requests_an_awaited_result_even_if_its_batch_has_already_ended() {
         let of = Awaited { task: task(own, 1), follow: true };
         let mut actions = Vec::new();
         if awaited_first {
-            actions = bench.step(Event::Await(vec![of]));
+            actions = bench.step(Event::AwaitOutcomes(vec![of]));
             assert!(!sent_messages(&actions).contains(&&FromClient::Await(vec![of])));
         }
         // Its last task has ended with the entry that has committed it.
@@ -176,7 +176,7 @@ fn client_requests_an_awaited_result_even_if_its_batch_has_already_ended() {
             remaining_failure: None,
         }));
         if !awaited_first {
-            actions = bench.step(Event::Await(vec![of]));
+            actions = bench.step(Event::AwaitOutcomes(vec![of]));
         }
         assert!(sent_messages(&actions).contains(&&FromClient::Await(vec![of])), "{actions:?}");
     }
@@ -189,7 +189,7 @@ fn client_resends_its_batch_acknowledgement_even_after_a_long_outage() {
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
     bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: None });
     bench.step(Event::Consumed { batch, segments: 1 });
-    bench.pass(HEARTBEAT);
+    bench.pass(HEARTBEAT_INTERVAL);
     bench.step(Event::LinkDown { peer: LEADER });
     bench.pass(RESEND_WINDOW * 2);
     let acknowledged = FromClient::Acknowledge(vec![(batch, DONE_WITH_BATCH)]);

@@ -158,7 +158,7 @@ impl Model {
         self.core.handle(Instant(self.now), [event], &mut actions);
         for action in actions {
             match action {
-                Action::Value(..) => panic!("no value is resident here"),
+                Action::ValueFetched(..) => panic!("no value is resident here"),
                 Action::Send { peer, message } => {
                     if self.links[peer.0].up {
                         self.links[peer.0].to.push_back(message);
@@ -172,28 +172,28 @@ impl Model {
                         assert!(mine.got.insert(task), "task {task} was handed on twice");
                     }
                 }
-                Action::End { batch, end } => {
+                Action::EndBatch { batch, end } => {
                     let mine = self.find(batch);
                     assert_eq!(end, BatchEnd::Complete { rest: None });
                     assert!(!mine.ended && !mine.cancelled, "a second end");
                     mine.ended = true;
                 }
                 Action::Committed { .. }
-                | Action::Slots(_)
-                | Action::Workers(_)
+                | Action::SlotCount(_)
+                | Action::WorkerNames(_)
                 | Action::Notes(_) => {}
                 Action::Dial { .. } | Action::DialRelay { .. } | Action::SendToWorker { .. } => {
                     unreachable!("direct links are not allowed")
                 }
-                Action::NoWorkers => unreachable!("there are two slots"),
+                Action::WarnNoWorkers => unreachable!("there are two slots"),
                 Action::SendProgram { .. } => unreachable!("nobody asks for the program"),
-                Action::BlobWanted { .. } | Action::Hold { .. } => {
+                Action::BlobWanted { .. } | Action::HoldBlobs { .. } => {
                     unreachable!("nothing is offered")
                 }
                 Action::CacheResponse { .. } | Action::CacheHits { .. } => {
                     unreachable!("nobody asks the cache")
                 }
-                Action::Holders { .. } | Action::BlobRequestsResent => {
+                Action::BlobHolders { .. } | Action::BlobRequestsResent => {
                     unreachable!("nothing is wanted")
                 }
                 Action::JobOpen(_)
@@ -226,15 +226,15 @@ impl Model {
             Step::Open => {
                 let (batch, sequence) = self.names.next_batch();
                 // Every other one.
-                let kept = sequence % 2 == 1;
-                self.mine.push((batch, Mine { kept, held: kept, ..Mine::default() }));
-                self.client(Event::Open {
+                let keeps_outcomes = sequence % 2 == 1;
+                self.mine.push((batch, Mine { kept: keeps_outcomes, held: keeps_outcomes, ..Mine::default() }));
+                self.client(Event::OpenBatch {
                     batch,
                     sequence,
-                    call: sequence,
+                    first_sequence: sequence,
                     spec: spec().into(),
                     context: Bytes::new(),
-                    kept,
+                    keeps_outcomes,
                 });
             }
             Step::Append(which) => {
@@ -298,7 +298,7 @@ impl Model {
                     && mine.sealed
                     && core::mem::replace(&mut mine.held, false)
                 {
-                    self.client(Event::Release { batch });
+                    self.client(Event::ReleaseBatch { batch });
                 }
             }
             Step::Read(who, twice) => self.read(who, twice),
@@ -604,6 +604,6 @@ impl Model {
         for (id, batch_state) in &self.batches {
             assert!(batch_state.acknowledged, "{id} is not acknowledged: {batch_state:?}");
         }
-        assert_eq!((self.core.queue.sent_bytes, self.core.queue.open_batches), (0, 0));
+        assert_eq!((self.core.send_queue.in_flight_bytes, self.core.send_queue.open_batches), (0, 0));
     }
 }

@@ -71,7 +71,7 @@ fn client_without_blob_handles_sends_no_request_to_retain_blobs() {
 fn downloads_finished_without_a_leader_are_reported_to_the_next_leader() {
     let mut bench = Bench::new();
     let batch = BatchId([4; 16]);
-    let fetched = |start, end| Event::Fetched { batch, tasks: TaskRange::new(start, end) };
+    let fetched = |start, end| Event::BlobsFetched { batch, tasks: TaskRange::new(start, end) };
     assert_eq!(bench.step(fetched(0, 2)), []);
     assert_eq!(bench.step(fetched(2, 3)), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });

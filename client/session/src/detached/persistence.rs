@@ -102,7 +102,7 @@ impl Session {
                 .persistence
                 .blobs
                 .insert(blob.id, PersistedBlob { request, placement: None, keep_alive });
-            table.events.push(Event::Persist { blobs: vec![request] });
+            table.events.push(Event::PersistBlobs { blobs: vec![request] });
             drop(table);
             self.wake_loop.notify_one();
         }
@@ -117,7 +117,7 @@ impl Session {
             table.persistence.blobs.values().map(|persisted| persisted.request).collect();
         drop(table);
         (self.job_kind() == JobKind::NamedRuns && !blobs.is_empty())
-            .then_some(Event::Persist { blobs })
+            .then_some(Event::PersistBlobs { blobs })
     }
 
     /// Records the status of blobs, as reported by the leader.

@@ -148,7 +148,7 @@ impl Shell {
         let spec = Arc::clone(&call.spec);
         let context = call.context.clone();
         let number = call.outbox.inbox.get_or_init_number(sequence);
-        self.events.push(Event::Open { batch, sequence, call: number, spec, context, kept: false });
+        self.events.push(Event::OpenBatch { batch, sequence, first_sequence: number, spec, context, keeps_outcomes: false });
         self.batches.insert(batch, ActiveBatch::Call(call));
         Some(batch)
     }

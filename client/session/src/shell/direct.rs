@@ -6,7 +6,7 @@ use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{ClientToWorker, PrintedOutput, WorkerToClient};
 use allhands_os::printer::Piece;
-use allhands_protocol::{Event, WorkerEvent, WorkerLink};
+use allhands_protocol::{Event, WorkerEvent, WorkerLinkId};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::Shell;
@@ -17,13 +17,13 @@ use crate::direct::{DirectEvent, LinkRequest};
 #[derive(Debug, Default)]
 pub(super) struct DirectLinks {
     /// The send queue of each link. It has at most one answer for each of the worker's requests.
-    out: BTreeMap<WorkerLink, UnboundedSender<ClientToWorker>>,
+    out: BTreeMap<WorkerLinkId, UnboundedSender<ClientToWorker>>,
     /// For each output stream of an executor, the number of the last piece that was printed.
     printed: BTreeMap<u64, u64>,
 }
 
 impl DirectLinks {
-    pub(super) fn send(&self, link: WorkerLink, message: ClientToWorker) {
+    pub(super) fn send(&self, link: WorkerLinkId, message: ClientToWorker) {
         if let Some(out) = self.out.get(&link) {
             // A closed link is reported by its own event.
             _ = out.send(message);
@@ -32,7 +32,7 @@ impl DirectLinks {
 }
 
 impl Shell {
-    pub(super) fn on_direct_event(&mut self, link: WorkerLink, event: DirectEvent) {
+    pub(super) fn on_direct_event(&mut self, link: WorkerLinkId, event: DirectEvent) {
         let event = match event {
             DirectEvent::Up { worker, out, round_trip, is_relayed } => {
                 self.direct.out.insert(link, out);
@@ -47,14 +47,14 @@ impl Shell {
                 WorkerEvent::Down
             }
             DirectEvent::Unreachable(worker) => {
-                return self.events.push(Event::Unreachable { worker });
+                return self.events.push(Event::WorkerUnreachable { worker });
             }
         };
         self.events.push(Event::Worker(link, event));
     }
 
     /// Prints what an executor has printed, and then tells its worker to send more.
-    fn print(&mut self, link: WorkerLink, piece: PrintedOutput) {
+    fn print(&mut self, link: WorkerLinkId, piece: PrintedOutput) {
         let PrintedOutput { stream, number, is_stderr, is_last, bytes } = piece;
         let Some(out) = self.direct.out.get(&link).cloned() else { return };
         let is_repeated = self.direct.printed.insert(stream, number) == Some(number);

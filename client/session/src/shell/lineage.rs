@@ -91,10 +91,10 @@ impl Shell {
         let Some((batch, sequence)) = self.session.submits.next_batch_id() else { return };
         tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
         let (spec, context, segment) = lineage.rerun_batch();
-        let call = sequence;
+        let first_sequence = sequence;
         let dependencies = lineage.dependencies();
         self.events.extend([
-            Event::Open { batch, sequence, call, spec, context, kept: false },
+            Event::OpenBatch { batch, sequence, first_sequence, spec, context, keeps_outcomes: false },
             Event::Append { batch, tasks: 1, segment, dependencies, needs: None },
             Event::Seal { batch },
         ]);

@@ -76,7 +76,7 @@ impl Shell {
             return;
         }
         for at in 0..self.events.len() {
-            let Event::Open { batch, spec, .. } = &mut self.events[at] else { continue };
+            let Event::OpenBatch { batch, spec, .. } = &mut self.events[at] else { continue };
             // A resubmitted batch already has the variable.
             if spec.options.variable(SESSION).is_none() {
                 let spec = Arc::make_mut(spec);

@@ -182,7 +182,7 @@ impl Shell {
     ) {
         let Some(opened) = self.batches.get_mut(&batch) else { return };
         if self.batches_with_blobs.contains(&batch) {
-            self.events.push(Event::Fetched { batch, tasks: range });
+            self.events.push(Event::BlobsFetched { batch, tasks: range });
         }
         match outcomes.and_then(|outcomes| opened.deliver(range, outcomes)) {
             Ok(Some(segments)) => self.events.push(Event::Consumed { batch, segments }),

@@ -122,14 +122,14 @@ impl Table {
             self.seal(0);
         }
         let (id, sequence) = self.batch_ids.as_mut()?.next_batch();
-        let call = key.call_number().map_or(sequence, |call| *call.get_or_init(|| sequence));
+        let first_sequence = key.call_number().map_or(sequence, |call| *call.get_or_init(|| sequence));
         if is_kept {
             self.batches.insert(id, KeptBatch::new(key.group()));
             self.unfinished_batches += 1;
         }
         let spec = Arc::new(spec);
         let context = Bytes::new();
-        self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept: is_kept });
+        self.events.push(Event::OpenBatch { batch: id, sequence, first_sequence, spec, context, keeps_outcomes: is_kept });
         let key = key.to_box();
         let writer = Writer::default();
         self.open.push(OpenBatch { id, key, is_kept, writer, appends: 0, last_growth: None });

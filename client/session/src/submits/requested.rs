@@ -60,7 +60,7 @@ impl Session {
         }
         table.flush_segment(promise.awaited().task.batch);
         if table.requested.add(promise) {
-            table.events.push(Event::Await(vec![promise.awaited()]));
+            table.events.push(Event::AwaitOutcomes(vec![promise.awaited()]));
             self.notify_loop(table);
         }
     }

@@ -52,10 +52,10 @@ fn submit_with(
 /// What the loop sees, in short.
 fn seen(session: &Session, at: u64) -> Vec<(&'static str, BatchId, u32)> {
     let short = |event: Event| match event {
-        Event::Open { batch, sequence, kept: true, .. } => ("open", batch, sequence),
+        Event::OpenBatch { batch, sequence, keeps_outcomes: true, .. } => ("open", batch, sequence),
         Event::Append { batch, tasks, .. } => ("append", batch, tasks),
         Event::Seal { batch } => ("seal", batch, 0),
-        Event::Release { batch } => ("release", batch, 0),
+        Event::ReleaseBatch { batch } => ("release", batch, 0),
         Event::CancelTasks { batch, range } => ("cancel", batch, range.start),
         other => panic!("{other:?}"),
     };
@@ -106,7 +106,7 @@ fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
     let events = session.take_submits(Instant(0));
     assert!(matches!(
         events[..],
-        [Event::Open { kept: false, .. }, Event::Append { tasks: 2, .. }]
+        [Event::OpenBatch { keeps_outcomes: false, .. }, Event::Append { tasks: 2, .. }]
     ));
     session.seal_idle_submits(Instant(0) + IDLE_TIMEOUT);
     assert_eq!(seen(&session, 0), [("seal", batch, 0)]);

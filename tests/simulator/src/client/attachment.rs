@@ -134,7 +134,7 @@ impl Attachment {
         let room = self.window - self.reading.len().min(self.window);
         let batches: Vec<BatchId> = self.waiting.drain(..room.min(self.waiting.len())).collect();
         self.reading.extend(batches.iter().map(|id| (*id, Reading::default())));
-        (!batches.is_empty()).then_some(Event::Read { batches })
+        (!batches.is_empty()).then_some(Event::ReadBatches { batches })
     }
 }
 
@@ -467,7 +467,7 @@ impl World {
         let nodes = plan.as_ref().map_or(&[][..], |plan| &plan.nodes);
         let leads: Vec<_> = forwards(nodes, range, &segment).collect();
         if !leads.is_empty() {
-            events.push(Event::Await(leads.iter().map(|(of, _)| *of).collect()));
+            events.push(Event::AwaitOutcomes(leads.iter().map(|(of, _)| *of).collect()));
             client.awaiting.extend(leads);
         }
         self.stats.add("tasks read", range.len().into());

@@ -80,7 +80,7 @@ impl World {
     pub(super) fn persist(&self) -> Event {
         let one = |blob| BlobRef { id: BlobId([blob; 32]), bytes: u64::from(blob) << 20 };
         let blobs = (1..4).map(|blob| PersistRequest { blob: one(blob), replicas: blob });
-        Event::Persist { blobs: blobs.collect() }
+        Event::PersistBlobs { blobs: blobs.collect() }
     }
 
     /// Lets the opener of a detached job leave or die if it is time. Returns whether it did.

@@ -129,7 +129,7 @@ impl World {
         for at in gone {
             let batch = &mut self.clients[number].batches[at];
             batch.dropped = true;
-            events.push(Event::Release { batch: batch.id });
+            events.push(Event::ReleaseBatch { batch: batch.id });
         }
     }
 
