@@ -173,7 +173,7 @@ impl Cluster {
         } else {
             SessionTimeouts::default()
         };
-        Ok(Self::from_session(start(ClusterLocation::Remote { identity, places: addresses, job }, timeouts)?))
+        Ok(Self::from_session(start(ClusterLocation::Remote { identity, addresses, job }, timeouts)?))
     }
 
     /// Returns the session for named runs, whose job outlives the program. That is this session if
@@ -190,7 +190,7 @@ impl Cluster {
         let main_session = Arc::clone(self.session());
         // Wait until the job is open, because the probe that asks workers whether they need the
         // program's files belongs to a job.
-        new.session().wait_job(self.0.timeouts.leader_timeout).map_err(job_request_error)?;
+        new.session().wait_for_job_open(self.0.timeouts.leader_timeout).map_err(job_request_error)?;
         new.listen(move |note| main_session.listeners.dispatch(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
         drop(runs);

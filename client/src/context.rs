@@ -113,7 +113,7 @@ impl Context {
         let line = Line::new(level, text.as_ref(), fields);
         match &self.token {
             Some(token) => token.log(line),
-            None => listeners::event(&line, &format_args!("{line}")),
+            None => listeners::emit_log_line(&line, &format_args!("{line}")),
         }
     }
 

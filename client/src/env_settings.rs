@@ -58,7 +58,7 @@ impl EnvSettings {
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.blobs().data_plane() {
             add_files_and_outputs(&files, &self.outputs, &mut options)?;
-            plane.complete_trees(&mut options.trees)?;
+            plane.prepare_batch_trees(&mut options.trees)?;
         }
         let settings_digest = match is_cached || InputsDigest::is_needed_by_tasks() {
             true => InputsDigest::compute(&self.env, &files, &self.outputs, None)?,

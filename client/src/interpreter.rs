@@ -366,7 +366,7 @@ pub fn plan() -> Option<Plan> {
 pub fn stop_listening() {
     let cluster = cluster::default_cluster().clone();
     for cluster in &cluster {
-        cluster.session().listeners.end();
+        cluster.session().listeners.shut_down();
     }
 }
 

@@ -85,9 +85,9 @@ impl Detached {
         let session = self.cluster.session();
         let committed = session.wait_committed(timeout);
         committed.map_err(|calls| Error::new(ErrorKind::Uncommitted { job, calls }))?;
-        session.wait_program(timeout).map_err(job_request_error)?;
+        session.wait_for_program_stored(timeout).map_err(job_request_error)?;
         let unplaced = |blobs| Error::new(ErrorKind::Unplaced { job, blobs });
-        match session.wait_placed(timeout) {
+        match session.wait_for_blobs_stored(timeout) {
             Ok(()) => Ok(None),
             Err(PlacementError::InTransit(blobs)) => Ok(Some(unplaced(blobs))),
             Err(PlacementError::Stuck(blobs)) => Err(unplaced(blobs)),
@@ -278,7 +278,7 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
     /// Waits for the next task to end, without a time limit. If the cluster becomes unavailable,
     /// each remaining task is yielded with that error.
     fn next(&mut self) -> Option<Self::Item> {
-        let (task, settled) = self.job.cluster.session().next_read()?;
+        let (task, settled) = self.job.cluster.session().next_job_outcome()?;
         let tag = match &settled {
             Settled::Outcome(Outcome { tag, .. }) => Some(*tag),
             Settled::Ended(_) | Settled::NoSession => None,
@@ -356,7 +356,7 @@ impl Cluster {
         purpose: JobKind,
     ) -> Result<(Self, AttachedJob)> {
         let cluster = self.open_session(name, purpose)?;
-        let job = cluster.session().wait_job(LEADER_TIMEOUT).map_err(job_request_error)?;
+        let job = cluster.session().wait_for_job_open(LEADER_TIMEOUT).map_err(job_request_error)?;
         Ok((cluster, job))
     }
 }

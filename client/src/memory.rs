@@ -193,7 +193,7 @@ impl Memory {
         if !matches!(request, CacheRequest::Find(_)) {
             self.cluster.session().record_cache_hits();
         }
-        Ok(self.cluster.session().ask_cache(request, LEADER_TIMEOUT)?)
+        Ok(self.cluster.session().query_cache(request, LEADER_TIMEOUT)?)
     }
 }
 

@@ -127,10 +127,10 @@ fn store_call_data<'a>(
     provided: &KeepAlives,
 ) -> Result<OffloadedArguments<'a>, Error> {
     let mut new = call.arrays().iter().filter(|named| !provided.last_call_uses(&named.mapping));
-    new.try_for_each(|named| cluster.blobs().provide(&named.mapping))?;
+    new.try_for_each(|named| cluster.blobs().share_with_workers(&named.mapping))?;
     let offloaded = offloader.offload(cluster.blobs(), &call.arguments, call.entry)?;
     let large: Vec<_> = offloaded.blob_refs().collect();
-    cluster.session().persist(call.arrays(), (&large, &offloaded.keep_alives))?;
+    cluster.session().persist_blobs(call.arrays(), (&large, &offloaded.keep_alives))?;
     Ok(offloaded)
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn assigned() -> Vec<OsString> {
 
 #[pyfunction]
 pub(crate) fn take_warnings() -> Vec<String> {
-    warnings::take()
+    warnings::take_pending()
 }
 
 #[pyfunction]

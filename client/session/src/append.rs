@@ -5,7 +5,7 @@ use allhands_common::id::BatchId;
 use allhands_protocol::Event;
 
 /// The event that appends `cut` to `batch`.
-pub(crate) fn append(batch: BatchId, cut: CallSegment) -> Event {
-    let CallSegment { tasks, segment, dependencies, needs, .. } = cut;
+pub(crate) fn append_event(batch: BatchId, calls: CallSegment) -> Event {
+    let CallSegment { tasks, segment, dependencies, needs, .. } = calls;
     Event::Append { batch, tasks, segment, dependencies, needs }
 }

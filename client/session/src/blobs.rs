@@ -19,10 +19,10 @@ pub trait LocalWorker: Debug + Send + Sync {
     fn store(&self) -> Result<Store>;
 
     /// Takes ownership of a blob that `task` has produced.
-    fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob>;
+    fn claim_blob(&self, task: TaskId, id: &BlobId) -> Option<Blob>;
 
     /// Lets tasks map a file where it is.
-    fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>);
+    fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>);
 }
 
 /// The blobs of one session.
@@ -73,7 +73,7 @@ impl SessionBlobs {
             }
             WorkerAccess::Remote(data_plane) => {
                 let offered = data_plane.holdings()?.put(put).map_err(Error::data)?;
-                let blob = offered.stored().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
+                let blob = offered.stored_blob().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
                 Ok(Stored::offered(self.cluster, blob, Box::new(offered)))
             }
         }
@@ -81,18 +81,18 @@ impl SessionBlobs {
 
     /// Takes over a blob that `task` has left with a local worker. A cached result has no task, and
     /// is found by its id.
-    pub fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
-        self.local_worker()?.claim(task, id).or_else(|| self.result(id))
+    pub fn claim_blob(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
+        self.local_worker()?.claim_blob(task, id).or_else(|| self.local_result(id))
     }
 
     /// The large result `id`, if a local worker stores it.
-    pub fn result(&self, id: &BlobId) -> Option<Blob> {
+    pub fn local_result(&self, id: &BlobId) -> Option<Blob> {
         self.local_worker()?.store().ok()?.get(id)
     }
 
     /// As [`claim`](Self::claim), for an array.
     pub fn claim_array(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
-        Some(Mapping::from_task_result(Stored::local(self.cluster, self.claim(task, id)?)))
+        Some(Mapping::from_task_result(Stored::local(self.cluster, self.claim_blob(task, id)?)))
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
@@ -114,7 +114,7 @@ impl SessionBlobs {
     ///
     /// # Errors
     /// The array is in another cluster, or its file cannot be read.
-    pub fn provide(&self, mapping: &Mapping) -> Result<()> {
+    pub fn share_with_workers(&self, mapping: &Mapping) -> Result<()> {
         match (mapping.origin(), &self.workers) {
             (Origin::Put(stored), _) if stored.cluster() != self.cluster => {
                 Err(Error::new(ErrorKind::OtherCluster))
@@ -124,7 +124,7 @@ impl SessionBlobs {
             }
             (Origin::Put(_) | Origin::Remote(_) | Origin::Lent(..), _) => Ok(()),
             (Origin::InPlace { file, .. }, WorkerAccess::Local(worker)) => {
-                worker.register(file, mapping.known_blob());
+                worker.register_file(file, mapping.known_blob());
                 Ok(())
             }
             (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if mapping.known_blob().is_none() => {
@@ -132,7 +132,7 @@ impl SessionBlobs {
             }
             (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => {
                 offers.offer(self.cluster, || {
-                    let offered = data_plane.holdings()?.add_file(Arc::clone(file));
+                    let offered = data_plane.holdings()?.offer_file(Arc::clone(file));
                     Ok(Box::new(offered.map_err(Error::data)?) as _)
                 })
             }
@@ -140,9 +140,9 @@ impl SessionBlobs {
     }
 
     /// Stops serving workers.
-    pub fn end(&self) {
+    pub fn shut_down(&self) {
         if let Some(data_plane) = self.data_plane() {
-            data_plane.end();
+            data_plane.shut_down();
         }
     }
 }
@@ -158,9 +158,9 @@ impl LocalWorker for NoWorker {
         Err(Error::new(ErrorKind::OtherCluster))
     }
 
-    fn claim(&self, _: TaskId, _: &BlobId) -> Option<Blob> {
+    fn claim_blob(&self, _: TaskId, _: &BlobId) -> Option<Blob> {
         None
     }
 
-    fn register(&self, _: &Arc<FileInPlace>, _: Option<BlobId>) {}
+    fn register_file(&self, _: &Arc<FileInPlace>, _: Option<BlobId>) {}
 }

@@ -18,26 +18,26 @@ const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The open requests of this process.
 #[derive(Debug, Default)]
 pub(super) struct CacheRequests {
-    table: Mutex<Table>,
+    table: Mutex<RequestTable>,
     response_ready: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct RequestTable {
     next_id: u64,
     responses: BTreeMap<u64, CacheResponse>,
     /// Events that the loop has not seen.
-    events: Vec<Event>,
-    ended: Option<BatchEnd>,
+    pending_events: Vec<Event>,
+    session_end: Option<BatchEnd>,
 }
 
 impl CacheRequests {
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, RequestTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn take_events(&self) -> Vec<Event> {
-        std::mem::take(&mut self.table().events)
+        std::mem::take(&mut self.table().pending_events)
     }
 
     pub(super) fn deliver(&self, request_id: u64, response: CacheResponse) {
@@ -46,7 +46,7 @@ impl CacheRequests {
     }
 
     pub(super) fn close(&self, end: &BatchEnd) {
-        self.table().ended = Some(end.clone());
+        self.table().session_end = Some(end.clone());
         self.response_ready.notify_all();
     }
 }
@@ -56,17 +56,17 @@ impl Session {
     ///
     /// # Errors
     /// No response arrives in time, the cache reports a failure, or the session has ended.
-    pub fn ask_cache(&self, request: CacheRequest, timeout: Duration) -> Result<CacheResponse> {
+    pub fn query_cache(&self, request: CacheRequest, timeout: Duration) -> Result<CacheResponse> {
         if matches!(request, CacheRequest::Reduce { .. }) {
             // The leader checks the cache again when a call is committed. Wait for that, or it
             // would run calls whose results this request has removed.
-            self.wait_for_hits(HIT_COMMIT_TIMEOUT);
+            self.wait_for_cache_hit_commits(HIT_COMMIT_TIMEOUT);
         }
         let sent_at = Instant::now();
         let mut table = self.cache_requests.table();
         let request_id = table.next_id;
         table.next_id += 1;
-        table.events.push(Event::CacheRequest { request_id, request });
+        table.pending_events.push(Event::CacheRequest { request_id, request });
         self.wake_loop.notify_one();
         loop {
             match table.responses.remove(&request_id) {
@@ -76,7 +76,7 @@ impl Session {
                 Some(response) => return Ok(response),
                 None => {}
             }
-            if let Some(end) = &table.ended {
+            if let Some(end) = &table.session_end {
                 return Err(error_of_end(end).unwrap_or_else(|| Error::new(ErrorKind::Closed)));
             }
             let waited = sent_at.elapsed();

@@ -57,7 +57,7 @@ impl OutcomeSource for Session {
     }
 
     fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
-        Self::find(self, of)
+        Self::find_promise(self, of)
     }
 
     fn forget(&self, promise: &Promise) {
@@ -76,17 +76,17 @@ impl OutcomeSource for Session {
     fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
         match reference {
             ResultReference::Resident(value) => self.fetch_value_urgently(value),
-            ResultReference::Blob(_) => fetch(promise, reference),
+            ResultReference::Blob(_) => fetch_large_result(promise, reference),
         }
     }
 }
 
 /// Fetches the large result of `promise`, using the session of the promise's cluster.
-pub fn fetch(promise: &Arc<Promise>, reference: ResultReference) {
+pub fn fetch_large_result(promise: &Arc<Promise>, reference: ResultReference) {
     match session_with(promise.cluster()) {
         Some(running) => match reference {
             ResultReference::Blob(blob) => {
-                running.session.fetch_large(&running.data, promise, blob);
+                running.session.fetch_large_result(&running.data, promise, blob);
             }
             ResultReference::Resident(value) => running.session.fetch_value_urgently(value),
         },

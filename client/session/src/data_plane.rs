@@ -34,7 +34,7 @@ use tokio::task::JoinSet;
 
 use super::Session;
 use super::direct::{LinkRequest, WorkerLinks};
-use super::fetching::{FetchOrder, Fetching, LoadError};
+use super::fetching::{FetchOrder, ResultFetcher, LoadError};
 use super::holdings::Holdings;
 use crate::notice::notice;
 use trees::Trees;
@@ -43,7 +43,7 @@ use trees::Trees;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of workers that are dialled at a time.
-const DIALS_MAX: usize = 64;
+const CONCURRENT_DIALS_MAX: usize = 64;
 
 /// The maximum number of workers that wait to be dialled. A worker whose request is dropped asks
 /// again.
@@ -66,27 +66,27 @@ pub struct DataPlane {
     session: Arc<Session>,
     /// The identity and the coordinators' addresses are needed to bind the data plane's own socket.
     identity: Identity,
-    places: Vec<HostPort>,
-    started: Mutex<Option<(Holdings, Node)>>,
+    coordinators: Vec<HostPort>,
+    started: Mutex<Option<(Holdings, TransferThreads)>>,
     trees: Trees,
 }
 
 /// The data plane's threads. Dropping this stops them.
 #[derive(Debug)]
-struct Node {
-    stop: Option<oneshot::Sender<()>>,
-    ended: blocking::Receiver<()>,
+struct TransferThreads {
+    stop_sender: Option<oneshot::Sender<()>>,
+    exit_receiver: blocking::Receiver<()>,
 }
 
 impl DataPlane {
-    pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<HostPort>) -> Self {
+    pub(super) fn new(session: Arc<Session>, identity: Identity, coordinators: Vec<HostPort>) -> Self {
         mapping::note_remote_session();
-        Self { session, identity, places, started: Mutex::new(None), trees: Trees::default() }
+        Self { session, identity, coordinators, started: Mutex::new(None), trees: Trees::default() }
     }
 
     /// This process's identity, and the addresses of the coordinators.
     pub fn identity_and_addresses(&self) -> (Identity, Vec<HostPort>) {
-        (self.identity.clone(), self.places.clone())
+        (self.identity.clone(), self.coordinators.clone())
     }
 
     pub fn cluster(&self) -> ClusterId {
@@ -107,7 +107,7 @@ impl DataPlane {
         }
         let opened = Holdings::open(self.cluster(), Arc::clone(&self.session));
         let holdings = opened.map_err(|error| Error::data_plane(chain(&error)))?;
-        let node = Node::start(self, holdings.clone())?;
+        let node = TransferThreads::start(self, holdings.clone())?;
         Ok(started.insert((holdings, node)).0.clone())
     }
 
@@ -115,9 +115,9 @@ impl DataPlane {
     ///
     /// # Errors
     /// As [`holdings`](Self::holdings).
-    pub(super) fn fetch(&self, result: BlobRef) -> Result<(), Error> {
+    pub(super) fn start_fetch(&self, result: BlobRef) -> Result<(), Error> {
         self.holdings()?;
-        match self.session.send_to_fetcher(FetchOrder::Fetch(result)) {
+        match self.session.send_to_fetcher(FetchOrder::FetchWhole(result)) {
             true => Ok(()),
             false => {
                 Err(Error::data_plane("this program's data transfer thread has exited".into()))
@@ -131,11 +131,11 @@ impl DataPlane {
     ///
     /// # Errors
     /// The bytes are lost, or unavailable for now.
-    pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<BlobGuard, LoadError> {
+    pub fn fetch_range(&self, result: BlobRef, range: Range<u64>) -> Result<BlobGuard, LoadError> {
         let ended = || LoadError::Transient("the program's cluster session has ended".into());
         self.holdings().map_err(|error| LoadError::Transient(chain(&error)))?;
         let (reply, response) = blocking::sync_channel(1);
-        if !self.session.send_to_fetcher(FetchOrder::Load { result, range, reply }) {
+        if !self.session.send_to_fetcher(FetchOrder::FetchRange { result, range, reply }) {
             return Err(ended());
         }
         response.recv().unwrap_or_else(|blocking::RecvError| Err(ended()))
@@ -146,13 +146,13 @@ impl DataPlane {
     }
 
     /// Stops the threads.
-    pub fn end(&self) {
-        self.trees.end();
+    pub fn shut_down(&self) {
+        self.trees.shut_down();
         drop(self.started.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 }
 
-impl Node {
+impl TransferThreads {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(DIAL_QUEUE_MAX);
         // The session bounds this channel: it has at most `deliveries::FETCHES_MAX` fetches, and
@@ -160,9 +160,9 @@ impl Node {
         let (fetching, orders) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);
-        let (alive, ended) = blocking::sync_channel(1);
+        let (alive, exit_receiver) = blocking::sync_channel(1);
         let identity = data_plane.identity.clone();
-        let places = data_plane.places.clone();
+        let places = data_plane.coordinators.clone();
         let session = Arc::clone(&data_plane.session);
         std::thread::Builder::new()
             .name("allhands-data".into())
@@ -199,15 +199,15 @@ impl Node {
         }
         data_plane.session.set_dial_sender(wanted);
         data_plane.session.set_fetch_sender(fetching);
-        Ok(Self { stop: Some(stop), ended })
+        Ok(Self { stop_sender: Some(stop), exit_receiver })
     }
 }
 
-impl Drop for Node {
+impl Drop for TransferThreads {
     fn drop(&mut self) {
-        drop(self.stop.take());
+        drop(self.stop_sender.take());
         // Whether the thread has ended or the wait timed out, nothing is left to do.
-        _ = self.ended.recv_timeout(SHUTDOWN_TIMEOUT);
+        _ = self.exit_receiver.recv_timeout(SHUTDOWN_TIMEOUT);
     }
 }
 
@@ -256,11 +256,11 @@ async fn serve(
     let (transfer, _) = Transfer::start(endpoint.clone(), store, options);
     let neighbours = local_peers.as_ref().map(|local_peers| local_peers.neighbours.clone());
     let mut links = WorkerLinks::new(Arc::clone(&session));
-    let mut fetching = Fetching::new(transfer.clone(), neighbours, holdings, session);
+    let mut fetching = ResultFetcher::new(transfer.clone(), neighbours, holdings, session);
     let mut dials = Connections::default();
     loop {
         tokio::select! {
-            wanted = wants.recv(), if dials.running.len() < DIALS_MAX => match wanted {
+            wanted = wants.recv(), if dials.dial_tasks.len() < CONCURRENT_DIALS_MAX => match wanted {
                 Some(DialRequest { node, link }) => {
                     let name = node.node.name.clone();
                     let wants_chunks = link.is_none();
@@ -273,7 +273,7 @@ async fn serve(
                 }
                 None => break,
             },
-            Some(Ok((worker, dialled))) = dials.running.join_next() => {
+            Some(Ok((worker, dialled))) = dials.dial_tasks.join_next() => {
                 let connection = dials.finish_dial(&worker, dialled);
                 links.on_dial_finished(&worker, connection.as_ref());
                 if let Some(connection) = connection {
@@ -281,7 +281,7 @@ async fn serve(
                 }
             }
             Some(order) = orders.recv() => fetching.handle(order),
-            () = fetching.next() => {}
+            () = fetching.join_next() => {}
             _ = &mut stopped => break,
         }
     }
@@ -295,7 +295,7 @@ async fn serve(
 }
 
 /// Why a worker cannot be reached, with one cause for each of its addresses.
-type Causes = Vec<String>;
+type DialErrors = Vec<String>;
 
 /// Connections to workers.
 #[derive(Debug, Default)]
@@ -303,9 +303,9 @@ struct Connections {
     established: BTreeMap<String, Connection>,
     /// Workers that are being dialled, each with whether it wants chunks.
     dialling: BTreeMap<String, bool>,
-    running: JoinSet<(String, Result<Connection, Causes>)>,
+    dial_tasks: JoinSet<(String, Result<Connection, DialErrors>)>,
     /// Unreachable workers that the user was already told about.
-    reported: BTreeSet<String>,
+    reported_unreachable: BTreeSet<String>,
 }
 
 impl Connections {
@@ -330,8 +330,8 @@ impl Connections {
         tracing::debug!(worker, "dialling a worker");
         addresses.truncate(ADDRESSES_MAX);
         let endpoint = endpoint.clone();
-        self.running.spawn(async move {
-            let mut causes = Causes::new();
+        self.dial_tasks.spawn(async move {
+            let mut causes = DialErrors::new();
             if addresses.is_empty() {
                 causes.push(chain(&ConnectError::NoAddress));
             }
@@ -350,12 +350,12 @@ impl Connections {
     fn finish_dial(
         &mut self,
         worker: &str,
-        dialled: Result<Connection, Causes>,
+        dialled: Result<Connection, DialErrors>,
     ) -> Option<Connection> {
         let wants_chunks = self.dialling.remove(worker) == Some(true);
         match dialled {
             Ok(connection) => {
-                self.reported.remove(worker);
+                self.reported_unreachable.remove(worker);
                 self.established.insert(worker.to_owned(), connection.clone());
                 Some(connection)
             }
@@ -371,7 +371,7 @@ impl Connections {
             Err(causes) => {
                 let causes = causes.join("; ");
                 tracing::warn!(worker, causes, "cannot reach a worker that requested data");
-                if self.reported.insert(worker.to_owned()) {
+                if self.reported_unreachable.insert(worker.to_owned()) {
                     notice(format_args!(
                         "worker {worker} needs data from this program but cannot be reached from \
                          here ({causes}): the data is relayed through a coordinator, which is \

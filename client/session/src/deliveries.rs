@@ -31,15 +31,15 @@ pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 
 /// Outcomes that wait for large results. `T` is a fetched result.
 #[derive(Debug)]
-pub(super) struct Deliveries<T> {
+pub(super) struct DeliveryQueue<T> {
     batches: BTreeMap<BatchId, VecDeque<QueueEntry<T>>>,
     /// Results that are queued or being fetched.
-    blobs: BTreeMap<BlobId, PendingBlob>,
+    pending_blobs: BTreeMap<BlobId, PendingBlob>,
     /// Results to fetch, in order. May contain some that are no longer needed.
-    queue: VecDeque<BlobId>,
+    fetch_queue: VecDeque<BlobId>,
     active_fetches: usize,
     fetching_bytes: u64,
-    next_number: u64,
+    next_entry_number: u64,
 }
 
 /// A result that outcomes wait for.
@@ -54,15 +54,15 @@ struct PendingBlob {
 /// An entry of a batch's queue.
 #[derive(Debug)]
 enum QueueEntry<T> {
-    Outcomes { number: u64, missing: usize, outcomes: FetchedOutcomes<T> },
+    Outcomes { number: u64, missing_results: usize, outcomes: FetchedOutcomes<T> },
     End(BatchEnd),
 }
 
 impl<T> QueueEntry<T> {
     /// The range and the segment, if this is entry `number`.
-    const fn outcomes_if_number(&self, number: u64) -> Option<(TaskRange, &Segment)> {
+    const fn match_entry(&self, number: u64) -> Option<(TaskRange, &Segment)> {
         match self {
-            Self::Outcomes { number: its, outcomes, .. } if *its == number => {
+            Self::Outcomes { number: entry_number, outcomes, .. } if *entry_number == number => {
                 Some((outcomes.range, &outcomes.outcomes.0))
             }
             Self::Outcomes { .. } | Self::End(_) => None,
@@ -77,7 +77,7 @@ pub(super) struct FetchedOutcomes<T> {
     /// The segment, and the arrays that its values refer to.
     pub(super) outcomes: (Segment, Vec<Arc<Mapping>>),
     /// The finished fetches, one per blob.
-    pub(super) fetched: Vec<(BlobId, Result<T, String>)>,
+    pub(super) fetch_results: Vec<(BlobId, Result<T, String>)>,
 }
 
 /// An item that is ready for delivery.
@@ -88,27 +88,27 @@ pub(super) enum Delivery<T> {
     End(BatchEnd),
 }
 
-impl<T> Default for Deliveries<T> {
+impl<T> Default for DeliveryQueue<T> {
     fn default() -> Self {
         Self {
             batches: BTreeMap::new(),
-            blobs: BTreeMap::new(),
-            queue: VecDeque::new(),
+            pending_blobs: BTreeMap::new(),
+            fetch_queue: VecDeque::new(),
             active_fetches: 0,
             fetching_bytes: 0,
-            next_number: 0,
+            next_entry_number: 0,
         }
     }
 }
 
-impl<T: Clone> Deliveries<T> {
+impl<T: Clone> DeliveryQueue<T> {
     /// Whether outcomes of `batch` are queued, so that later ones must queue too.
-    pub(super) fn is_waiting(&self, batch: &BatchId) -> bool {
+    pub(super) fn has_queued(&self, batch: &BatchId) -> bool {
         self.batches.contains_key(batch)
     }
 
     /// Queues the next outcomes of a batch. `results` are their large results, and may be empty.
-    pub(super) fn add(
+    pub(super) fn push_outcomes(
         &mut self,
         batch: BatchId,
         range: TaskRange,
@@ -117,37 +117,37 @@ impl<T: Clone> Deliveries<T> {
     ) {
         results.sort_unstable_by_key(|name| name.id);
         results.dedup_by_key(|name| name.id);
-        let number = self.next_number;
-        let missing = results.len();
-        self.next_number += 1;
+        let number = self.next_entry_number;
+        let missing_results = results.len();
+        self.next_entry_number += 1;
         for reference in results {
             self.add_waiter(reference, (batch, number));
         }
-        let outcomes = FetchedOutcomes { range, outcomes: segment, fetched: Vec::new() };
-        let waiting = QueueEntry::Outcomes { number, missing, outcomes };
+        let outcomes = FetchedOutcomes { range, outcomes: segment, fetch_results: Vec::new() };
+        let waiting = QueueEntry::Outcomes { number, missing_results, outcomes };
         self.batches.entry(batch).or_default().push_back(waiting);
     }
 
     fn add_waiter(&mut self, reference: BlobRef, by: (BatchId, u64)) {
-        let needed = self.blobs.entry(reference.id).or_insert_with(|| {
-            self.queue.push_back(reference.id);
+        let needed = self.pending_blobs.entry(reference.id).or_insert_with(|| {
+            self.fetch_queue.push_back(reference.id);
             PendingBlob { reference, waiters: Vec::new(), is_fetching: false }
         });
         needed.waiters.push(by);
     }
 
     /// Whether outcomes wait for this result.
-    pub(super) fn awaits(&self, blob: &BlobId) -> bool {
-        self.blobs.contains_key(blob)
+    pub(super) fn is_waiting_for(&self, blob: &BlobId) -> bool {
+        self.pending_blobs.contains_key(blob)
     }
 
     /// A task that produced `blob`, if it may be rerun, and whether it is the only task with this
     /// result.
-    pub(super) fn producer(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
-        let needed = self.blobs.get(blob)?;
+    pub(super) fn rerunnable_producer(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
+        let needed = self.pending_blobs.get(blob)?;
         let (batch, number) = *needed.waiters.first()?;
         let mut waiting = self.batches.get(&batch)?.iter();
-        let (range, segment) = waiting.find_map(|waiting| waiting.outcomes_if_number(number))?;
+        let (range, segment) = waiting.find_map(|waiting| waiting.match_entry(number))?;
         let mut rows = large_result_rows(segment).filter(|(_, result)| result.id == *blob);
         let (row, _) = rows.next()?;
         let names = segment.names(row).and_then(|names| ResultRefs::read(names).ok())?;
@@ -163,30 +163,30 @@ impl<T: Clone> Deliveries<T> {
     ///
     /// # Errors
     /// `outcome` cannot be merged into the queued segment.
-    pub(super) fn replace(
+    pub(super) fn replace_producer_outcome(
         &mut self,
         blob: &BlobId,
         outcome: &Segment,
         arrays: Vec<Arc<Mapping>>,
     ) -> Result<Vec<(BatchId, Delivery<T>)>, SegmentError> {
-        let Some(by) = self.blobs.get(blob).and_then(|needed| needed.waiters.first().copied())
+        let Some(by) = self.pending_blobs.get(blob).and_then(|needed| needed.waiters.first().copied())
         else {
             return Ok(Vec::new());
         };
         let (batch, number) = by;
         let result = large_result_of(outcome, 0);
         for waiting in self.batches.get_mut(&batch).into_iter().flatten() {
-            if let QueueEntry::Outcomes { number: its, missing, outcomes } = waiting
-                && *its == number
+            if let QueueEntry::Outcomes { number: entry_number, missing_results, outcomes } = waiting
+                && *entry_number == number
             {
                 let (segment, named) = &mut outcomes.outcomes;
                 *segment = replace_outcome(segment, blob, outcome)?;
                 named.extend(arrays);
-                *missing -= usize::from(result.is_none());
+                *missing_results -= usize::from(result.is_none());
                 break;
             }
         }
-        self.remove(blob);
+        self.remove_blob(blob);
         if let Some(result) = result {
             self.add_waiter(result, by);
         }
@@ -196,16 +196,16 @@ impl<T: Clone> Deliveries<T> {
     }
 
     /// Queues the end of a batch behind its outcomes.
-    pub(super) fn end(&mut self, batch: BatchId, end: BatchEnd) {
+    pub(super) fn push_end(&mut self, batch: BatchId, end: BatchEnd) {
         self.batches.entry(batch).or_default().push_back(QueueEntry::End(end));
     }
 
     /// Returns the results to fetch now, and counts them as being fetched.
     pub(super) fn start_fetches(&mut self) -> Vec<BlobRef> {
         let mut start = Vec::new();
-        while let Some(blob) = self.queue.front() {
-            let Some(needed) = self.blobs.get_mut(blob).filter(|needed| !needed.is_fetching) else {
-                self.queue.pop_front();
+        while let Some(blob) = self.fetch_queue.front() {
+            let Some(needed) = self.pending_blobs.get_mut(blob).filter(|needed| !needed.is_fetching) else {
+                self.fetch_queue.pop_front();
                 continue;
             };
             let bytes = self.fetching_bytes.saturating_add(needed.reference.bytes);
@@ -217,7 +217,7 @@ impl<T: Clone> Deliveries<T> {
             self.active_fetches += 1;
             self.fetching_bytes = bytes;
             start.push(needed.reference);
-            self.queue.pop_front();
+            self.fetch_queue.pop_front();
         }
         start
     }
@@ -229,15 +229,15 @@ impl<T: Clone> Deliveries<T> {
         result: &Result<T, String>,
     ) -> Vec<(BatchId, Delivery<T>)> {
         // A cancelled fetch may still have finished.
-        let Some(needed) = self.remove(&blob) else { return Vec::new() };
+        let Some(needed) = self.remove_blob(&blob) else { return Vec::new() };
         let mut ready = Vec::new();
         for (batch, number) in needed.waiters {
             for waiting in self.batches.get_mut(&batch).into_iter().flatten() {
-                if let QueueEntry::Outcomes { number: its, missing, outcomes } = waiting
-                    && *its == number
+                if let QueueEntry::Outcomes { number: entry_number, missing_results, outcomes } = waiting
+                    && *entry_number == number
                 {
-                    *missing -= 1;
-                    outcomes.fetched.push((blob, result.clone()));
+                    *missing_results -= 1;
+                    outcomes.fetch_results.push((blob, result.clone()));
                     break;
                 }
             }
@@ -247,21 +247,21 @@ impl<T: Clone> Deliveries<T> {
     }
 
     /// Drops a batch's queue. Returns the fetches to cancel.
-    pub(super) fn forget(&mut self, batch: &BatchId) -> Vec<BlobId> {
+    pub(super) fn remove_batch(&mut self, batch: &BatchId) -> Vec<BlobId> {
         if self.batches.remove(batch).is_none() {
             return Vec::new();
         }
-        for needed in self.blobs.values_mut() {
+        for needed in self.pending_blobs.values_mut() {
             needed.waiters.retain(|(by, _)| by != batch);
         }
-        let unneeded = self.blobs.iter().filter(|(_, needed)| needed.waiters.is_empty());
+        let unneeded = self.pending_blobs.iter().filter(|(_, needed)| needed.waiters.is_empty());
         let unneeded: Vec<BlobId> = unneeded.map(|(blob, _)| *blob).collect();
-        let removed = unneeded.into_iter().filter_map(|blob| self.remove(&blob));
+        let removed = unneeded.into_iter().filter_map(|blob| self.remove_blob(&blob));
         removed.filter(|needed| needed.is_fetching).map(|needed| needed.reference.id).collect()
     }
 
-    fn remove(&mut self, blob: &BlobId) -> Option<PendingBlob> {
-        let needed = self.blobs.remove(blob)?;
+    fn remove_blob(&mut self, blob: &BlobId) -> Option<PendingBlob> {
+        let needed = self.pending_blobs.remove(blob)?;
         if needed.is_fetching {
             self.active_fetches -= 1;
             self.fetching_bytes -= needed.reference.bytes;
@@ -272,7 +272,7 @@ impl<T: Clone> Deliveries<T> {
     fn take_ready(&mut self, batch: BatchId, ready: &mut Vec<(BatchId, Delivery<T>)>) {
         let Some(waiting) = self.batches.get_mut(&batch) else { return };
         let is_due = |first: &mut QueueEntry<T>| match first {
-            QueueEntry::Outcomes { missing, .. } => *missing == 0,
+            QueueEntry::Outcomes { missing_results, .. } => *missing_results == 0,
             QueueEntry::End(_) => true,
         };
         while let Some(first) = waiting.pop_front_if(is_due) {

@@ -20,7 +20,7 @@ use allhands_protocol::{AttachedJob, Event};
 use super::Session;
 use super::submits::copy_or_share;
 use super::thread::LEADER_TIMEOUT;
-use persistence::Persistence;
+use persistence::JobBlobs;
 pub use persistence::PlacementError;
 
 /// The first pause between checks whether the whole job has ended.
@@ -32,38 +32,38 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// Callers' requests about the session's job, and the responses.
 #[derive(Debug, Default)]
 pub(super) struct DetachedJobs {
-    table: Mutex<Table>,
+    table: Mutex<JobTable>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct JobTable {
     /// The job, or why there is none, once that is known.
     job: Option<Result<AttachedJob, String>>,
     /// How many coordinators have its program.
     program_copies: usize,
     /// The blobs that workers must keep for the job's calls.
-    persistence: Persistence,
+    persistence: JobBlobs,
     /// The job's progress, once the latest request is answered.
     summary: Option<JobSummary>,
     /// Events that the loop has not seen, in order.
-    events: Vec<Event>,
+    pending_events: Vec<Event>,
     /// Batches to read that the loop has not seen yet.
-    to_read: BTreeMap<BatchId, BatchReader>,
+    requested_reads: BTreeMap<BatchId, BatchReader>,
     /// Batches being read. Outcomes of any other batch were meant for a reader that is gone.
-    reading: BTreeMap<BatchId, BatchReader>,
+    active_reads: BTreeMap<BatchId, BatchReader>,
     /// Arrivals that were not taken yet, in order.
     arrivals: VecDeque<Arrival>,
-    ended: Option<BatchEnd>,
+    session_end: Option<BatchEnd>,
 }
 
 /// A batch that is being read.
 #[derive(Debug)]
 struct BatchReader {
     /// Tasks whose outcomes have not arrived.
-    missing: RangeSet,
+    missing_tasks: RangeSet,
     /// The number of outcome segments that the caller has consumed.
-    consumed: u32,
+    consumed_segments: u32,
 }
 
 /// Outcomes of a batch, or its end.
@@ -72,13 +72,13 @@ enum Arrival {
     /// A segment of outcomes, of which the caller has taken the first `row`.
     Outcomes {
         range: TaskRange,
-        row: u32,
+        next_row: u32,
         segment: Segment,
         arrays: Arc<[Arc<Mapping>]>,
         batch: BatchId,
     },
     /// The batch has ended with `end`, and the tasks `left` have no outcome.
-    Ended { batch: BatchId, left: RangeSet, end: BatchEnd },
+    Ended { batch: BatchId, unfinished: RangeSet, end: BatchEnd },
 }
 
 /// Why a request about a job has failed.
@@ -93,21 +93,21 @@ pub enum JobRequestError {
 }
 
 impl DetachedJobs {
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, JobTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the table and wakes all waiters.
-    fn change(&self, change: impl FnOnce(&mut Table)) {
+    fn update_and_notify(&self, change: impl FnOnce(&mut JobTable)) {
         change(&mut self.table());
         self.changed.notify_all();
     }
 
     /// Waits until `find` returns a value, for at most `timeout`.
-    fn wait<T>(
+    fn wait_for<T>(
         &self,
         timeout: Option<Duration>,
-        mut find: impl FnMut(&mut Table) -> Option<T>,
+        mut find: impl FnMut(&mut JobTable) -> Option<T>,
     ) -> Result<T, JobRequestError> {
         let until = timeout.map(|timeout| Instant::now() + timeout);
         let mut table = self.table();
@@ -118,7 +118,7 @@ impl DetachedJobs {
             if let Some(Err(reason)) = &table.job {
                 return Err(JobRequestError::Refused(reason.clone()));
             }
-            if let Some(end) = &table.ended {
+            if let Some(end) = &table.session_end {
                 return Err(JobRequestError::Ended(end.clone()));
             }
             table = match until.map(|until| until.saturating_duration_since(Instant::now())) {
@@ -134,26 +134,26 @@ impl DetachedJobs {
 
     pub(super) fn take_events(&self) -> Vec<Event> {
         let mut table = self.table();
-        let begun = std::mem::take(&mut table.to_read);
-        table.reading.extend(begun);
-        std::mem::take(&mut table.events)
+        let begun = std::mem::take(&mut table.requested_reads);
+        table.active_reads.extend(begun);
+        std::mem::take(&mut table.pending_events)
     }
 
     pub(super) fn set_job(&self, job: Result<AttachedJob, String>) {
-        self.change(|table| table.job = Some(job));
+        self.update_and_notify(|table| table.job = Some(job));
     }
 
     pub(super) fn set_summary(&self, summary: JobSummary) {
-        self.change(|table| table.summary = Some(summary));
+        self.update_and_notify(|table| table.summary = Some(summary));
     }
 
     pub(super) fn set_program_copies(&self, by: usize) {
-        self.change(|table| table.program_copies = by);
+        self.update_and_notify(|table| table.program_copies = by);
     }
 
     /// Whether outcomes of a batch are being read.
     pub(super) fn is_reading(&self, batch: &BatchId) -> bool {
-        self.table().reading.contains_key(batch)
+        self.table().active_reads.contains_key(batch)
     }
 
     /// Queues outcomes, if their batch is being read.
@@ -164,13 +164,13 @@ impl DetachedJobs {
         segment: Segment,
         arrays: Vec<Arc<Mapping>>,
     ) {
-        self.change(|table| {
-            if let Some(read) = table.reading.get_mut(&batch) {
-                read.missing.remove(range);
+        self.update_and_notify(|table| {
+            if let Some(read) = table.active_reads.get_mut(&batch) {
+                read.missing_tasks.remove(range);
                 let arrays = arrays.into();
                 table.arrivals.push_back(Arrival::Outcomes {
                     range,
-                    row: 0,
+                    next_row: 0,
                     segment,
                     arrays,
                     batch,
@@ -181,11 +181,11 @@ impl DetachedJobs {
 
     /// Queues the end of a batch, if it is being read.
     pub(super) fn push_end(&self, batch: BatchId, end: &BatchEnd) {
-        self.change(|table| {
-            if let Some(read) = table.reading.get_mut(&batch) {
-                let left = std::mem::take(&mut read.missing);
+        self.update_and_notify(|table| {
+            if let Some(read) = table.active_reads.get_mut(&batch) {
+                let unfinished = std::mem::take(&mut read.missing_tasks);
                 let end = end.clone();
-                table.arrivals.push_back(Arrival::Ended { batch, left, end });
+                table.arrivals.push_back(Arrival::Ended { batch, unfinished, end });
             }
         });
     }
@@ -193,54 +193,54 @@ impl DetachedJobs {
     /// Ends all reads and waits, because the loop has ended.
     pub(super) fn close(&self, end: &BatchEnd) {
         self.take_events();
-        let open: Vec<BatchId> = self.table().reading.keys().copied().collect();
+        let open: Vec<BatchId> = self.table().active_reads.keys().copied().collect();
         for batch in open {
             self.push_end(batch, end);
         }
-        self.change(|table| table.ended = Some(end.clone()));
+        self.update_and_notify(|table| table.session_end = Some(end.clone()));
     }
 }
 
-impl Table {
+impl JobTable {
     /// Takes the next finished task. Returns `Some(None)` if no more will come, and `None` if the
     /// caller must wait.
-    fn take(&mut self) -> Option<Option<(TaskId, Settled)>> {
+    fn take_next_finished(&mut self) -> Option<Option<(TaskId, Settled)>> {
         loop {
             match self.arrivals.front_mut() {
                 None => {
-                    let over = self.reading.is_empty() && self.to_read.is_empty();
+                    let over = self.active_reads.is_empty() && self.requested_reads.is_empty();
                     return over.then_some(None);
                 }
-                Some(Arrival::Outcomes { range, row, segment, arrays, batch }) => {
+                Some(Arrival::Outcomes { range, next_row, segment, arrays, batch }) => {
                     let id = *batch;
-                    let at = *row;
+                    let at = *next_row;
                     if at < range.len() {
-                        *row += 1;
+                        *next_row += 1;
                         let task = TaskId { batch: id, index: range.start + at };
-                        return Some(Some((task, settled(segment, at, arrays))));
+                        return Some(Some((task, outcome_at_row(segment, at, arrays))));
                     }
                     self.arrivals.pop_front();
-                    if let Some(read) = self.reading.get_mut(&id) {
-                        read.consumed += 1;
-                        let segments = read.consumed;
-                        self.events.push(Event::Consumed { batch: id, segments });
+                    if let Some(read) = self.active_reads.get_mut(&id) {
+                        read.consumed_segments += 1;
+                        let segments = read.consumed_segments;
+                        self.pending_events.push(Event::Consumed { batch: id, segments });
                     }
                 }
-                Some(Arrival::Ended { batch, left, end }) => {
+                Some(Arrival::Ended { batch, unfinished, end }) => {
                     let id = *batch;
-                    if let Some(next) = left.take_front(1).map(|range| range.start) {
+                    if let Some(next) = unfinished.take_front(1).map(|range| range.start) {
                         let settled = Settled::Ended(end.clone());
                         return Some(Some((TaskId { batch: id, index: next }, settled)));
                     }
                     self.arrivals.pop_front();
-                    self.reading.remove(&id);
+                    self.active_reads.remove(&id);
                 }
             }
         }
     }
 }
 
-fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled {
+fn outcome_at_row(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled {
     match segment.value(row) {
         Some((tag, string)) => {
             let codec = segment.codec();
@@ -263,8 +263,8 @@ impl Session {
     ///
     /// # Errors
     /// There is no such job, or no response arrives in time.
-    pub fn wait_job(&self, timeout: Duration) -> Result<AttachedJob, JobRequestError> {
-        self.detached.wait(Some(timeout), |table| match &table.job {
+    pub fn wait_for_job_open(&self, timeout: Duration) -> Result<AttachedJob, JobRequestError> {
+        self.detached_job.wait_for(Some(timeout), |table| match &table.job {
             Some(Ok(job)) => Some(job.clone()),
             Some(Err(_)) | None => None,
         })
@@ -274,10 +274,10 @@ impl Session {
     ///
     /// # Errors
     /// The wait timed out, or the job or the session is gone.
-    pub fn wait_program(&self, timeout: Duration) -> Result<(), JobRequestError> {
-        let coordinators = self.state().coordinators;
-        self.detached
-            .wait(Some(timeout), |table| (2 * table.program_copies > coordinators).then_some(()))
+    pub fn wait_for_program_stored(&self, timeout: Duration) -> Result<(), JobRequestError> {
+        let coordinators = self.state().coordinator_count;
+        self.detached_job
+            .wait_for(Some(timeout), |table| (2 * table.program_copies > coordinators).then_some(()))
     }
 
     /// Asks the leader for the job's progress.
@@ -287,9 +287,9 @@ impl Session {
     pub fn job_summary(&self, timeout: Duration) -> Result<JobSummary, JobRequestError> {
         self.update_job_table(|table| {
             table.summary = None;
-            table.events.push(Event::RequestJobSummary);
+            table.pending_events.push(Event::RequestJobSummary);
         });
-        self.detached.wait(Some(timeout), |table| table.summary.clone())
+        self.detached_job.wait_for(Some(timeout), |table| table.summary.clone())
     }
 
     /// Waits until all submitted calls have ended, and all calls that their tasks made.
@@ -297,15 +297,15 @@ impl Session {
     /// # Errors
     /// The session has ended, or the leader does not answer.
     pub fn wait_all(&self) -> Result<(), JobRequestError> {
-        self.wait_ended();
-        if !self.has_task_ended.load(Ordering::Relaxed) {
+        self.wait_for_submitted_calls();
+        if !self.has_any_task_ended.load(Ordering::Relaxed) {
             return Ok(());
         }
         // A call that is not awaited may outlive the task that made it. Only the leader knows of
         // such calls.
         let mut pause = POLL_INTERVAL_MIN;
         while self.job_summary(LEADER_TIMEOUT)?.open_executions > 0 {
-            match self.detached.wait(Some(pause), |_| None::<()>) {
+            match self.detached_job.wait_for(Some(pause), |_| None::<()>) {
                 Err(JobRequestError::TimedOut) => pause = (2 * pause).min(POLL_INTERVAL_MAX),
                 Err(why) => return Err(why),
                 Ok(()) => {}
@@ -317,7 +317,7 @@ impl Session {
     /// Cancels the job.
     pub fn cancel_job(&self, reason: String) {
         self.mark_submits_cancelled();
-        self.update_job_table(|table| table.events.push(Event::CancelJob { reason }));
+        self.update_job_table(|table| table.pending_events.push(Event::CancelJob { reason }));
     }
 
     /// Starts reading batches of the job, each given with its number of tasks. See
@@ -325,25 +325,25 @@ impl Session {
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
         self.update_job_table(|table| {
             let read = |tasks| BatchReader {
-                missing: RangeSet::of(TaskRange::new(0, tasks)),
-                consumed: 0,
+                missing_tasks: RangeSet::of(TaskRange::new(0, tasks)),
+                consumed_segments: 0,
             };
             let batches: Vec<_> = batches.map(|(id, tasks)| (id, read(tasks))).collect();
             let named = batches.iter().map(|(id, _)| *id).collect();
-            table.to_read.extend(batches);
-            table.events.push(Event::ReadBatches { batches: named });
+            table.requested_reads.extend(batches);
+            table.pending_events.push(Event::ReadBatches { batches: named });
         });
     }
 
     /// Waits for the next finished task of the batches being read. Returns `None` after the last
     /// one. If the session ends, each remaining task is first returned with that end.
-    pub fn next_read(&self) -> Option<(TaskId, Settled)> {
+    pub fn next_job_outcome(&self) -> Option<(TaskId, Settled)> {
         // When the session ends, every batch being read gets its end first.
-        let next = self.detached.wait(None, |table| {
-            let next = table.take();
+        let next = self.detached_job.wait_for(None, |table| {
+            let next = table.take_next_finished();
             // Wake the loop even if this call goes on to wait: consumed outcomes give the leader
             // credit to send more.
-            if !table.events.is_empty() {
+            if !table.pending_events.is_empty() {
                 self.wake_loop.notify_one();
             }
             next
@@ -354,15 +354,15 @@ impl Session {
     /// Stops reading, and drops the outcomes that were not taken.
     pub fn stop_reading(&self) {
         self.update_job_table(|table| {
-            table.to_read = BTreeMap::new();
-            table.reading = BTreeMap::new();
+            table.requested_reads = BTreeMap::new();
+            table.active_reads = BTreeMap::new();
             table.arrivals.clear();
-            table.events.push(Event::StopReading);
+            table.pending_events.push(Event::StopReading);
         });
     }
 
-    fn update_job_table(&self, order: impl FnOnce(&mut Table)) {
-        order(&mut self.detached.table());
+    fn update_job_table(&self, order: impl FnOnce(&mut JobTable)) {
+        order(&mut self.detached_job.table());
         self.wake_loop.notify_one();
     }
 }

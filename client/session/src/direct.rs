@@ -20,7 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::Session;
-use super::link::BUILD;
+use super::link::BUILD_VERSION;
 
 /// A link that is to be opened.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(super) struct LinkRequest {
 pub(super) enum DirectEvent {
     Up {
         worker: String,
-        out: UnboundedSender<ClientToWorker>,
+        sender: UnboundedSender<ClientToWorker>,
         round_trip: Duration,
         is_relayed: bool,
     },
@@ -52,38 +52,38 @@ pub(super) enum DirectEvent {
 pub(super) struct WorkerLinks {
     session: Arc<Session>,
     /// Links that wait for a connection, by the name of the worker or relay that is being dialled.
-    pending: BTreeMap<String, Vec<LinkRequest>>,
+    pending_links: BTreeMap<String, Vec<LinkRequest>>,
     /// The job and the task of each worker's last link.
-    opened: BTreeMap<String, (JobId, AbortHandle)>,
+    opened_links: BTreeMap<String, (JobId, AbortHandle)>,
     tasks: JoinSet<()>,
     last_link_id: u64,
 }
 
 impl WorkerLinks {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        let pending = BTreeMap::new();
-        let opened = BTreeMap::new();
-        Self { session, pending, opened, tasks: JoinSet::new(), last_link_id: 0 }
+        let pending_links = BTreeMap::new();
+        let opened_links = BTreeMap::new();
+        Self { session, pending_links, opened_links, tasks: JoinSet::new(), last_link_id: 0 }
     }
 
     /// Notes a link that is to be opened once `node` is dialled.
     pub(super) fn enqueue(&mut self, node: &str, order: LinkRequest) {
-        self.pending.entry(node.to_owned()).or_default().push(order);
+        self.pending_links.entry(node.to_owned()).or_default().push(order);
     }
 
     /// Opens the links that wait for `node`, unless they exist. `connection` is `None` if it cannot
     /// be reached.
     pub(super) fn on_dial_finished(&mut self, node: &str, connection: Option<&Connection>) {
         while self.tasks.try_join_next().is_some() {}
-        for order in self.pending.remove(node).unwrap_or_default() {
-            let last = self.opened.get(&order.worker);
+        for order in self.pending_links.remove(node).unwrap_or_default() {
+            let last = self.opened_links.get(&order.worker);
             if last.is_some_and(|(job, task)| *job == order.job && !task.is_finished()) {
                 continue;
             }
             self.last_link_id += 1;
             let link = WorkerLinkId(self.last_link_id);
             match connection {
-                Some(connection) => self.open(link, connection.clone(), order),
+                Some(connection) => self.spawn_link(link, connection.clone(), order),
                 None if order.is_relayed => {
                     self.session.queue_direct_event(link, DirectEvent::Down);
                 }
@@ -94,27 +94,27 @@ impl WorkerLinks {
         }
     }
 
-    fn open(&mut self, link: WorkerLinkId, connection: Connection, order: LinkRequest) {
+    fn spawn_link(&mut self, link: WorkerLinkId, connection: Connection, order: LinkRequest) {
         let session = Arc::clone(&self.session);
         let job = order.job;
         let worker = order.worker.clone();
         let task = self.tasks.spawn(async move {
-            if let Err(down) = serve(&connection, order, link, &session).await {
+            if let Err(down) = serve_link(&connection, order, link, &session).await {
                 tracing::debug!(cause = chain(&down), "a direct connection to a worker ended");
             }
             session.queue_direct_event(link, DirectEvent::Down);
         });
-        self.opened.insert(worker, (job, task));
+        self.opened_links.insert(worker, (job, task));
     }
 }
 
-async fn serve(
+async fn serve_link(
     connection: &Connection,
     LinkRequest { job, worker, is_relayed }: LinkRequest,
     id: WorkerLinkId,
     session: &Session,
 ) -> Result<(), LinkDown> {
-    let (mut link, _) = open_link(connection, Purpose::Direct, BUILD).await?;
+    let (mut link, _) = open_link(connection, Purpose::Direct, BUILD_VERSION).await?;
     if is_relayed {
         link.send(ClientToWorker::RelayTo { worker: worker.clone() }, Bytes::new()).await?;
     }
@@ -122,8 +122,8 @@ async fn serve(
     let tell = |event| {
         let round_trip = connection.round_trip();
         let event = match event {
-            Event::Up { out, .. } => {
-                DirectEvent::Up { worker: worker.clone(), out, round_trip, is_relayed }
+            Event::Up { out: sender, .. } => {
+                DirectEvent::Up { worker: worker.clone(), sender, round_trip, is_relayed }
             }
             Event::Received(message) => DirectEvent::Received(message),
             Event::Down(_) => DirectEvent::Down,

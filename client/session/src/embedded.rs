@@ -42,7 +42,7 @@ const SHUTDOWN_TIMEOUT: Duration =
     allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_millis(300));
 
 /// The owner of this process's jobs and results. There is no certificate to name one.
-const OWNER: &str = "embedded";
+const OWNER_NAME: &str = "embedded";
 
 /// Why the cluster ended unexpectedly. Set before its channel closes.
 pub(super) type ExitCause = Rc<OnceCell<String>>;
@@ -66,8 +66,8 @@ impl EmbeddedCluster {
     }
 
     /// Direct access to the result cache, for callers.
-    pub(super) fn lookup(&self) -> cache::Lookup {
-        cache::Lookup::new(self.cache_directory.clone(), OWNER, self.local_store.clone())
+    pub(super) fn cache_lookup(&self) -> cache::Lookup {
+        cache::Lookup::new(self.cache_directory.clone(), OWNER_NAME, self.local_store.clone())
     }
 
     pub(super) const fn has_history(&self) -> bool {
@@ -75,9 +75,9 @@ impl EmbeddedCluster {
     }
 
     /// Ends the cluster: first the executors, then the directories that they write to.
-    pub(super) async fn end(self) {
+    pub(super) async fn shut_down(self) {
         if let Some((history, server)) = self.history {
-            history.end(&server).await;
+            history.finish(&server).await;
         }
         // This closes the coordinator's channels. The worker then ends its executors.
         self.coordinator.abort();
@@ -92,11 +92,11 @@ impl LocalWorker for Blobs {
         self.store().map_err(Error::data)
     }
 
-    fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
+    fn claim_blob(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
         self.claim(task.batch, task.index, id)
     }
 
-    fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
+    fn register_file(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
         self.register(file, blob);
     }
 }
@@ -120,7 +120,7 @@ pub(super) fn start(
     let blobs = Blobs::embedded(store);
     let of_worker = blobs.clone();
     let local_store = cache::LocalStore::new(move || of_worker.store().ok());
-    let cache_directory = config.cache;
+    let cache_directory = config.cache_dir;
     let cache = cache::Config {
         directory: cache_directory.clone(),
         bytes_max: config.cache_bytes,
@@ -130,13 +130,13 @@ pub(super) fn start(
     let socket = scratch.path().join("questions");
     let history = History::start(socket.clone());
     let recorder = history.clone().map(|history| Box::new(history) as _);
-    let (entrance, core) = allhands_server::embedded(&segments, cache, recorder)
+    let (server, core) = allhands_server::embedded(&segments, cache, recorder)
         .map_err(|error| Error::embedded(chain(&error)))?;
     for history in &history {
-        history.serve(&socket, &entrance);
+        history.serve(&socket, &server);
     }
-    let history = history.map(|history| (history, entrance.clone()));
-    let mut command = ExecutorCommand::own(config.arguments);
+    let history = history.map(|history| (history, server.clone()));
+    let mut command = ExecutorCommand::own(config.executor_arguments);
     command.has_history = history.is_some();
     command.cache = std::path::absolute(&cache_directory).ok();
     if let Some(script) = SCRIPT.get() {
@@ -147,7 +147,7 @@ pub(super) fn start(
     }
     let worker = Config {
         agent: AgentConfig {
-            worker: WorkerId(u64::from(u32::from_le_bytes(first_four(boot)))),
+            worker: WorkerId(u64::from(u32::from_le_bytes(first_four_bytes(boot)))),
             boot: BootId(boot),
             name: "embedded".into(),
             resources: Resources::cpus(config.slots).memory(machine::memory_bytes()),
@@ -172,10 +172,10 @@ pub(super) fn start(
             _ = coordinators.set(chain(&error));
         }
     });
-    spawn_local(entrance.clone().serve_client(OWNER.into(), clients_end.into()));
+    spawn_local(server.clone().serve_client(OWNER_NAME.into(), clients_end.into()));
     let core = coordinator.abort_handle();
     spawn_local(async move {
-        entrance.serve_worker("", workers_end.into()).await;
+        server.serve_worker("", workers_end.into()).await;
         // Stop the coordinator when its only worker is gone, since no task could run any more.
         core.abort();
     });
@@ -200,7 +200,7 @@ pub(super) fn start(
     Ok((embedded, client, why))
 }
 
-fn first_four(bytes: [u8; 16]) -> [u8; 4] {
+fn first_four_bytes(bytes: [u8; 16]) -> [u8; 4] {
     let [a, b, c, d, ..] = bytes;
     [a, b, c, d]
 }

@@ -33,9 +33,9 @@ use super::holdings::{HoldError, Holdings, ReceivedBlob};
 #[derive(Debug)]
 pub(super) enum FetchOrder {
     /// Fetch a whole result.
-    Fetch(BlobRef),
+    FetchWhole(BlobRef),
     /// Fetch the bytes `range` of an array, and send the result to `reply`.
-    Load { result: BlobRef, range: Range<u64>, reply: SyncSender<Result<BlobGuard, LoadError>> },
+    FetchRange { result: BlobRef, range: Range<u64>, reply: SyncSender<Result<BlobGuard, LoadError>> },
     /// Cancel the fetch of a whole result.
     Cancel(BlobId),
     /// The leader has named the holders of `blob`.
@@ -111,7 +111,7 @@ enum FetchError {
 
 /// The sources of results.
 #[derive(Debug, Clone)]
-struct Sources {
+struct BlobSources {
     transfer: Transfer,
     /// Other stores of this machine.
     neighbours: Option<Neighbours>,
@@ -119,19 +119,19 @@ struct Sources {
 
 /// The results that are being fetched.
 #[derive(Debug)]
-pub(super) struct Fetching {
-    sources: Sources,
+pub(super) struct ResultFetcher {
+    sources: BlobSources,
     holdings: Holdings,
     session: Arc<Session>,
     whole_fetches: WholeFetches,
-    running: JoinSet<(BlobId, Result<Arc<ReceivedBlob>, FetchError>)>,
+    whole_fetch_tasks: JoinSet<(BlobId, Result<Arc<ReceivedBlob>, FetchError>)>,
     /// Fetches of byte ranges. One blob may have several.
-    loads: BTreeMap<(BlobId, u64), Inquiry>,
-    loading: JoinSet<(BlobId, u64)>,
-    next_load: u64,
+    range_fetches: BTreeMap<(BlobId, u64), Inquiry>,
+    range_fetch_tasks: JoinSet<(BlobId, u64)>,
+    next_range_fetch_id: u64,
 }
 
-impl Fetching {
+impl ResultFetcher {
     pub(super) fn new(
         transfer: Transfer,
         neighbours: Option<Neighbours>,
@@ -139,31 +139,31 @@ impl Fetching {
         session: Arc<Session>,
     ) -> Self {
         Self {
-            sources: Sources { transfer, neighbours },
+            sources: BlobSources { transfer, neighbours },
             holdings,
             session,
             whole_fetches: BTreeMap::new(),
-            running: JoinSet::new(),
-            loads: BTreeMap::new(),
-            loading: JoinSet::new(),
-            next_load: 0,
+            whole_fetch_tasks: JoinSet::new(),
+            range_fetches: BTreeMap::new(),
+            range_fetch_tasks: JoinSet::new(),
+            next_range_fetch_id: 0,
         }
     }
 
     pub(super) fn handle(&mut self, order: FetchOrder) {
         match order {
-            FetchOrder::Fetch(reference) => self.fetch(reference),
+            FetchOrder::FetchWhole(reference) => self.start_whole_fetch(reference),
             FetchOrder::Cancel(blob) => {
                 if let Some((_, task)) = self.whole_fetches.remove(&blob) {
                     task.abort();
                 }
             }
-            FetchOrder::Load { result, range, reply } => self.load(result, range, reply),
+            FetchOrder::FetchRange { result, range, reply } => self.start_range_fetch(result, range, reply),
             FetchOrder::Holders { blob, holders } => {
                 if let Some((inquiry, _)) = self.whole_fetches.get(&blob) {
                     inquiry.publish(holders.clone());
                 }
-                for (_, inquiry) in self.loads.range((blob, 0)..=(blob, u64::MAX)) {
+                for (_, inquiry) in self.range_fetches.range((blob, 0)..=(blob, u64::MAX)) {
                     inquiry.publish(holders.clone());
                 }
             }
@@ -171,44 +171,44 @@ impl Fetching {
                 for (inquiry, _) in self.whole_fetches.values() {
                     inquiry.on_leader_changed();
                 }
-                for inquiry in self.loads.values() {
+                for inquiry in self.range_fetches.values() {
                     inquiry.on_leader_changed();
                 }
             }
         }
     }
 
-    fn fetch(&mut self, reference: BlobRef) {
+    fn start_whole_fetch(&mut self, reference: BlobRef) {
         let blob = reference.id;
         let inquiry = Inquiry::default();
         let responses = inquiry.subscribe();
         let received = self.holdings.receive(blob);
         let sources = self.sources.clone();
         let session = Arc::clone(&self.session);
-        let task = self.running.spawn(async move {
-            (blob, fetch(reference, received, sources, session, responses).await)
+        let task = self.whole_fetch_tasks.spawn(async move {
+            (blob, fetch_whole(reference, received, sources, session, responses).await)
         });
         if let Some((_, before)) = self.whole_fetches.insert(blob, (inquiry, task)) {
             before.abort();
         }
     }
 
-    fn load(
+    fn start_range_fetch(
         &mut self,
         result: BlobRef,
         range: Range<u64>,
         reply: SyncSender<Result<BlobGuard, LoadError>>,
     ) {
-        let key = (result.id, self.next_load);
-        self.next_load += 1;
+        let key = (result.id, self.next_range_fetch_id);
+        self.next_range_fetch_id += 1;
         let inquiry = Inquiry::default();
         let session = Arc::clone(&self.session);
         let responses = inquiry.subscribe();
         let want = HolderQuery { blob: result, session, responses };
-        self.loads.insert(key, inquiry);
+        self.range_fetches.insert(key, inquiry);
         let sources = self.sources.clone();
-        self.loading.spawn(async move {
-            let loaded = obtain(result, Some(range), sources, want).await;
+        self.range_fetch_tasks.spawn(async move {
+            let loaded = fetch_into_store(result, Some(range), sources, want).await;
             // The channel has room for this one answer.
             _ = reply.try_send(loaded.map_err(LoadError::from));
             key
@@ -216,11 +216,11 @@ impl Fetching {
     }
 
     /// Waits until a fetch ends. Never returns if none is running.
-    pub(super) async fn next(&mut self) {
+    pub(super) async fn join_next(&mut self) {
         tokio::select! {
-            () = join_whole_fetches(&mut self.running, &mut self.whole_fetches, &self.session) => {}
-            Some(ended) = self.loading.join_next() => match ended {
-                Ok(key) => _ = self.loads.remove(&key),
+            () = join_whole_fetches(&mut self.whole_fetch_tasks, &mut self.whole_fetches, &self.session) => {}
+            Some(ended) = self.range_fetch_tasks.join_next() => match ended {
+                Ok(key) => _ = self.range_fetches.remove(&key),
                 // The load panicked, which closed its caller's channel. Its inquiry stays in
                 // `loads`.
                 Err(error) => tracing::error!(
@@ -263,7 +263,7 @@ async fn join_whole_fetches(
     }
 }
 
-impl Drop for Fetching {
+impl Drop for ResultFetcher {
     fn drop(&mut self) {
         for blob in std::mem::take(&mut self.whole_fetches).into_keys() {
             self.session.report_fetched(blob, Err(FetchError::Stopped { blob }.into()));
@@ -279,29 +279,29 @@ struct HolderQuery {
     responses: HolderUpdates,
 }
 
-async fn fetch(
+async fn fetch_whole(
     reference: BlobRef,
     received: ReceivedBlob,
-    sources: Sources,
+    sources: BlobSources,
     session: Arc<Session>,
     responses: HolderUpdates,
 ) -> Result<Arc<ReceivedBlob>, FetchError> {
     let blob = reference.id;
-    let received = match complete(received).await? {
+    let received = match check_complete(received).await? {
         Ok(received) => return Ok(received),
         Err(received) => received,
     };
     let want = HolderQuery { blob: reference, session, responses };
-    let _hold = obtain(reference, None, sources, want).await?;
-    complete(received).await?.map_err(|_| FetchError::LocalCopyMissing { blob })
+    let _hold = fetch_into_store(reference, None, sources, want).await?;
+    check_complete(received).await?.map_err(|_| FetchError::LocalCopyMissing { blob })
 }
 
 /// Fetches `bytes` of a blob (`None`: all) into the store, from a process on this machine or from
 /// holders that the leader names.
-async fn obtain(
+async fn fetch_into_store(
     reference: BlobRef,
     bytes: Option<Range<u64>>,
-    Sources { transfer, neighbours }: Sources,
+    BlobSources { transfer, neighbours }: BlobSources,
     mut want: HolderQuery,
 ) -> Result<BlobGuard, FetchError> {
     let BlobRef { id: blob, bytes: length } = reference;
@@ -317,11 +317,11 @@ async fn obtain(
 
 /// Returns `Ok(Ok(_))` if the whole blob is in the store. Otherwise hands `received` back as
 /// `Ok(Err(_))`.
-async fn complete(
+async fn check_complete(
     mut received: ReceivedBlob,
 ) -> Result<Result<Arc<ReceivedBlob>, ReceivedBlob>, FetchError> {
     let checked = spawn_blocking(move || {
-        Ok(match received.complete()?.is_some() {
+        Ok(match received.complete_blob()?.is_some() {
             true => Ok(Arc::new(received)),
             false => Err(received),
         })

@@ -32,10 +32,10 @@ use super::Session;
 /// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone
 /// removes the store.
 #[derive(Debug, Clone)]
-pub struct Holdings(Arc<Shared>);
+pub struct Holdings(Arc<HoldingsInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct HoldingsInner {
     store: Store,
     inventory: Mutex<Inventory>,
     session: Arc<Session>,
@@ -46,13 +46,13 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Inventory {
     /// The number of guards on each offered blob.
-    offers: BTreeMap<BlobId, usize>,
+    offer_counts: BTreeMap<BlobId, usize>,
     /// Files in place, by content. Several files may have the same content.
-    files: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
+    files_in_place: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
     /// Blobs whose files were reported to the cluster as changed.
-    changed: BTreeSet<BlobId>,
+    reported_changed: BTreeSet<BlobId>,
     /// The number of guards on each result from a worker.
-    received: BTreeMap<BlobId, usize>,
+    received_counts: BTreeMap<BlobId, usize>,
     /// Puts in progress. They may hold a blob that is not offered at the moment.
     puts_in_progress: usize,
     /// Blobs that are no longer offered, and are to be removed.
@@ -94,7 +94,7 @@ pub enum HoldError {
         "this program already shares {SESSION_OFFERS_MAX} arrays and other large values with the \
          cluster, which is the limit: drop some, or combine them"
     )]
-    TooMany,
+    TooManyOffers,
 }
 
 impl From<PutError> for HoldError {
@@ -118,7 +118,7 @@ pub struct OfferGuard {
     holdings: Holdings,
     blob: BlobId,
     /// `None` for a file in place.
-    stored: Option<Blob>,
+    stored_blob: Option<Blob>,
     file: Option<Arc<FileInPlace>>,
 }
 
@@ -129,7 +129,7 @@ impl Holdings {
         let quota_bytes = usable_bytes(directory.path()).map_err(OpenError::Directory)?;
         let store = Store::open(directory.path(), cluster, quota_bytes)?;
         let inventory = Mutex::default();
-        Ok(Self(Arc::new(Shared { store, inventory, session, _directory: directory })))
+        Ok(Self(Arc::new(HoldingsInner { store, inventory, session, _directory: directory })))
     }
 
     /// Keeps bytes and offers them.
@@ -144,63 +144,63 @@ impl Holdings {
     ) -> Result<OfferGuard, HoldError> {
         let _putting = PutGuard::begin(&self.0);
         let blob = put(&self.0.store)?;
-        self.offer(reference(blob.manifest()), Some(blob), None)
+        self.offer(blob_ref_of(blob.manifest()), Some(blob), None)
     }
 
     /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read
     /// again when they are requested.
-    pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<OfferGuard, HoldError> {
+    pub fn offer_file(&self, file: Arc<FileInPlace>) -> Result<OfferGuard, HoldError> {
         let manifest = file.manifest()?;
-        self.offer(reference(&manifest), None, Some(file))
+        self.offer(blob_ref_of(&manifest), None, Some(file))
     }
 
     fn offer(
         &self,
         reference: BlobRef,
-        stored: Option<Blob>,
+        stored_blob: Option<Blob>,
         file: Option<Arc<FileInPlace>>,
     ) -> Result<OfferGuard, HoldError> {
         let blob = reference.id;
         let mut inventory = self.0.inventory();
-        if inventory.offers.len() >= SESSION_OFFERS_MAX && !inventory.offers.contains_key(&blob) {
-            inventory.to_remove.extend(stored.map(|stored| stored.id()));
-            return Err(HoldError::TooMany);
+        if inventory.offer_counts.len() >= SESSION_OFFERS_MAX && !inventory.offer_counts.contains_key(&blob) {
+            inventory.to_remove.extend(stored_blob.map(|stored| stored.id()));
+            return Err(HoldError::TooManyOffers);
         }
-        let guards = inventory.offers.entry(blob).or_default();
+        let guards = inventory.offer_counts.entry(blob).or_default();
         *guards += 1;
         let is_new = *guards == 1;
-        if inventory.changed.remove(&blob) || is_new {
-            self.0.session.offer(Offer { blob: reference, changed_path: None, held: false });
+        if inventory.reported_changed.remove(&blob) || is_new {
+            self.0.session.offer_blob(Offer { blob: reference, changed_path: None, held: false });
         }
         inventory.to_remove.remove(&blob);
         if let Some(file) = &file {
-            inventory.files.entry(blob).or_default().push(Arc::clone(file));
+            inventory.files_in_place.entry(blob).or_default().push(Arc::clone(file));
         }
         drop(inventory);
-        Ok(OfferGuard { holdings: self.clone(), blob, stored, file })
+        Ok(OfferGuard { holdings: self.clone(), blob, stored_blob, file })
     }
 
     /// Returns another guard on `blob`, or `None` if it is not offered.
-    pub(super) fn hold(&self, blob: BlobId) -> Option<OfferGuard> {
+    pub(super) fn retain_offer(&self, blob: BlobId) -> Option<OfferGuard> {
         let mut inventory = self.0.inventory();
-        *inventory.offers.get_mut(&blob)? += 1;
-        let files = inventory.files.get_mut(&blob);
+        *inventory.offer_counts.get_mut(&blob)? += 1;
+        let files = inventory.files_in_place.get_mut(&blob);
         let file = files.and_then(|files| {
             let file = files.first().cloned()?;
             files.push(Arc::clone(&file));
             Some(file)
         });
         drop(inventory);
-        let stored = if file.is_none() { self.0.store.peek(&blob) } else { None };
-        Some(OfferGuard { holdings: self.clone(), blob, stored, file })
+        let stored_blob = if file.is_none() { self.0.store.peek(&blob) } else { None };
+        Some(OfferGuard { holdings: self.clone(), blob, stored_blob, file })
     }
 
-    fn files(&self, blob: BlobId) -> Vec<Arc<FileInPlace>> {
-        self.0.inventory().files.get(&blob).cloned().unwrap_or_default()
+    fn files_with_content(&self, blob: BlobId) -> Vec<Arc<FileInPlace>> {
+        self.0.inventory().files_in_place.get(&blob).cloned().unwrap_or_default()
     }
 }
 
-impl Shared {
+impl HoldingsInner {
     fn inventory(&self) -> MutexGuard<'_, Inventory> {
         self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -210,7 +210,7 @@ impl Shared {
         let mut removed = Vec::new();
         for blob in std::mem::take(&mut inventory.to_remove) {
             // Dropping the blob's last guard marks it for removal again.
-            if inventory.received.contains_key(&blob) {
+            if inventory.received_counts.contains_key(&blob) {
                 continue;
             }
             if inventory.puts_in_progress > 0 {
@@ -249,7 +249,7 @@ pub struct ReceivedBlob {
 impl Holdings {
     /// Returns a guard that keeps the fetched chunks of blob `id`.
     pub fn receive(&self, id: BlobId) -> ReceivedBlob {
-        *self.0.inventory().received.entry(id).or_default() += 1;
+        *self.0.inventory().received_counts.entry(id).or_default() += 1;
         ReceivedBlob { holdings: self.clone(), id, blob: None }
     }
 }
@@ -257,11 +257,11 @@ impl Holdings {
 impl ReceivedBlob {
     /// Returns the blob if all of it is here. If a file in place has the same content, blocks while
     /// copying that file.
-    pub(super) fn complete(&mut self) -> Result<Option<&Blob>, HoldError> {
+    pub(super) fn complete_blob(&mut self) -> Result<Option<&Blob>, HoldError> {
         let shared = &self.holdings.0;
         if self.blob.is_none() {
             let stored = shared.store.get(&self.id).filter(Blob::is_complete);
-            self.blob = match (stored, self.holdings.files(self.id).first()) {
+            self.blob = match (stored, self.holdings.files_with_content(self.id).first()) {
                 (Some(stored), _) => Some(stored),
                 (None, Some(file)) => {
                     // If the file has changed, the copy has a different id and is of no use.
@@ -277,20 +277,20 @@ impl ReceivedBlob {
     /// Maps the bytes `range`, if they are all here.
     pub fn map(&self, range: Range<u64>) -> Option<Map> {
         let stored = |range| self.holdings.0.store.get(&self.id)?.map(range).ok();
-        stored(range.clone()).or_else(|| self.copy_of_file(range.clone())?.blob().map(range).ok())
+        stored(range.clone()).or_else(|| self.copy_from_file(range.clone())?.blob().map(range).ok())
     }
 
     /// Like [`map`](Self::map), but returns the file range for the caller to map.
     pub fn file_range(&self, range: Range<u64>) -> Option<FileRange> {
         let stored = |range| self.holdings.0.store.get(&self.id)?.file_range(range).ok();
         let copied =
-            |range: Range<u64>| self.copy_of_file(range.clone())?.blob().file_range(range).ok();
+            |range: Range<u64>| self.copy_from_file(range.clone())?.blob().file_range(range).ok();
         stored(range.clone()).or_else(|| copied(range))
     }
 
     /// Copies `bytes` into the store from a file in place with the same content. The file may
     /// change, and a result must not.
-    fn copy_of_file(&self, bytes: Range<u64>) -> Option<InUse> {
+    fn copy_from_file(&self, bytes: Range<u64>) -> Option<InUse> {
         let LentBlob { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
         blob.gather_with_file(bytes, Some(&file.into())).ok()
@@ -308,12 +308,12 @@ impl Drop for ReceivedBlob {
         let shared = &self.holdings.0;
         let blob = self.blob.take();
         let mut inventory = shared.inventory();
-        let Some(guards) = inventory.received.get_mut(&self.id) else { return };
+        let Some(guards) = inventory.received_counts.get_mut(&self.id) else { return };
         *guards -= 1;
         if *guards == 0 {
-            inventory.received.remove(&self.id);
+            inventory.received_counts.remove(&self.id);
             drop(blob);
-            if !inventory.offers.contains_key(&self.id) {
+            if !inventory.offer_counts.contains_key(&self.id) {
                 inventory.to_remove.insert(self.id);
                 shared.remove_unoffered(inventory);
             }
@@ -322,10 +322,10 @@ impl Drop for ReceivedBlob {
 }
 
 /// A guard that counts a put in progress.
-struct PutGuard<'a>(&'a Shared);
+struct PutGuard<'a>(&'a HoldingsInner);
 
 impl<'a> PutGuard<'a> {
-    fn begin(shared: &'a Shared) -> Self {
+    fn begin(shared: &'a HoldingsInner) -> Self {
         shared.inventory().puts_in_progress += 1;
         Self(shared)
     }
@@ -346,8 +346,8 @@ impl OfferGuard {
     }
 
     /// The blob in the store, or `None` for a file in place.
-    pub const fn stored(&self) -> Option<&Blob> {
-        self.stored.as_ref()
+    pub const fn stored_blob(&self) -> Option<&Blob> {
+        self.stored_blob.as_ref()
     }
 }
 
@@ -360,24 +360,24 @@ impl Offering for OfferGuard {
 impl Drop for OfferGuard {
     fn drop(&mut self) {
         let shared = &self.holdings.0;
-        let stored = self.stored.take();
+        let stored = self.stored_blob.take();
         let mut inventory = shared.inventory();
         if let Some(file) = &self.file
-            && let Some(files) = inventory.files.get_mut(&self.blob)
+            && let Some(files) = inventory.files_in_place.get_mut(&self.blob)
         {
             if let Some(at) = files.iter().position(|other| Arc::ptr_eq(other, file)) {
                 files.swap_remove(at);
             }
             if files.is_empty() {
-                inventory.files.remove(&self.blob);
+                inventory.files_in_place.remove(&self.blob);
             }
         }
-        let Some(guards) = inventory.offers.get_mut(&self.blob) else { return };
+        let Some(guards) = inventory.offer_counts.get_mut(&self.blob) else { return };
         *guards -= 1;
         if *guards == 0 {
-            inventory.offers.remove(&self.blob);
-            inventory.changed.remove(&self.blob);
-            shared.session.withdraw(self.blob);
+            inventory.offer_counts.remove(&self.blob);
+            inventory.reported_changed.remove(&self.blob);
+            shared.session.withdraw_blob(self.blob);
             inventory.to_remove.insert(self.blob);
             drop(stored);
             shared.remove_unoffered(inventory);
@@ -388,7 +388,7 @@ impl Drop for OfferGuard {
 /// Serves chunks from files in place and the store. Fetched chunks go to the store.
 impl ChunkStore for Holdings {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
-        for file in self.files(blob) {
+        for file in self.files_with_content(blob) {
             match file.manifest() {
                 // A file that was changed may have been hashed again in the meantime.
                 Ok(manifest) if manifest.id() == blob => return Ok(Some(manifest)),
@@ -400,7 +400,7 @@ impl ChunkStore for Holdings {
     }
 
     fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
-        match self.files(manifest.id()).into_iter().next() {
+        match self.files_with_content(manifest.id()).into_iter().next() {
             Some(file) => Ok(BlobGuard::new(file)),
             None => ChunkStore::open(&self.0.store, manifest),
         }
@@ -425,7 +425,7 @@ impl ChunkStore for Holdings {
     }
 
     fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
-        for file in self.files(blob) {
+        for file in self.files_with_content(blob) {
             let read = file.manifest().and_then(|manifest| file.read_chunk(&manifest, chunk));
             match read {
                 Ok(bytes) => return Ok(ChunkLookup::Intact(bytes)),
@@ -454,7 +454,7 @@ impl Holdings {
 
     /// Lends a file in place whose content is `blob`.
     fn lend_file(&self, blob: BlobId) -> Option<LentBlob> {
-        self.files(blob).iter().find_map(|file| {
+        self.files_with_content(blob).iter().find_map(|file| {
             let manifest = file.manifest().ok().filter(|manifest| manifest.id() == blob)?;
             let FileRange { file, .. } = file.file_range(0..manifest.bytes()).ok()?;
             Some(LentBlob { manifest, file, stored: false })
@@ -463,7 +463,7 @@ impl Holdings {
 
     /// All chunks of `blob`, if an unchanged file in place holds it.
     fn chunks_in_file(&self, blob: BlobId) -> Option<ChunkSet> {
-        let files = self.files(blob);
+        let files = self.files_with_content(blob);
         let file = files.iter().find(|file| file.check().is_ok())?;
         Some(all_chunks(&*file.manifest().ok()?))
     }
@@ -475,19 +475,19 @@ impl Holdings {
         let shared = &self.0;
         let mut inventory = shared.inventory();
         let is_whole = |other: &Arc<FileInPlace>| other.check().is_ok();
-        let is_there = inventory.files.get(&blob).is_some_and(|files| files.iter().any(is_whole))
+        let is_there = inventory.files_in_place.get(&blob).is_some_and(|files| files.iter().any(is_whole))
             || shared.store.has_all(&blob);
         let is_changed = matches!(error, InPlaceError::Changed { .. });
-        if !is_changed || is_there || !inventory.offers.contains_key(&blob) {
+        if !is_changed || is_there || !inventory.offer_counts.contains_key(&blob) {
             let error = chain(error);
             tracing::warn!(%blob, error, "cannot read a file that is shared with the cluster");
-        } else if inventory.changed.insert(blob) {
+        } else if inventory.reported_changed.insert(blob) {
             let mut path = file.path().display().to_string();
             path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
             tracing::warn!(%blob, path, "a file was modified while it was shared with the cluster");
             let blob = BlobRef { id: blob, bytes: file.identity().bytes };
             let path = Some(path);
-            shared.session.offer(Offer { blob, changed_path: path, held: false });
+            shared.session.offer_blob(Offer { blob, changed_path: path, held: false });
         }
     }
 }
@@ -497,7 +497,7 @@ fn all_chunks(manifest: &Manifest) -> ChunkSet {
     ChunkSet::from_iter([ChunkRange::new(0, chunks)])
 }
 
-fn reference(manifest: &Manifest) -> BlobRef {
+fn blob_ref_of(manifest: &Manifest) -> BlobRef {
     BlobRef { id: manifest.id(), bytes: manifest.bytes() }
 }
 

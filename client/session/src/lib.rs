@@ -84,12 +84,12 @@ pub struct EmbeddedConfig {
     /// How many tasks run at once.
     pub slots: u32,
     /// The directory of the result cache.
-    pub cache: PathBuf,
+    pub cache_dir: PathBuf,
     /// The size limit of the result cache.
     pub cache_bytes: u64,
     /// The arguments for starting this program as an executor: its own or, in a test binary, those
     /// that select a single `#[allhands::test]`.
-    pub arguments: Vec<OsString>,
+    pub executor_arguments: Vec<OsString>,
 }
 
 /// The callers' side of a session.
@@ -97,12 +97,12 @@ pub struct EmbeddedConfig {
 pub struct Session {
     state: Mutex<State>,
     /// Calls that are submitted one by one.
-    submits: submits::Submits,
-    plans: Mutex<plan::Plans>,
+    submits: submits::SubmittedCalls,
+    task_plans: Mutex<plan::PlanTotals>,
     /// Wakes the session's loop.
     wake_loop: Notify,
     /// Wakes threads that wait for the first attach, or for its failure.
-    attached: Condvar,
+    attach_changed: Condvar,
     /// The cluster's number of slots, as the leader last reported it.
     slots: AtomicU32,
     /// Tells the worker of an embedded cluster how many slots to have.
@@ -110,23 +110,23 @@ pub struct Session {
     /// How long the leader took to answer the last `Attach`, in microseconds.
     round_trip_us: AtomicU32,
     /// Whether any task has ended.
-    has_task_ended: AtomicBool,
+    has_any_task_ended: AtomicBool,
     /// The number of handles on blobs that workers keep for this process.
     pin_count: AtomicU32,
-    workers: Mutex<WorkerNames>,
+    worker_names: Mutex<WorkerNames>,
     /// The memory taken by lineage.
-    lineage_budget: lineage::Budget,
+    lineage_budget: lineage::MemoryBudget,
     /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
     /// Set when a session with a remote cluster starts.
     job_kind: OnceLock<JobKind>,
-    detached: DetachedJobs,
+    detached_job: DetachedJobs,
     cache_requests: CacheRequests,
     /// Whether its cluster is embedded, and keeps a history.
-    has_own_history: OnceLock<bool>,
+    has_embedded_history: OnceLock<bool>,
     /// Cached results of an embedded cluster.
     #[cfg(feature = "embedded")]
-    lookup: OnceLock<Lookup>,
+    cache_lookup: OnceLock<Lookup>,
 }
 
 /// Whether a lost blob was recomputed, or why not.
@@ -137,39 +137,39 @@ struct State {
     /// Batches with changes that the loop has not seen.
     changed_outboxes: Vec<Arc<Outbox>>,
     /// New offers and withdrawals (`None`) that the loop has not seen, in order.
-    offers: Vec<(BlobId, Option<Offer>)>,
+    offer_changes: Vec<(BlobId, Option<Offer>)>,
     /// Tells the data plane which workers to dial.
-    dials: Option<mpsc::Sender<DialRequest>>,
+    dial_sender: Option<mpsc::Sender<DialRequest>>,
     /// Events on direct links that the loop has not seen.
-    direct: Vec<(WorkerLinkId, DirectEvent)>,
+    direct_events: Vec<(WorkerLinkId, DirectEvent)>,
     /// Tells the data plane which results to fetch.
-    fetching: Option<mpsc::UnboundedSender<FetchOrder>>,
+    fetch_sender: Option<mpsc::UnboundedSender<FetchOrder>>,
     /// Events that start and end queries to the leader for a blob's holders, in order.
     holder_queries: Vec<Event>,
     /// New handles on blobs that workers keep.
-    pins: Vec<KeepRequest>,
+    pending_pins: Vec<KeepRequest>,
     /// Dropped handles on blobs that workers keep.
-    unpins: Vec<BlobId>,
+    pending_unpins: Vec<BlobId>,
     /// Finished fetches that the loop has not seen.
-    fetched: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
+    finished_fetches: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
     /// Arrivals whose output files have been written, and which the loop has not seen.
-    written: Vec<outputs::Arrival>,
+    written_arrivals: Vec<outputs::Arrival>,
     /// Lost blobs to recompute, each with the channel for the response.
-    lost: Vec<(BlobId, SyncSender<RecomputeResult>)>,
+    recompute_requests: Vec<(BlobId, SyncSender<RecomputeResult>)>,
     /// Stamps of trees that the loop has yet to send to all workers.
-    probes: Vec<String>,
+    tree_probes: Vec<String>,
     /// The last handle is gone.
-    closing: bool,
+    is_closing: bool,
     /// How the program ends, if that was known when the session was closed.
-    exit: Option<Exit>,
+    program_exit: Option<Exit>,
     /// Why the loop has ended. Once this is set, `changed_outboxes` is never read again.
-    ended: Option<BatchEnd>,
+    end_reason: Option<BatchEnd>,
     /// A leader has accepted the session at least once.
-    attached: bool,
+    has_attached: bool,
     /// Why each link is down, by peer.
     link_errors: Vec<Option<NoLink>>,
     /// How many coordinators there are.
-    coordinators: usize,
+    coordinator_count: usize,
 }
 
 impl State {
@@ -192,8 +192,8 @@ impl Session {
     }
 
     /// The names of the workers.
-    pub fn workers(&self) -> MutexGuard<'_, WorkerNames> {
-        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn worker_names(&self) -> MutexGuard<'_, WorkerNames> {
+        self.worker_names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The time that a message takes to the leader and back.
@@ -208,7 +208,7 @@ impl Session {
     /// Queues a changed outbox for the loop. If the session has ended, ends the batch instead.
     pub fn queue_outbox(&self, outbox: &Arc<Outbox>) {
         let mut state = self.state();
-        if let Some(end) = state.ended.clone() {
+        if let Some(end) = state.end_reason.clone() {
             drop(state);
             outbox.inbox.end(outbox.part, end);
             return;
@@ -219,55 +219,55 @@ impl Session {
     }
 
     /// Offers a blob to the cluster, or reports that its file has changed.
-    pub fn offer(&self, offer: Offer) {
+    pub fn offer_blob(&self, offer: Offer) {
         self.queue_offer_change(offer.blob.id, Some(offer));
     }
 
     /// Withdraws the offer of a blob.
-    pub fn withdraw(&self, blob: BlobId) {
+    pub fn withdraw_blob(&self, blob: BlobId) {
         self.queue_offer_change(blob, None);
     }
 
     fn queue_offer_change(&self, blob: BlobId, offer: Option<Offer>) {
         let mut state = self.state();
-        if state.ended.is_some() {
+        if state.end_reason.is_some() {
             return;
         }
-        state.offers.push((blob, offer));
+        state.offer_changes.push((blob, offer));
         drop(state);
         self.wake_loop.notify_one();
     }
 
     /// Sets the channel for orders to dial workers.
     fn set_dial_sender(&self, dials: mpsc::Sender<DialRequest>) {
-        self.state().dials = Some(dials);
+        self.state().dial_sender = Some(dials);
     }
 
     /// Has the data plane dial a worker. If the order is dropped, the worker asks again.
     fn request_dial(&self, order: DialRequest) {
-        _ = self.state().dials.as_ref().map(|dials| dials.try_send(order));
+        _ = self.state().dial_sender.as_ref().map(|dials| dials.try_send(order));
     }
 
     /// Reports an event on a direct link to the loop.
     fn queue_direct_event(&self, link: WorkerLinkId, event: DirectEvent) {
         let mut state = self.state();
-        if state.ended.is_some() {
+        if state.end_reason.is_some() {
             return;
         }
-        state.direct.push((link, event));
+        state.direct_events.push((link, event));
         drop(state);
         self.wake_loop.notify_one();
     }
 
     /// Sets the channel for orders to fetch results.
     fn set_fetch_sender(&self, fetching: mpsc::UnboundedSender<FetchOrder>) {
-        self.state().fetching = Some(fetching);
+        self.state().fetch_sender = Some(fetching);
     }
 
     /// Sends an order to the data plane. Returns `false` if it is not running.
     fn send_to_fetcher(&self, order: FetchOrder) -> bool {
         let state = self.state();
-        state.fetching.as_ref().is_some_and(|fetching| fetching.send(order).is_ok())
+        state.fetch_sender.as_ref().is_some_and(|fetching| fetching.send(order).is_ok())
     }
 
     /// Asks the leader for the holders of a blob. Set `via_relay` if the holders named so far are
@@ -284,13 +284,13 @@ impl Session {
     }
 
     /// Asks all workers whether they see the files of a tree.
-    fn probe(&self, stamp: String) {
-        self.state().probes.push(stamp);
+    fn probe_tree(&self, stamp: String) {
+        self.state().tree_probes.push(stamp);
         self.wake_loop.notify_one();
     }
 
     /// Counts a new handle on a blob that workers keep. Returns `false` if the limit is reached.
-    fn try_count_pin(&self) -> bool {
+    fn try_reserve_pin(&self) -> bool {
         let most = SESSION_PINS_MAX as u32;
         let one_more = |handles: u32| (handles < most).then_some(handles + 1);
         self.pin_count.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
@@ -298,15 +298,15 @@ impl Session {
 
     /// Reports a finished fetch to the loop.
     fn report_fetched(&self, blob: BlobId, result: Result<Arc<ReceivedBlob>, LoadError>) {
-        self.state().fetched.push((blob, result));
+        self.state().finished_fetches.push((blob, result));
         self.wake_loop.notify_one();
     }
 
     /// Hands outcomes back to the loop after their output files have been written.
-    fn report_written(&self, arrival: outputs::Arrival) {
+    fn report_outputs_written(&self, arrival: outputs::Arrival) {
         let mut state = self.state();
-        if state.ended.is_none() {
-            state.written.push(arrival);
+        if state.end_reason.is_none() {
+            state.written_arrivals.push(arrival);
         }
         drop(state);
         self.wake_loop.notify_one();
@@ -317,10 +317,10 @@ impl Session {
         let ended = || Err("The program's cluster session has ended".to_owned());
         let (reply, response) = sync_channel(1);
         let mut state = self.state();
-        if state.ended.is_some() {
+        if state.end_reason.is_some() {
             return ended();
         }
-        state.lost.push((blob, reply));
+        state.recompute_requests.push((blob, reply));
         drop(state);
         self.wake_loop.notify_one();
         response.recv().unwrap_or_else(|RecvError| ended())
@@ -329,9 +329,9 @@ impl Session {
     /// Tells the loop to detach and end. Returns how many running executions this cancels.
     pub fn close(&self) -> usize {
         let mut state = self.state();
-        let first = !std::mem::replace(&mut state.closing, true);
+        let first = !std::mem::replace(&mut state.is_closing, true);
         if first {
-            state.exit = plan::exit();
+            state.program_exit = plan::program_exit();
         }
         drop(state);
         let ends_job = first && self.job_kind() == JobKind::Ordinary;
@@ -342,7 +342,7 @@ impl Session {
 
     /// Whether the loop has ended.
     pub fn has_ended(&self) -> bool {
-        self.state().ended.is_some()
+        self.state().end_reason.is_some()
     }
 
     /// Looks up a result directly in the cache of an embedded cluster.
@@ -353,10 +353,10 @@ impl Session {
         caching: &Caching,
         key: &CacheKey,
     ) -> Option<Outcome> {
-        let lookup = self.lookup.get()?;
+        let lookup = self.cache_lookup.get()?;
         let found = lookup.find(caching, key);
         if found.is_none() {
-            self.warn_without_cache();
+            self.warn_if_cache_unusable();
         }
         let CacheHit { tag, codec, value: bytes, blobs } = found?;
         let arrays =
@@ -371,9 +371,9 @@ impl Session {
     }
 
     /// Tells the user, once, if the cache of an embedded cluster cannot be used.
-    pub fn warn_without_cache(&self) {
+    pub fn warn_if_cache_unusable(&self) {
         #[cfg(feature = "embedded")]
-        if let Some(why) = self.lookup.get().and_then(Lookup::take_open_error) {
+        if let Some(why) = self.cache_lookup.get().and_then(Lookup::take_open_error) {
             notice(format_args!(
                 "results are not cached: {why} (set `ALLHANDS_CACHE` to use another directory)"
             ));
@@ -383,7 +383,7 @@ impl Session {
     /// Marks the cached results that this process has read directly as used.
     pub fn record_cache_hits(&self) {
         #[cfg(feature = "embedded")]
-        if let Some(lookup) = self.lookup.get() {
+        if let Some(lookup) = self.cache_lookup.get() {
             lookup.flush_hits();
         }
     }
@@ -405,24 +405,24 @@ impl Session {
     pub fn wait_attached(&self, timeout: Duration) -> Result<(), Vec<Option<NoLink>>> {
         let until = Instant::now() + timeout;
         let mut state = self.state();
-        while !state.attached && state.ended.is_none() && !state.has_failed_permanently() {
+        while !state.has_attached && state.end_reason.is_none() && !state.has_failed_permanently() {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 break;
             }
-            let waited = self.attached.wait_timeout(state, left);
+            let waited = self.attach_changed.wait_timeout(state, left);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
-        if state.attached { Ok(()) } else { Err(state.link_errors.clone()) }
+        if state.has_attached { Ok(()) } else { Err(state.link_errors.clone()) }
     }
 }
 
 impl BlobPinner for Session {
     fn keep(&self, keep: KeepRequest) -> bool {
-        if !self.try_count_pin() {
+        if !self.try_reserve_pin() {
             return false;
         }
-        self.state().pins.push(keep);
+        self.state().pending_pins.push(keep);
         self.wake_loop.notify_one();
         true
     }
@@ -430,10 +430,10 @@ impl BlobPinner for Session {
     fn release(&self, blob: BlobId) {
         self.pin_count.fetch_sub(1, Ordering::Relaxed);
         let mut state = self.state();
-        if state.ended.is_some() {
+        if state.end_reason.is_some() {
             return;
         }
-        state.unpins.push(blob);
+        state.pending_unpins.push(blob);
         drop(state);
         self.wake_loop.notify_one();
     }

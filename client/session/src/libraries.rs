@@ -8,21 +8,21 @@ use allhands_os::loaded;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_store::tree::libraries::needed_by;
 
-static LOADED: OnceLock<Vec<PathBuf>> = OnceLock::new();
+static LOADED_LIBRARIES: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
 /// Records which shared libraries the loader has loaded. Call this before the program can change
 /// its directory, since their paths may be relative. An interpreter does not call it: its libraries
 /// are a part of its environment.
 pub fn record_loaded() {
-    LOADED.get_or_init(|| {
+    LOADED_LIBRARIES.get_or_init(|| {
         loaded::libraries().iter().filter_map(|it| path::absolute(it).ok()).collect()
     });
 }
 
 /// The program's own libraries, without the system's.
-pub(crate) fn own() -> &'static [PathBuf] {
-    static OWN: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
-        LOADED.get().map(|loaded| needed_by(OWN_EXECUTABLE.as_ref(), loaded)).unwrap_or_default()
+pub(crate) fn non_system() -> &'static [PathBuf] {
+    static NON_SYSTEM: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+        LOADED_LIBRARIES.get().map(|loaded| needed_by(OWN_EXECUTABLE.as_ref(), loaded)).unwrap_or_default()
     });
-    &OWN
+    &NON_SYSTEM
 }

@@ -19,10 +19,10 @@ use bytes::Bytes;
 
 /// The maximum size of all arguments in one session's lineage, including those that are stored as
 /// blobs.
-const BYTES_MAX: usize = 64 << 20;
+const LINEAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The error message for a task without lineage.
-pub const NO_LINEAGE: &str = "The task was not rerun automatically, because its options forbid \
+pub const NO_LINEAGE_MESSAGE: &str = "The task was not rerun automatically, because its options forbid \
      that, it called other tasks, or its arguments were not kept";
 
 /// Everything needed to rerun one task.
@@ -39,19 +39,19 @@ pub struct Lineage {
 
 /// The bytes that the lineage of a session takes.
 #[derive(Debug, Clone, Default)]
-pub struct Budget(Arc<AtomicUsize>);
+pub struct MemoryBudget(Arc<AtomicUsize>);
 
 /// A share of the budget, returned on drop.
 #[derive(Debug)]
 struct Reservation {
-    budget: Budget,
+    budget: MemoryBudget,
     bytes: usize,
 }
 
 impl Lineage {
     /// Returns `None` if the task is not idempotent or the budget is used up.
     pub(super) fn new(
-        budget: &Budget,
+        budget: &MemoryBudget,
         spec: Arc<BatchSpec>,
         context: Bytes,
         called: TaskArguments,
@@ -74,7 +74,7 @@ impl Lineage {
 
     /// The specification, context and arguments of a batch that reruns the task with a higher
     /// priority.
-    pub(super) fn rerun_batch(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
+    pub(super) fn rerun_inputs(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
         let caching = self.spec.policy.caching.clone();
         let policy = Policy {
             priority: self.spec.policy.priority.saturating_add(1),
@@ -112,9 +112,9 @@ impl Lineage {
     }
 }
 
-impl Budget {
+impl MemoryBudget {
     fn reserve(&self, bytes: usize) -> Option<Reservation> {
-        let more = |taken: usize| Some(taken + bytes).filter(|taken| *taken <= BYTES_MAX);
+        let more = |taken: usize| Some(taken + bytes).filter(|taken| *taken <= LINEAGE_BYTES_MAX);
         self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
         Some(Reservation { budget: self.clone(), bytes })
     }

@@ -37,13 +37,13 @@ pub enum LinkEvent {
     /// A link failed to connect, or was lost.
     Down { peer: Peer, why: NoLink },
     /// The embedded cluster has ended.
-    Lost { cause: String },
+    EmbeddedClusterEnded { cause: String },
     /// The current number of coordinators.
     CoordinatorCount(usize),
 }
 
 /// Release of this library, for the other side's log.
-pub(super) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+pub(super) const BUILD_VERSION: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// How long a link may take to end.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -74,22 +74,22 @@ impl Links {
     }
 
     /// Waits for the links to flush and close, after the session has ended.
-    pub(super) async fn end(&self) {
+    pub(super) async fn wait_closed(&self) {
         for task in self.tasks.take() {
             _ = timeout(CLOSE_TIMEOUT, task).await;
         }
     }
 
     fn start_link(self: &Rc<Self>, number: usize, place: HostPort) {
-        let task = Rc::clone(self).maintain(Peer(number), place);
+        let task = Rc::clone(self).maintain_link(Peer(number), place);
         self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
     }
 
     /// Keeps a link to the coordinator at `address` until the session ends. A connected link then
     /// flushes its queue. An unconnected one is abandoned.
-    async fn maintain(self: Rc<Self>, peer: Peer, address: HostPort) {
+    async fn maintain_link(self: Rc<Self>, peer: Peer, address: HostPort) {
         let endpoint = self.endpoint.clone();
-        let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build: BUILD };
+        let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build: BUILD_VERSION };
         let is_connected = Cell::new(false);
         let keeping = dialler.maintain(|event| {
             let duplicate = match &event {
@@ -108,7 +108,7 @@ impl Links {
                 }
                 Event::Received(_) => None,
             };
-            let goes_on = duplicate != Some(peer.0) && forward(&self.events, peer, event);
+            let goes_on = duplicate != Some(peer.0) && forward_event(&self.events, peer, event);
             if let Some(duplicate) = duplicate {
                 self.stop_link(duplicate);
             }
@@ -157,17 +157,17 @@ impl Links {
     not(any(feature = "embedded", test)),
     expect(dead_code, reason = "the cluster is never in this process")
 )]
-pub(super) async fn serve(
+pub(super) async fn serve_channel(
     peer: Peer,
     channel: ClientChannel,
     events: &UnboundedSender<LinkEvent>,
 ) -> Option<String> {
-    let ended = channel.serve(|event| ready(forward(events, peer, event))).await;
+    let ended = channel.serve(|event| ready(forward_event(events, peer, event))).await;
     ended.map(|down| chain(&down))
 }
 
 /// Forwards an event to the session's loop. Returns `false` if the loop has ended.
-fn forward(
+fn forward_event(
     events: &UnboundedSender<LinkEvent>,
     peer: Peer,
     event: Event<FromClient, ToClient>,

@@ -11,7 +11,7 @@ use allhands_os::printer::{Piece, Printer};
 
 /// The maximum number of notes queued for one callback, or for the printer. Further ones are
 /// dropped.
-const WAITING_MAX: usize = 1024;
+const QUEUED_NOTES_MAX: usize = 1024;
 
 /// The callbacks of a session, and the thread that prints the tasks' output.
 #[derive(Debug, Default)]
@@ -28,10 +28,10 @@ impl Listeners {
     /// # Errors
     /// The thread cannot be started.
     pub fn add(&self, mut callback: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
-        let (sender, receiver) = sync_channel::<Note>(WAITING_MAX);
+        let (sender, receiver) = sync_channel::<Note>(QUEUED_NOTES_MAX);
         let listen = move || {
-            for n in receiver {
-                callback(n);
+            for note in receiver {
+                callback(note);
             }
         };
         std::thread::Builder::new().name("allhands-listen".into()).spawn(listen)?;
@@ -45,7 +45,7 @@ impl Listeners {
         let mut listeners = lock(&self.callbacks);
         if listeners.is_empty() {
             for note in &notes {
-                trace(note);
+                log_note(note);
             }
             return;
         }
@@ -65,7 +65,7 @@ impl Listeners {
         else {
             return false;
         };
-        if !note.is_copy() && Arc::strong_count(&self.pending_prints) <= WAITING_MAX {
+        if !note.is_copy() && Arc::strong_count(&self.pending_prints) <= QUEUED_NOTES_MAX {
             let is_error = stream == "stderr";
             let bytes = format!("{text}\n").into();
             let waits = Arc::clone(&self.pending_prints);
@@ -87,20 +87,20 @@ impl Listeners {
     }
 
     /// Drops the callbacks, and waits until all queued output is printed.
-    pub fn end(&self) {
+    pub fn shut_down(&self) {
         lock(&self.callbacks).clear();
         drop(lock(&self.printer).take());
     }
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn trace(note: &Note) {
+fn log_note(note: &Note) {
     let task = note.task;
     match &note.said {
-        TaskMessage::Line(line) => event(line, &format_args!("{task}: {line}")),
+        TaskMessage::Line(line) => emit_log_line(line, &format_args!("{task}: {line}")),
         TaskMessage::Dropped(lines) => {
             tracing::warn!(
                 target: "allhands::task",
@@ -112,7 +112,7 @@ fn trace(note: &Note) {
 }
 
 /// Emits a task's log line as a `tracing` event.
-pub fn event(line: &Line, text: &std::fmt::Arguments<'_>) {
+pub fn emit_log_line(line: &Line, text: &std::fmt::Arguments<'_>) {
     match line.level {
         Level::Error => tracing::error!(target: "allhands::task", "{text}"),
         Level::Warn => tracing::warn!(target: "allhands::task", "{text}"),

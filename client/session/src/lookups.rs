@@ -14,7 +14,7 @@ use crate::program::SCRIPT;
 
 /// Variables that describe a machine, a terminal or a login. Libraries read many of them, so they
 /// cause no warning. `*` matches any text.
-const MACHINE_VARIABLES: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
+const MACHINE_ENV_PATTERNS: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
     FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
     MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
     RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
@@ -46,7 +46,7 @@ pub(crate) fn file_warning(
         Kind::Searched | Kind::Probed => {
             let more = found.parse::<usize>().ok()?.saturating_add(1);
             let all: Vec<_> = lookups::matches(path, detail).take(more).collect();
-            let named = trees::named_files();
+            let named = trees::listed_user_files();
             let is_sent = |one: &&PathBuf| named.iter().any(|named| one.starts_with(named));
             let last = all.get(more - 1)?;
             let one = all.iter().find(|one| !is_sent(one)).unwrap_or(last);
@@ -70,7 +70,7 @@ pub(crate) fn file_warning(
             format!("written {}", path.parent()?.display()),
             format!(
                 "a task has written {whole}, which stays on its worker. To get it back, use {}",
-                argument("outputs", path)
+                option_hint("outputs", path)
             ),
         )),
         Kind::Unseen => {
@@ -78,16 +78,16 @@ pub(crate) fn file_warning(
             let text = format!(
                 "a worker does not see the program's directory {whole}, and allhands cannot tell \
                  which files are needed there, because {detail}. If any are, use {}",
-                argument("files", "NAME".as_ref())
+                option_hint("files", "NAME".as_ref())
             );
             Some(("directory".into(), text))
         }
-        Kind::Library if has_other && !libraries::own().contains(path) => Some((
+        Kind::Library if has_other && !libraries::non_system().contains(path) => Some((
             format!("library {whole}"),
             format!(
                 "a task has opened a library by its name, and has not got {whole}, to which the \
                  program's LD_LIBRARY_PATH leads. Open it by its path, and use {}",
-                argument("files", &near)
+                option_hint("files", &near)
             ),
         )),
         _ => None,
@@ -95,7 +95,7 @@ pub(crate) fn file_warning(
 }
 
 /// The warning for a variable that a task has found unset, if this program has it.
-pub(crate) fn variable_warning(name: &str) -> Option<String> {
+pub(crate) fn env_variable_warning(name: &str) -> Option<String> {
     if name == "*" {
         return whole_environment_warning();
     }
@@ -126,11 +126,11 @@ fn whole_environment_warning() -> Option<String> {
 }
 
 fn is_machine_variable(name: &str) -> bool {
-    let is_it = |pattern: &str| match pattern.split_once('*') {
+    let matches_name = |pattern: &str| match pattern.split_once('*') {
         Some((start, end)) => name.starts_with(start) && name.ends_with(end),
         None => name == pattern,
     };
-    variables::is_machine_specific(name.as_bytes()) || MACHINE_VARIABLES.split(' ').any(is_it)
+    variables::is_machine_specific(name.as_bytes()) || MACHINE_ENV_PATTERNS.split(' ').any(matches_name)
 }
 
 /// Makes `path` relative to the working directory, if it is inside it.
@@ -139,7 +139,7 @@ fn display_path(path: &Path) -> PathBuf {
     near.filter(|near| *near != "").unwrap_or(path).into()
 }
 
-fn argument(what: &str, path: &Path) -> String {
+fn option_hint(what: &str, path: &Path) -> String {
     lookups::option_hint(what, path, SCRIPT.get().is_none())
 }
 
@@ -149,11 +149,11 @@ fn with_advice(path: &Path, what: String) -> (String, String) {
     let near = display_path(path);
     // A file inside a listed directory was excluded on purpose, and is sent only if it is listed
     // itself.
-    let is_alone = near.is_absolute() || trees::named_files().iter().any(|it| path.starts_with(it));
+    let is_alone = near.is_absolute() || trees::listed_user_files().iter().any(|it| path.starts_with(it));
     let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
     let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);
     let cause =
         if near.is_relative() { ": its worker does not see the program's directory" } else { "" };
-    let text = format!("{what}{cause}. To send it, use {}", argument("files", name));
+    let text = format!("{what}{cause}. To send it, use {}", option_hint("files", name));
     (format!("missing {}", about.display()), text)
 }

@@ -31,7 +31,7 @@ pub(super) enum Arrival {
         arrays: Vec<Arc<Mapping>>,
     },
     /// A single outcome that was requested from the leader.
-    Awaited(OutcomeReply, Vec<Arc<Mapping>>),
+    AwaitedOutcome(OutcomeReply, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, BatchEnd),
     /// The lookups of tasks, which must be checked before their outcomes are delivered.
@@ -41,9 +41,9 @@ pub(super) enum Arrival {
 #[derive(Debug)]
 pub(super) enum WriterCommand {
     /// Tasks may write to these paths.
-    Allow(Vec<PathBuf>),
-    Open(BatchId),
-    Close(BatchId),
+    AllowPaths(Vec<PathBuf>),
+    OpenBatch(BatchId),
+    CloseBatch(BatchId),
     Write(Arrival),
 }
 
@@ -58,10 +58,10 @@ pub(super) fn start(
         let mut receiver = OutputReceiver::default();
         for order in ordered {
             match order {
-                WriterCommand::Allow(outputs) => receiver.allow(outputs),
-                WriterCommand::Open(batch) => receiver.open(batch),
-                WriterCommand::Close(batch) => receiver.close(batch),
-                WriterCommand::Write(arrival) => done(write(&mut receiver, &warnings, arrival)),
+                WriterCommand::AllowPaths(outputs) => receiver.allow(outputs),
+                WriterCommand::OpenBatch(batch) => receiver.open(batch),
+                WriterCommand::CloseBatch(batch) => receiver.close(batch),
+                WriterCommand::Write(arrival) => done(process_arrival(&mut receiver, &warnings, arrival)),
             }
         }
     };
@@ -69,40 +69,40 @@ pub(super) fn start(
     Ok(orders)
 }
 
-fn write(receiver: &mut OutputReceiver, warnings: &Warnings, mut arrival: Arrival) -> Arrival {
+fn process_arrival(receiver: &mut OutputReceiver, warnings: &Warnings, mut arrival: Arrival) -> Arrival {
     match &mut arrival {
         Arrival::Outcomes { batch, range, segment, arrays } => {
             let first = TaskId { batch: *batch, index: range.start };
-            match write_all(receiver, first, segment.clone(), arrays) {
+            match write_output_files(receiver, first, segment.clone(), arrays) {
                 Ok(written) => *segment = written,
                 Err(why) => return Arrival::End(*batch, BatchEnd::Unreadable(why)),
             }
         }
-        Arrival::Awaited(given, named) => {
+        Arrival::AwaitedOutcome(given, named) => {
             let outcome = Segment::parse(given.outcome.bytes.clone()).map_err(|it| it.to_string());
-            let written = outcome.and_then(|it| write_all(receiver, given.awaited.task, it, named));
+            let written = outcome.and_then(|it| write_output_files(receiver, given.awaited.task, it, named));
             // The reader reports an empty segment as damaged.
             given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
         }
         Arrival::End(..) => {}
-        Arrival::Lookups(lookups) => warnings.check(lookups, |path| receiver.is_output(path)),
+        Arrival::Lookups(lookups) => warnings.warn_about_files(lookups, |path| receiver.is_output(path)),
     }
     arrival
 }
 
 /// Writes the outputs of `outcomes`, and lets the workers drop the large archives among the `named`
 /// arrays.
-fn write_all(
+fn write_output_files(
     receiver: &mut OutputReceiver,
     first: TaskId,
     outcomes: Segment,
-    named: &mut Vec<Arc<Mapping>>,
+    arrays: &mut Vec<Arc<Mapping>>,
 ) -> Result<Segment, String> {
     let is_archive = |array: &mut Arc<Mapping>| {
         let is_it = |(_, outputs)| matches!(outputs, Outputs::Stored(it) if it.content() == array.content());
         Outputs::all(&outcomes).any(is_it)
     };
-    let archives: Vec<_> = named.extract_if(.., is_archive).collect();
+    let archives: Vec<_> = arrays.extract_if(.., is_archive).collect();
     let find = |blob: BlobRef| {
         let archive = archives.iter().find(|archive| archive.content() == blob.content());
         let message = "no worker has the task's files any more".into();

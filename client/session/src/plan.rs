@@ -9,16 +9,16 @@ use super::Session;
 
 /// The sum of a session's plans.
 #[derive(Debug, Default)]
-pub(super) struct Plans {
+pub(super) struct PlanTotals {
     /// The total tasks of all plans of known size, including dropped ones. A `u128` cannot
     /// overflow.
-    tasks: u128,
+    expected_tasks: u128,
     /// The number of plans of unknown size.
-    open_ended: usize,
+    unknown_size_plans: usize,
     /// Counts the session's jobs. It has a new one after its lease has expired.
     generation: u32,
     /// The number of single calls that were submitted in earlier jobs.
-    submitted_before: u64,
+    calls_in_earlier_jobs: u64,
 }
 
 /// The expected number of tasks from one source of calls. A known number still counts after the
@@ -27,13 +27,13 @@ pub(super) struct Plans {
 pub struct Plan {
     session: Arc<Session>,
     generation: u32,
-    tasks: Option<u64>,
+    expected_tasks: Option<u64>,
 }
 
 impl Plan {
     /// Sets how many tasks the source has in all; `None` if that is unknown.
     pub fn set(&mut self, tasks: Option<u64>) {
-        let before = std::mem::replace(&mut self.tasks, tasks);
+        let before = std::mem::replace(&mut self.expected_tasks, tasks);
         if before == tasks {
             return;
         }
@@ -41,49 +41,49 @@ impl Plan {
         if plans.generation != self.generation {
             return;
         }
-        plans.tasks =
-            plans.tasks + u128::from(tasks.unwrap_or(0)) - u128::from(before.unwrap_or(0));
-        plans.open_ended =
-            plans.open_ended + usize::from(tasks.is_none()) - usize::from(before.is_none());
+        plans.expected_tasks =
+            plans.expected_tasks + u128::from(tasks.unwrap_or(0)) - u128::from(before.unwrap_or(0));
+        plans.unknown_size_plans =
+            plans.unknown_size_plans + usize::from(tasks.is_none()) - usize::from(before.is_none());
     }
 }
 
 impl Drop for Plan {
     fn drop(&mut self) {
-        self.set(self.tasks.or(Some(0)));
+        self.set(self.expected_tasks.or(Some(0)));
     }
 }
 
 /// How this process ends, once it knows.
-static EXIT: Mutex<Option<Exit>> = Mutex::new(None);
+static PROGRAM_EXIT: Mutex<Option<Exit>> = Mutex::new(None);
 
 /// Says how this process ends. Sessions that end from now on tell their clusters.
 pub fn exit_with(exit: Option<Exit>) {
-    *EXIT.lock().unwrap_or_else(PoisonError::into_inner) = exit;
+    *PROGRAM_EXIT.lock().unwrap_or_else(PoisonError::into_inner) = exit;
 }
 
 /// How the program exits, if that is known. A panic is detected here, because it drops sessions
 /// before anything can call `exit_with`.
-pub(super) fn exit() -> Option<Exit> {
-    let exit = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
+pub(super) fn program_exit() -> Option<Exit> {
+    let exit = PROGRAM_EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
     exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
 }
 
 impl Session {
-    fn plans(&self) -> MutexGuard<'_, Plans> {
-        self.plans.lock().unwrap_or_else(PoisonError::into_inner)
+    fn plans(&self) -> MutexGuard<'_, PlanTotals> {
+        self.task_plans.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Creates a plan with zero tasks.
     pub fn plan(self: &Arc<Self>) -> Plan {
-        Plan { session: Arc::clone(self), generation: self.plans().generation, tasks: Some(0) }
+        Plan { session: Arc::clone(self), generation: self.plans().generation, expected_tasks: Some(0) }
     }
 
     /// Resets the plans for a new job.
     pub(super) fn reset_plans(&self) {
-        let submitted_before = self.submits.total_calls();
+        let calls_in_earlier_jobs = self.submits.total_calls();
         let mut plans = self.plans();
-        *plans = Plans { generation: plans.generation + 1, submitted_before, ..Plans::default() };
+        *plans = PlanTotals { generation: plans.generation + 1, calls_in_earlier_jobs, ..PlanTotals::default() };
     }
 
     /// The tasks of all plans, and the calls that were submitted one by one. `None` while a plan is
@@ -91,9 +91,9 @@ impl Session {
     pub(super) fn planned_tasks(&self) -> Option<u64> {
         let submitted = self.submits.total_calls();
         let plans = self.plans();
-        u64::try_from(plans.tasks + u128::from(submitted - plans.submitted_before))
+        u64::try_from(plans.expected_tasks + u128::from(submitted - plans.calls_in_earlier_jobs))
             .ok()
-            .filter(|_| plans.open_ended == 0)
+            .filter(|_| plans.unknown_size_plans == 0)
     }
 }
 

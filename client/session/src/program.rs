@@ -69,7 +69,7 @@ impl Executable {
             file = memory_file(&bytes)?;
         }
         let manifest = Manifest::of(&bytes).map_err(io::Error::other)?;
-        let program = program(id_of(&manifest), manifest.bytes(), glibc);
+        let program = describe_program(id_of(&manifest), manifest.bytes(), glibc);
         Ok(Self { file, manifest: Some(manifest), program })
     }
 
@@ -92,11 +92,11 @@ impl Executable {
             hasher.update(&number.to_le_bytes());
         }
         let id = ProgramId(*hasher.finalize().as_bytes());
-        Ok(Self { file, manifest: None, program: program(id, data.size(), None) })
+        Ok(Self { file, manifest: None, program: describe_program(id, data.size(), None) })
     }
 
     /// Reads a piece of the file, for a coordinator. Blocks.
-    pub(crate) fn read(&self, piece: Piece, builds: &Builds) -> io::Result<Bytes> {
+    pub(crate) fn read_piece(&self, piece: Piece, builds: &Builds) -> io::Result<Bytes> {
         let unsent = "an upload of the executable was requested, although the program runs on this \
              machine only; this is a bug in allhands";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
@@ -120,10 +120,10 @@ impl Executable {
 
 /// Identifies one build: the id that a cluster would give this executable, unless it has shared
 /// libraries, which count too. The files are read once.
-pub fn own_id() -> Option<ProgramId> {
+pub fn own_build_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
         let of_file = |path: &Path| Some(id_of(&manifest_of(&File::open(path).ok()?).ok()?));
-        libraries::own().iter().try_fold(of_file(OWN_EXECUTABLE.as_ref())?, |id, library| {
+        libraries::non_system().iter().try_fold(of_file(OWN_EXECUTABLE.as_ref())?, |id, library| {
             Some(ProgramId(blake3::keyed_hash(&id.0, &of_file(library)?.0).into()))
         })
     });
@@ -137,7 +137,7 @@ fn memory_file(bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-fn program(id: ProgramId, bytes: u64, glibc: Option<(u16, u16)>) -> Program {
+fn describe_program(id: ProgramId, bytes: u64, glibc: Option<(u16, u16)>) -> Program {
     let platform =
         Platform { arch: std::env::consts::ARCH.into(), os: std::env::consts::OS.into(), glibc };
     Program { id, bytes, platform, name: program_name() }
@@ -166,14 +166,14 @@ mod tests {
         let bytes = executable.program.bytes;
         let directory = tempfile::tempdir().unwrap();
         let builds = Builds(directory.path().join("none"));
-        let read = |piece| executable.read(piece, &builds);
+        let read = |piece| executable.read_piece(piece, &builds);
         let manifest = read(Piece::Manifest).unwrap();
         let assembly = Assembly::begin(directory.path(), id, &manifest, bytes).unwrap();
         for chunk in assembly.missing() {
             assembly.add_chunk(chunk, read(Piece::Chunk(chunk)).unwrap()).unwrap();
         }
         assert_eq!(assembly.finish().unwrap().bytes(), bytes);
-        assert_eq!(own_id(), Some(id));
+        assert_eq!(own_build_id(), Some(id));
         assert!(read(Piece::Chunk(u32::MAX)).is_err());
     }
 }

@@ -19,7 +19,7 @@ use allhands_store::map::{FileRange, Map};
 use super::LoadError;
 use crate::data_plane::DataPlane;
 use crate::holdings::ReceivedBlob;
-use crate::lineage::{Lineage, NO_LINEAGE};
+use crate::lineage::{Lineage, NO_LINEAGE_MESSAGE};
 
 /// An array on a remote worker.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct RemoteArray {
     rerun_error: OnceLock<String>,
     data_plane: Arc<DataPlane>,
     /// Keeps the fetched chunks in the store.
-    received: Mutex<Option<Arc<ReceivedBlob>>>,
+    local_copy: Mutex<Option<Arc<ReceivedBlob>>>,
 }
 
 /// The task that produced an array.
@@ -41,7 +41,7 @@ pub struct Producer {
     /// `None` for a cached result.
     pub worker: Option<WorkerId>,
     pub batch: BatchId,
-    pub task: u32,
+    pub task_index: u32,
 }
 
 impl RemoteArray {
@@ -54,8 +54,8 @@ impl RemoteArray {
         data_plane: Arc<DataPlane>,
     ) -> Self {
         let rerun_error = OnceLock::new();
-        let received = Mutex::new(None);
-        Self { reference, producer, lineage, rerun_error, data_plane, received }
+        let local_copy = Mutex::new(None);
+        Self { reference, producer, lineage, rerun_error, data_plane, local_copy }
     }
 
     /// The lineage with which to rerun the task.
@@ -66,7 +66,7 @@ impl RemoteArray {
         match (self.rerun_error.get(), &self.lineage) {
             (Some(why), _) => Err(why.clone()),
             (None, Some(lineage)) => Ok(lineage),
-            (None, None) => Err(NO_LINEAGE.into()),
+            (None, None) => Err(NO_LINEAGE_MESSAGE.into()),
         }
     }
 
@@ -75,17 +75,17 @@ impl RemoteArray {
         self.rerun_error.get_or_init(|| why.to_owned());
     }
 
-    fn with_loaded<T>(
+    fn with_fetched_range<T>(
         &self,
         range: &Range<u64>,
         find: impl Fn(&ReceivedBlob) -> Option<T>,
     ) -> Result<T, Cause> {
         let download_failure = |error: &dyn std::error::Error| self.download_failure(&chain(error));
-        let received = self.received().map_err(|error| download_failure(&error))?;
+        let received = self.local_copy().map_err(|error| download_failure(&error))?;
         if let Some(found) = find(&received) {
             return Ok(found);
         }
-        let load = || self.data_plane.load(self.reference, range.clone());
+        let load = || self.data_plane.fetch_range(self.reference, range.clone());
         let lost = |why: &str| Cause::BlobLost {
             message: format!(
                 "cannot download {}: {why}. To get a new array, call the task again",
@@ -110,8 +110,8 @@ impl RemoteArray {
         }
     }
 
-    fn received(&self) -> allhands_calls::error::Result<Arc<ReceivedBlob>> {
-        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+    fn local_copy(&self) -> allhands_calls::error::Result<Arc<ReceivedBlob>> {
+        let mut received = self.local_copy.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(received) = &*received {
             return Ok(Arc::clone(received));
         }
@@ -126,13 +126,13 @@ impl RemoteArray {
     /// Describes the array for error messages.
     fn description(&self) -> String {
         let bytes = self.reference.bytes;
-        let Producer { worker, batch, task } = self.producer;
+        let Producer { worker, batch, task_index } = self.producer;
         let Some(worker) = worker else {
-            return format!("the cached array ({bytes} bytes) of execution {batch}:{task}");
+            return format!("the cached array ({bytes} bytes) of execution {batch}:{task_index}");
         };
-        let name = self.data_plane.session().workers().name(worker);
+        let name = self.data_plane.session().worker_names().name(worker);
         let name = name.unwrap_or_else(|| worker.to_string());
-        format!("the array ({bytes} bytes) that execution {batch}:{task} stored on worker {name}")
+        format!("the array ({bytes} bytes) that execution {batch}:{task_index} stored on worker {name}")
     }
 }
 
@@ -150,17 +150,17 @@ impl RemoteBlob for RemoteArray {
     }
 
     fn load(&self, range: &Range<u64>) -> Result<Map, Cause> {
-        self.with_loaded(range, |received| received.map(range.clone()))
+        self.with_fetched_range(range, |received| received.map(range.clone()))
     }
 
     fn file_range(&self, range: &Range<u64>) -> Result<FileRange, Cause> {
-        self.with_loaded(range, |received| received.file_range(range.clone()))
+        self.with_fetched_range(range, |received| received.file_range(range.clone()))
     }
 }
 
 /// Calls `inspect` with the array `id` of `cluster`. Returns `None` if this process has no handle
 /// on it.
-fn with_remote<R>(
+fn with_remote_array<R>(
     cluster: ClusterId,
     id: &BlobId,
     inspect: impl FnOnce(&RemoteArray) -> R,
@@ -174,12 +174,12 @@ fn with_remote<R>(
 /// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has
 /// no handle on it.
 pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Lineage>, String>> {
-    with_remote(cluster, id, |remote| remote.lineage().cloned())
+    with_remote_array(cluster, id, |remote| remote.lineage().cloned())
 }
 
 /// Records that a rerun failed to restore the array `id`.
 pub(super) fn record_rerun_error(cluster: ClusterId, id: &BlobId, why: &str) {
-    with_remote(cluster, id, |remote| remote.record_rerun_error(why));
+    with_remote_array(cluster, id, |remote| remote.record_rerun_error(why));
 }
 
 impl Drop for RemoteArray {

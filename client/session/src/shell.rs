@@ -24,17 +24,17 @@ use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_protocol::{Action, Client, Config, Event, Peer};
-use calls::{PartBatch, Replacements};
+use calls::{ParallelBatch, ResubmittedBatches};
 use direct::DirectLinks;
 use lineage::{Requester, Rerun};
 use outputs::OutputWriter;
-use report::Reporting;
-use single_calls::{SingleCalls, shared_spec};
+use report::PlanReporter;
+use single_calls::{SingleCalls, shared_batch_spec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Sleep;
 use upload::Upload;
 
-use super::deliveries::Deliveries;
+use super::deliveries::DeliveryQueue;
 use super::fetching::FetchOrder;
 use super::holdings::{OfferGuard, ReceivedBlob};
 use super::link::LinkEvent;
@@ -58,25 +58,25 @@ const NEVER: Instant = Instant(u64::MAX);
 pub struct LoopParameters {
     pub config: Config,
     pub executable: Executable,
-    pub data: SessionBlobs,
+    pub blobs: SessionBlobs,
     /// How many coordinators are dialled.
-    pub peers: usize,
-    pub links: UnboundedReceiver<LinkEvent>,
+    pub coordinator_count: usize,
+    pub link_events: UnboundedReceiver<LinkEvent>,
 }
 
 struct Shell {
     session: Arc<Session>,
     client: Client,
     upload: Arc<Upload>,
-    data: SessionBlobs,
-    started: tokio::time::Instant,
-    out: BTreeMap<Peer, UnboundedSender<FromClient>>,
-    direct: DirectLinks,
-    reporting: Reporting,
+    blobs: SessionBlobs,
+    started_at: tokio::time::Instant,
+    coordinator_senders: BTreeMap<Peer, UnboundedSender<FromClient>>,
+    direct_links: DirectLinks,
+    reporting: PlanReporter,
     batches: BTreeMap<BatchId, ActiveBatch>,
-    replacements: Replacements,
+    resubmitted_batches: ResubmittedBatches,
     /// Outcomes that wait for results on other machines.
-    deliveries: Deliveries<Arc<ReceivedBlob>>,
+    deliveries: DeliveryQueue<Arc<ReceivedBlob>>,
     /// Outcomes that wait for their files to be written.
     output_writer: OutputWriter,
     /// Batches whose outcomes refer to blobs on workers.
@@ -88,23 +88,23 @@ struct Shell {
     /// Blobs of this process that calls made by tasks need.
     held_blobs: BTreeMap<BlobId, OfferGuard>,
     /// Outboxes whose open segment is checked at the next flush.
-    watched: Vec<Arc<Outbox>>,
+    outboxes_to_flush: Vec<Arc<Outbox>>,
     next_flush_at: Option<Instant>,
     /// When the last `Attach` was sent.
-    attach_sent: Instant,
+    attach_sent_at: Instant,
     /// Events for the client's next step.
     events: Vec<Event>,
     actions: Vec<Action>,
     /// Set to end the loop. Callers get this as the reason.
-    end: Option<BatchEnd>,
+    end_reason: Option<BatchEnd>,
 }
 
 /// An unfinished batch.
 enum ActiveBatch {
     /// All or part of one call.
-    Call(PartBatch),
+    Parallel(ParallelBatch),
     /// Calls of one task each.
-    Singles(SingleCalls),
+    SingleCalls(SingleCalls),
 }
 
 /// Caps the measured round trip. A slower response was delayed by something else, such as an
@@ -118,7 +118,7 @@ pub async fn run(session: Arc<Session>, parameters: LoopParameters) {
     // The alarm's deadline. An elapsed alarm is always ready, so it is not polled until it is set
     // again.
     let mut armed = Instant(0);
-    while shell.end.is_none() {
+    while shell.end_reason.is_none() {
         tokio::select! {
             () = shell.session.wake_loop.notified() => {
                 shell.poll_callers();
@@ -151,15 +151,15 @@ impl Drop for Shell {
     /// Wakes every waiter, whether or not the loop ended normally.
     fn drop(&mut self) {
         let mut state = self.session.state();
-        let end = state.ended.insert(self.end.take().unwrap_or(BatchEnd::Closed)).clone();
+        let end = state.end_reason.insert(self.end_reason.take().unwrap_or(BatchEnd::Closed)).clone();
         let notes = std::mem::take(&mut state.changed_outboxes);
-        let unseen = (std::mem::take(&mut state.lost), std::mem::take(&mut state.written));
+        let unseen = (std::mem::take(&mut state.recompute_requests), std::mem::take(&mut state.written_arrivals));
         drop(state);
         drop(unseen);
-        self.session.attached.notify_all();
-        self.session.listeners.end();
+        self.session.attach_changed.notify_all();
+        self.session.listeners.shut_down();
         self.session.close_submits(&end);
-        self.session.detached.close(&end);
+        self.session.detached_job.close(&end);
         self.session.cache_requests.close(&end);
         for opened in std::mem::take(&mut self.batches).into_values() {
             opened.end(&end);
@@ -175,47 +175,47 @@ impl Shell {
         session: Arc<Session>,
         parameters: LoopParameters,
     ) -> (Self, UnboundedReceiver<LinkEvent>) {
-        let LoopParameters { config, executable, data, peers, links } = parameters;
+        let LoopParameters { config, executable, blobs, coordinator_count, link_events } = parameters;
         {
             let mut state = session.state();
-            state.link_errors = vec![None; peers];
-            state.coordinators = peers;
+            state.link_errors = vec![None; coordinator_count];
+            state.coordinator_count = coordinator_count;
         }
-        session.begin_submits(config.cluster, config.session);
+        session.init_batch_ids(config.cluster, config.session);
         let shell = Self {
             output_writer: OutputWriter::new(config.session, config.job_kind),
             client: Client::new(config, Instant(0)),
             upload: Upload::new(executable),
-            data,
-            started: tokio::time::Instant::now(),
-            out: BTreeMap::new(),
-            direct: DirectLinks::default(),
-            reporting: Reporting::default(),
+            blobs,
+            started_at: tokio::time::Instant::now(),
+            coordinator_senders: BTreeMap::new(),
+            direct_links: DirectLinks::default(),
+            reporting: PlanReporter::default(),
             batches: BTreeMap::new(),
-            replacements: Replacements::new(),
-            deliveries: Deliveries::default(),
+            resubmitted_batches: ResubmittedBatches::new(),
+            deliveries: DeliveryQueue::default(),
             batches_with_blobs: BTreeSet::new(),
             reruns: BTreeMap::new(),
             unfetched_reruns: BTreeMap::new(),
             held_blobs: BTreeMap::new(),
-            watched: Vec::new(),
+            outboxes_to_flush: Vec::new(),
             next_flush_at: None,
-            attach_sent: Instant(0),
+            attach_sent_at: Instant(0),
             events: Vec::new(),
             actions: Vec::new(),
-            end: None,
+            end_reason: None,
             session,
         };
-        (shell, links)
+        (shell, link_events)
     }
 
     fn now(&self) -> Instant {
-        Instant(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Instant(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
     fn next_alarm(&self) -> Instant {
         let deadline = self.client.next_deadline().into_iter();
-        let submits = self.session.submits_due_at();
+        let submits = self.session.next_submit_deadline();
         deadline
             .chain(self.next_flush_at)
             .chain(submits)
@@ -225,7 +225,7 @@ impl Shell {
     }
 
     fn set_alarm(&self, alarm: std::pin::Pin<&mut Sleep>, at: Instant) {
-        alarm.reset(self.started + Duration::from_micros(at.0));
+        alarm.reset(self.started_at + Duration::from_micros(at.0));
     }
 
     /// Runs the client and its actions until no event is left.
@@ -236,32 +236,32 @@ impl Shell {
             self.client.handle(now, self.events.drain(..), &mut self.actions);
             self.run_actions();
         }
-        self.report_plan();
+        self.report_expected_tasks();
     }
 
     /// Turns the callers' changes into events.
     fn poll_callers(&mut self) {
         let mut state = self.session.state();
         let notes = std::mem::take(&mut state.changed_outboxes);
-        let offers = std::mem::take(&mut state.offers);
+        let offers = std::mem::take(&mut state.offer_changes);
         let wants = std::mem::take(&mut state.holder_queries);
-        let fetched = std::mem::take(&mut state.fetched);
-        let lost = std::mem::take(&mut state.lost);
-        let written = std::mem::take(&mut state.written);
-        let pins = std::mem::take(&mut state.pins);
-        let unpins = std::mem::take(&mut state.unpins);
-        let direct = std::mem::take(&mut state.direct);
-        let closing = state.closing;
-        let exit = state.exit.take();
-        let probes = std::mem::take(&mut state.probes);
+        let fetched = std::mem::take(&mut state.finished_fetches);
+        let lost = std::mem::take(&mut state.recompute_requests);
+        let written = std::mem::take(&mut state.written_arrivals);
+        let pins = std::mem::take(&mut state.pending_pins);
+        let unpins = std::mem::take(&mut state.pending_unpins);
+        let direct = std::mem::take(&mut state.direct_events);
+        let closing = state.is_closing;
+        let exit = state.program_exit.take();
+        let probes = std::mem::take(&mut state.tree_probes);
         drop(state);
         for stamp in probes {
-            self.probe(stamp);
+            self.send_tree_probe(stamp);
         }
         for (link, event) in direct {
             self.on_direct_event(link, event);
         }
-        self.events.extend(self.session.detached.take_events());
+        self.events.extend(self.session.detached_job.take_events());
         self.events.extend(self.session.cache_requests.take_events());
         for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
             let blobs: Vec<Offer> = some.iter().filter_map(|(_, offer)| offer.clone()).collect();
@@ -278,7 +278,7 @@ impl Shell {
             self.events.push(Event::Unpin { blobs: unpins });
         }
         self.on_fetches_finished(fetched);
-        self.take_written(written);
+        self.deliver_written(written);
         for (blob, reply) in lost {
             self.recompute(blob, Requester::Caller(reply));
         }
@@ -286,44 +286,44 @@ impl Shell {
             let taken = outbox.take();
             self.handle_outbox(outbox, taken);
         }
-        self.take_submits();
+        self.prepend_submit_events();
         if closing {
             for exit in &exit {
                 self.report_exit(exit);
             }
             self.events.push(Event::Detach);
-            self.end = Some(BatchEnd::Closed);
+            self.end_reason = Some(BatchEnd::Closed);
         }
     }
 
     /// Takes the single calls, and puts their events first. Call it after taking outboxes: their
     /// tasks may name executions that were submitted a moment ago, and the cluster would not know
     /// them.
-    fn take_submits(&mut self) {
-        let submits = self.session.take_submits(self.now());
+    fn prepend_submit_events(&mut self) {
+        let submits = self.session.take_submit_events(self.now());
         self.events.splice(..0, submits);
     }
 
     fn handle_outbox(&mut self, outbox: Arc<Outbox>, mut taken: OutboxChanges) {
         if taken.watched && !outbox.is_polled() {
             outbox.set_polled(true);
-            self.watched.push(Arc::clone(&outbox));
+            self.outboxes_to_flush.push(Arc::clone(&outbox));
             let beat = self.now() + FLUSH_INTERVAL;
             self.next_flush_at.get_or_insert(beat);
         }
-        if let Some(spec) = shared_spec(&outbox, &taken).filter(|_| self.client.has_leader())
+        if let Some(spec) = shared_batch_spec(&outbox, &taken).filter(|_| self.client.has_leader())
             && let Some(cut) = taken.segments.pop()
         {
             return self.add_single_call(outbox, &spec, cut);
         }
         if let Some((spec, context)) = taken.open.take() {
-            let call = PartBatch::new(Arc::clone(&outbox), Arc::new(spec), context, self.now());
-            let Some(batch) = self.open_call(call) else { return };
+            let call = ParallelBatch::new(Arc::clone(&outbox), Arc::new(spec), context, self.now());
+            let Some(batch) = self.open_parallel_batch(call) else { return };
             outbox.set_destination(Destination::Whole(batch));
         }
-        match (self.replacements_of(&outbox), outbox.destination()) {
-            (Some(batches), _) => self.feed(&outbox, &batches, taken),
-            (None, Some(Destination::Whole(batch))) => self.feed(&outbox, &[batch], taken),
+        match (self.resubmitted_batches_of(&outbox), outbox.destination()) {
+            (Some(batches), _) => self.apply_outbox_changes(&outbox, &batches, taken),
+            (None, Some(Destination::Whole(batch))) => self.apply_outbox_changes(&outbox, &[batch], taken),
             (None, Some(Destination::Task(batch, task))) if taken.cancel.is_some() => {
                 self.cancel_single_call(batch, task);
             }
@@ -333,30 +333,30 @@ impl Shell {
 
     fn on_alarm(&mut self) {
         let now = self.now();
-        self.session.seal_idle_submits(now);
+        self.session.seal_idle_batches(now);
         if self.next_flush_at.is_some_and(|beat| beat <= now) {
-            for outbox in std::mem::take(&mut self.watched) {
+            for outbox in std::mem::take(&mut self.outboxes_to_flush) {
                 let taken = outbox.take_at_beat();
                 outbox.set_polled(false);
                 self.handle_outbox(outbox, taken);
             }
-            self.next_flush_at = (!self.watched.is_empty()).then(|| now + FLUSH_INTERVAL);
+            self.next_flush_at = (!self.outboxes_to_flush.is_empty()).then(|| now + FLUSH_INTERVAL);
         }
-        self.take_submits();
+        self.prepend_submit_events();
         self.events.push(Event::Tick);
     }
 
     fn on_link_event(&mut self, event: LinkEvent) {
         match event {
             LinkEvent::Up { peer, coordinator, out } => {
-                self.reporting.link_up(peer);
-                self.out.insert(peer, out);
+                self.reporting.on_link_up(peer);
+                self.coordinator_senders.insert(peer, out);
                 self.set_link_error(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
             }
             LinkEvent::Received { peer, message: ToClient::Tree(worker, received) } => {
                 if let Some(response) =
-                    self.data.data_plane().and_then(|it| it.handle_tree_message(worker, received))
+                    self.blobs.data_plane().and_then(|it| it.handle_tree_message(worker, received))
                 {
                     self.send(peer, FromClient::Tree(Some(worker), response));
                 }
@@ -368,19 +368,19 @@ impl Shell {
             }
             LinkEvent::Received { peer, message } => {
                 if let ToClient::Attached { .. } = message {
-                    let us = (self.now().0 - self.attach_sent.0).min(ROUND_TRIP_US_MAX);
+                    let us = (self.now().0 - self.attach_sent_at.0).min(ROUND_TRIP_US_MAX);
                     self.session.round_trip_us.store(us as u32, Ordering::Relaxed);
                 }
                 self.events.push(Event::Received { peer, message });
             }
             LinkEvent::Down { peer, why } => {
-                self.out.remove(&peer);
+                self.coordinator_senders.remove(&peer);
                 self.set_link_error(peer, Some(why));
                 self.events.push(Event::LinkDown { peer });
             }
-            LinkEvent::Lost { cause } => self.end = Some(BatchEnd::Lost(cause)),
+            LinkEvent::EmbeddedClusterEnded { cause } => self.end_reason = Some(BatchEnd::Lost(cause)),
             LinkEvent::CoordinatorCount(coordinators) => {
-                self.session.state().coordinators = coordinators;
+                self.session.state().coordinator_count = coordinators;
             }
         }
     }
@@ -396,7 +396,7 @@ impl Shell {
         *place =
             cause.map(|cause| NoLink { fatal_error: cause.fatal_error.or(earlier_error), ..cause });
         drop(state);
-        self.session.attached.notify_all();
+        self.session.attach_changed.notify_all();
     }
 
     fn run_actions(&mut self) {
@@ -404,7 +404,7 @@ impl Shell {
             match action {
                 Action::Send { peer, message } => {
                     if let FromClient::Attach { .. } = message {
-                        self.attach_sent = self.now();
+                        self.attach_sent_at = self.now();
                     }
                     self.send(peer, message);
                 }
@@ -413,18 +413,18 @@ impl Shell {
                 }
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
-                        Some(ActiveBatch::Call(PartBatch { outbox, first, .. })) => {
-                            outbox.inbox.commit(outbox.part, tasks.saturating_add(*first));
+                        Some(ActiveBatch::Parallel(ParallelBatch { outbox, first_task, .. })) => {
+                            outbox.inbox.commit(outbox.part, tasks.saturating_add(*first_task));
                         }
                         // Commits only matter for backpressure, which a call of one task does not
                         // need.
-                        Some(ActiveBatch::Singles(_)) => {}
+                        Some(ActiveBatch::SingleCalls(_)) => {}
                         None => self.session.on_submits_committed(batch, tasks),
                     }
                 }
                 Action::EndBatch { batch, end: BatchEnd::Leaderless { waited, reached, .. } } => {
                     let fatal_error = self.session.fatal_error();
-                    self.end_in_order(batch, BatchEnd::Leaderless { waited, reached, fatal_error });
+                    self.end_after_deliveries(batch, BatchEnd::Leaderless { waited, reached, fatal_error });
                 }
                 // `SessionReplaced` follows, and its handler resubmits or ends the batch.
                 Action::EndBatch { batch, end: BatchEnd::Expired }
@@ -436,17 +436,17 @@ impl Shell {
                     self.session.close_batch(batch);
                     self.route_arrival(Arrival::End(batch, end));
                 }
-                Action::EndBatch { batch, end } => self.end_in_order(batch, end),
+                Action::EndBatch { batch, end } => self.end_after_deliveries(batch, end),
                 Action::SlotCount(slots) => {
                     self.session.slots.store(slots, Ordering::Relaxed);
                     let mut state = self.session.state();
-                    if !state.attached {
-                        state.attached = true;
-                        self.session.attached.notify_all();
+                    if !state.has_attached {
+                        state.has_attached = true;
+                        self.session.attach_changed.notify_all();
                     }
                 }
                 Action::Notes(notes) => self.on_notes(notes),
-                Action::WorkerNames(names) => self.session.workers().update(names),
+                Action::WorkerNames(names) => self.session.worker_names().update(names),
                 Action::BlobWanted { by: node, .. } => {
                     self.session.request_dial(DialRequest { node, link: None });
                 }
@@ -457,7 +457,7 @@ impl Shell {
                 Action::DialRelay { job, relay, worker } => {
                     self.dial(relay, LinkRequest { job, worker, is_relayed: true });
                 }
-                Action::SendToWorker { link, message } => self.direct.send(link, message),
+                Action::SendToWorker { link, message } => self.direct_links.send(link, message),
                 Action::BlobHolders { blob, holders } => {
                     // If the fetcher has ended, it has already notified the loop.
                     _ = self.session.send_to_fetcher(FetchOrder::Holders { blob, holders });
@@ -471,16 +471,16 @@ impl Shell {
                 Action::BlobLost(blob) => self.recompute(blob, Requester::Task),
                 Action::AwaitedOutcomes(given) => self.deliver_awaited(given),
                 Action::ValueFetched(id, value) => self.session.on_value_fetched(id, value),
-                Action::JobOpen(attached) => self.session.detached.set_job(Ok(attached)),
-                Action::ProgramStored(by) => self.session.detached.set_program_copies(by),
-                Action::JobRefused(reason) => self.session.detached.set_job(Err(reason)),
-                Action::JobSummary(summary) => self.session.detached.set_summary(summary),
+                Action::JobOpen(attached) => self.session.detached_job.set_job(Ok(attached)),
+                Action::ProgramStored(by) => self.session.detached_job.set_program_copies(by),
+                Action::JobRefused(reason) => self.session.detached_job.set_job(Err(reason)),
+                Action::JobSummary(summary) => self.session.detached_job.set_summary(summary),
                 Action::PlacementsChanged(news) => self.session.record_placements(news),
-                Action::HoldBlobs { blobs, held } => self.hold(blobs, held),
+                Action::HoldBlobs { blobs, held } => self.set_blobs_held(blobs, held),
                 Action::SessionReplaced(session) => {
                     self.session.replace_session_id(session);
                     self.session.reset_plans();
-                    self.events.extend(self.session.persist_again());
+                    self.events.extend(self.session.repersist_event());
                     self.resubmit();
                 }
                 Action::BlobRequestsResent => {
@@ -491,8 +491,8 @@ impl Shell {
                      some machine, unless `allhands scale` does that (`allhands status` lists the workers)",
                 ),
                 Action::SendProgram { peer, piece, .. } => {
-                    if let Some(link) = self.out.get(&peer) {
-                        self.upload.send(piece, link.clone());
+                    if let Some(link) = self.coordinator_senders.get(&peer) {
+                        self.upload.send_piece(piece, link.clone());
                     }
                 }
             }
@@ -500,22 +500,22 @@ impl Shell {
     }
 
     fn send(&self, peer: Peer, message: FromClient) {
-        if let Some(link) = self.out.get(&peer) {
+        if let Some(link) = self.coordinator_senders.get(&peer) {
             // A closed link is reported by its own event.
             _ = link.send(message);
         }
     }
 
-    fn end(&mut self, batch: BatchId, end: BatchEnd) {
+    fn end_batch(&mut self, batch: BatchId, end: BatchEnd) {
         if self.on_rerun_ended(batch, &end) {
             return;
         }
         self.session.close_batch(batch);
-        match self.forget(&batch) {
-            Some(ActiveBatch::Call(call)) if !self.ends_part(&call.outbox, batch, &end) => {}
+        match self.remove_batch(&batch) {
+            Some(ActiveBatch::Parallel(call)) if !self.record_batch_end(&call.outbox, batch, &end) => {}
             Some(opened) => opened.end(&end),
             None => {
-                self.session.detached.push_end(batch, &end);
+                self.session.detached_job.push_end(batch, &end);
                 self.session.end_kept_batch(batch, &end);
             }
         }
@@ -531,18 +531,18 @@ impl ActiveBatch {
         outcomes: Outcomes,
     ) -> Result<Option<u32>, SegmentError> {
         match self {
-            Self::Singles(singles) => {
+            Self::SingleCalls(singles) => {
                 singles.deliver(range, &outcomes)?;
-                Ok(Some(singles.delivered))
+                Ok(Some(singles.delivered_segments))
             }
-            Self::Call(call) => Ok(call.deliver(range, outcomes)),
+            Self::Parallel(call) => Ok(call.deliver(range, outcomes)),
         }
     }
 
     fn end(self, end: &BatchEnd) {
         match self {
-            Self::Singles(singles) => singles.end(end),
-            Self::Call(PartBatch { outbox, .. }) => {
+            Self::SingleCalls(singles) => singles.end(end),
+            Self::Parallel(ParallelBatch { outbox, .. }) => {
                 outbox.stop();
                 outbox.inbox.end(outbox.part, end.clone());
             }

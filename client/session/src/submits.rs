@@ -53,8 +53,8 @@ const UNCOMMITTED_CALLS_MAX: usize = 1 << 17;
 
 /// The submitted calls of a session.
 #[derive(Debug, Default)]
-pub struct Submits {
-    table: Mutex<Table>,
+pub struct SubmittedCalls {
+    table: Mutex<SubmitTable>,
     /// Wakes threads that wait for calls to be committed, or for room.
     room_available: Condvar,
     /// Wakes threads that wait for all calls to end, or for cache hits to end.
@@ -62,24 +62,24 @@ pub struct Submits {
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct SubmitTable {
     /// Generates batch ids. It is set when the session begins.
     batch_ids: Option<BatchIdGenerator>,
     /// The kept batches.
     batches: BTreeMap<BatchId, KeptBatch>,
     /// Batches that calls may join, oldest first.
-    open: Vec<OpenBatch>,
+    open_batches: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
     /// Whether the loop was already woken, or will poll when its pause ends.
-    is_notified: bool,
-    pause_ends: Option<allhands_common::time::Instant>,
+    is_loop_notified: bool,
+    next_poll_at: Option<allhands_common::time::Instant>,
     /// Outcomes that were requested individually.
-    requested: RequestedOutcomes,
+    requested_outcomes: RequestedOutcomes,
     /// Large results being fetched, and the promises that wait for each.
-    fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
-    unfetched: UnfetchedValues,
-    unobserved: UnobservedFailures,
+    fetch_waiters: BTreeMap<BlobId, Vec<Weak<Promise>>>,
+    unfetched_values: UnfetchedValues,
+    unobserved_failures: UnobservedFailures,
     /// Bytes of uncommitted calls.
     uncommitted_bytes: usize,
     uncommitted_calls: usize,
@@ -89,19 +89,19 @@ struct Table {
     running_calls: usize,
     /// All calls so far.
     total_calls: u64,
-    /// The number of threads that wait on `Submits::room_available`.
-    waiting_for_room: usize,
+    /// The number of threads that wait on `SubmittedCalls::room_available`.
+    capacity_waiters: usize,
     /// Whether the user was told that a call waits for batches to end.
-    has_warned: bool,
-    /// The number of threads that wait on `Submits::calls_ended` for all calls.
-    waiting_for_all: usize,
-    waiting_for_hits: usize,
+    has_warned_of_batch_limit: bool,
+    /// The number of threads that wait on `SubmittedCalls::calls_ended` for all calls.
+    completion_waiters: usize,
+    cache_hit_waiters: usize,
     /// Why the loop has ended. Once this is set, `events` is never read again.
-    ended: Option<BatchEnd>,
+    session_end: Option<BatchEnd>,
 }
 
-impl Submits {
-    fn table(&self) -> MutexGuard<'_, Table> {
+impl SubmittedCalls {
+    fn table(&self) -> MutexGuard<'_, SubmitTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -110,17 +110,17 @@ impl Submits {
         self.table().total_calls
     }
 
-    /// Allocates the next batch's id and sequence number. Returns `None` before `begin_submits`.
+    /// Allocates the next batch's id and sequence number. Returns `None` before `init_batch_ids`.
     pub(super) fn next_batch_id(&self) -> Option<(BatchId, u32)> {
         self.table().batch_ids.as_mut().map(BatchIdGenerator::next_batch)
     }
 
     /// Waits until there is room for a call of `bytes` bytes, or the session ends.
-    fn wait_for_room(&self, bytes: usize) -> MutexGuard<'_, Table> {
+    fn wait_for_room(&self, bytes: usize) -> MutexGuard<'_, SubmitTable> {
         let mut table = self.table();
-        while table.ended.is_none() && !table.has_room(bytes) {
+        while table.session_end.is_none() && !table.has_room(bytes) {
             if table.unfinished_batches >= KEPT_BATCHES_MAX
-                && !std::mem::replace(&mut table.has_warned, true)
+                && !std::mem::replace(&mut table.has_warned_of_batch_limit, true)
             {
                 notice(format_args!(
                     "`submit` now waits for earlier calls to finish: {KEPT_BATCHES_MAX} batches \
@@ -129,9 +129,9 @@ impl Submits {
                      batch"
                 ));
             }
-            table.waiting_for_room += 1;
+            table.capacity_waiters += 1;
             table = self.room_available.wait(table).unwrap_or_else(PoisonError::into_inner);
-            table.waiting_for_room -= 1;
+            table.capacity_waiters -= 1;
         }
         table
     }
@@ -145,13 +145,13 @@ impl Submits {
         let mut table = self.table();
         while table.uncommitted_calls > 0 {
             let left = until.saturating_duration_since(std::time::Instant::now());
-            if left.is_zero() || table.ended.is_some() {
+            if left.is_zero() || table.session_end.is_some() {
                 return Err(table.uncommitted_calls);
             }
-            table.waiting_for_room += 1;
+            table.capacity_waiters += 1;
             let waited = self.room_available.wait_timeout(table, left);
             table = waited.unwrap_or_else(PoisonError::into_inner).0;
-            table.waiting_for_room -= 1;
+            table.capacity_waiters -= 1;
         }
         Ok(())
     }
@@ -159,24 +159,24 @@ impl Submits {
     /// Waits until all calls that were taken have ended.
     fn wait_ended(&self) {
         let mut table = self.table();
-        table.waiting_for_all += 1;
-        while table.running_calls > 0 && table.ended.is_none() {
+        table.completion_waiters += 1;
+        while table.running_calls > 0 && table.session_end.is_none() {
             table = self.calls_ended.wait(table).unwrap_or_else(PoisonError::into_inner);
         }
-        table.waiting_for_all -= 1;
+        table.completion_waiters -= 1;
     }
 
-    fn notify_if_room(&self, table: MutexGuard<'_, Table>) {
-        let rings = table.waiting_for_room > 0
-            && (table.ended.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
+    fn notify_if_room(&self, table: MutexGuard<'_, SubmitTable>) {
+        let should_notify = table.capacity_waiters > 0
+            && (table.session_end.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
         drop(table);
-        if rings {
+        if should_notify {
             self.room_available.notify_all();
         }
     }
 }
 
-impl Table {
+impl SubmitTable {
     /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is
     /// accepted alone.
     const fn has_room(&self, bytes: usize) -> bool {
@@ -187,9 +187,9 @@ impl Table {
     }
 
     /// Counts `calls` calls as ended. Returns whether a thread may wait for that.
-    const fn end_calls(&mut self, calls: usize) -> bool {
+    const fn record_ended_calls(&mut self, calls: usize) -> bool {
         self.running_calls -= calls;
-        self.running_calls == 0 && self.waiting_for_all > 0 || self.waiting_for_hits > 0
+        self.running_calls == 0 && self.completion_waiters > 0 || self.cache_hit_waiters > 0
     }
 
     /// Releases a sealed batch that has no promise left, and forgets it once it is over too.
@@ -202,7 +202,7 @@ impl Table {
             batch.is_released = true;
             self.events.push(Event::ReleaseBatch { batch: id });
         }
-        if batch.is_over {
+        if batch.has_ended {
             self.batches.remove(&id);
         }
     }
@@ -218,20 +218,20 @@ impl Session {
     }
 
     /// Waits until all calls that were submitted one by one have ended.
-    pub(super) fn wait_ended(&self) {
+    pub(super) fn wait_for_submitted_calls(&self) {
         self.submits.wait_ended();
     }
 
     /// Waits until the cache hits that were delivered early are committed too. Returns `false`
     /// after `timeout`.
-    pub(super) fn wait_for_hits(&self, timeout: Duration) -> bool {
+    pub(super) fn wait_for_cache_hit_commits(&self, timeout: Duration) -> bool {
         let mut table = self.submits.table();
         let early = table
             .batches
             .iter()
             .flat_map(|(id, of)| of.uncommitted_hits.iter().map(|run| (*id, run)));
         let early: Vec<(BatchId, TaskRange)> = early.collect();
-        let is_open = |table: &mut Table| {
+        let is_open = |table: &mut SubmitTable| {
             early.iter().any(|(id, run)| {
                 table
                     .batches
@@ -239,29 +239,29 @@ impl Session {
                     .is_some_and(|of| of.uncommitted_hits.intersection(*run).next().is_some())
             })
         };
-        table.waiting_for_hits += 1;
+        table.cache_hit_waiters += 1;
         let waited = self.submits.calls_ended.wait_timeout_while(table, timeout, is_open);
         let (mut table, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-        table.waiting_for_hits -= 1;
+        table.cache_hit_waiters -= 1;
         !waited.timed_out()
     }
 
     /// The number of submitted calls that have not ended, and were not cancelled here.
     pub(super) fn count_running(&self) -> usize {
         let table = self.submits.table();
-        table.batches.values().filter(|batch| !batch.is_over).map(KeptBatch::count_running).sum()
+        table.batches.values().filter(|batch| !batch.has_ended).map(KeptBatch::count_running).sum()
     }
 
     /// Marks all submitted calls as cancelled.
     pub(super) fn mark_submits_cancelled(&self) {
-        for keptbatch in self.submits.table().batches.values_mut() {
-            keptbatch.mark_all_cancelled();
+        for batch in self.submits.table().batches.values_mut() {
+            batch.mark_all_cancelled();
         }
     }
 
     /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first
     /// call has an effect.
-    pub(super) fn begin_submits(&self, cluster: ClusterId, session: SessionId) {
+    pub(super) fn init_batch_ids(&self, cluster: ClusterId, session: SessionId) {
         self.submits
             .table()
             .batch_ids
@@ -269,8 +269,8 @@ impl Session {
     }
 
     /// Wakes the loop, unless it was already woken.
-    fn notify_loop(&self, mut table: MutexGuard<'_, Table>) {
-        let first = !std::mem::replace(&mut table.is_notified, true);
+    fn notify_loop(&self, mut table: MutexGuard<'_, SubmitTable>) {
+        let first = !std::mem::replace(&mut table.is_loop_notified, true);
         drop(table);
         if first {
             self.wake_loop.notify_one();
@@ -285,7 +285,7 @@ impl Session {
     ) -> Result<Arc<Promise>, BatchEnd> {
         let bytes = call.bytes();
         let mut table = self.submits.wait_for_room(bytes);
-        if let Some(end) = table.ended.clone() {
+        if let Some(end) = table.session_end.clone() {
             return Err(end);
         }
         let cluster = table.batch_ids.as_ref().ok_or(BatchEnd::Closed)?.cluster();
@@ -302,7 +302,7 @@ impl Session {
             counted: true,
             will_arrive: true,
         });
-        batch.push(&promise, bytes, call.needs, call.keep_alives);
+        batch.push_call(&promise, bytes, call.needs, call.keep_alives);
         for named in call.needs {
             table.cancel_prefetch(named.promise.awaited().task);
         }
@@ -329,8 +329,8 @@ impl Session {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return };
         let committed = batch.commit(tasks);
-        table.uncommitted_calls -= committed.calls;
-        table.uncommitted_bytes -= committed.bytes;
+        table.uncommitted_calls -= committed.call_count;
+        table.uncommitted_bytes -= committed.argument_bytes;
         self.submits.notify_if_room(table);
         // This may drop the last reference to a promise, which takes the lock again.
         drop(committed);
@@ -362,16 +362,16 @@ impl Session {
     ) -> u32 {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return 0 };
-        batch.delivered += 1;
-        let delivered = batch.delivered;
+        batch.delivered_segments += 1;
+        let delivered = batch.delivered_segments;
         let mut arrived = batch.record_outcomes(id, range, segment, &arrays);
-        let is_awaited = table.end_calls(range.len() as usize);
-        table.unobserved.add_all(std::mem::take(&mut arrived.unobserved));
-        table.unobserved.observe(&arrived.root_causes);
+        let is_awaited = table.record_ended_calls(range.len() as usize);
+        table.unobserved_failures.add_all(std::mem::take(&mut arrived.unobserved_failures));
+        table.unobserved_failures.mark_observed(&arrived.root_causes);
         let events = table.events.len();
-        table.events.append(&mut arrived.dropped);
-        for (promise, settled) in &arrived.settled {
-            table.expect_value(promise, settled, !promise.is_passed());
+        table.events.append(&mut arrived.drop_events);
+        for (promise, settled) in &arrived.to_settle {
+            table.register_unfetched_value(promise, settled, !promise.is_passed());
         }
         match table.events.len() > events {
             true => self.notify_loop(table),
@@ -380,7 +380,7 @@ impl Session {
         if is_awaited {
             self.submits.calls_ended.notify_all();
         }
-        for promise in &arrived.take_merged() {
+        for promise in &arrived.take_merged_promises() {
             self.await_outcome(promise);
         }
         arrived.settle();
@@ -388,24 +388,24 @@ impl Session {
     }
 
     /// Takes the record of failed calls that had no handle.
-    pub(super) fn take_unobserved(&self) -> UnobservedFailures {
-        std::mem::take(&mut self.submits.table().unobserved)
+    pub(super) fn take_unobserved_failures(&self) -> UnobservedFailures {
+        std::mem::take(&mut self.submits.table().unobserved_failures)
     }
 
     /// Ends a batch, and settles its remaining promises with `end`.
     pub(super) fn end_kept_batch(&self, id: BatchId, end: &BatchEnd) {
         let mut table = self.submits.table();
-        table.close(id);
+        table.remove_open_batch(id);
         let Some(batch) = table.batches.get_mut(&id) else { return };
-        let first = !batch.is_over;
-        let without_outcome = if first { (batch.tasks - batch.ended) as usize } else { 0 };
+        let first = !batch.has_ended;
+        let without_outcome = if first { (batch.task_count - batch.ended_tasks) as usize } else { 0 };
         let ended = batch.end();
         table.unfinished_batches -= usize::from(first);
-        table.uncommitted_calls -= ended.committed.calls;
-        table.uncommitted_bytes -= ended.committed.bytes;
+        table.uncommitted_calls -= ended.committed.call_count;
+        table.uncommitted_bytes -= ended.committed.argument_bytes;
         table.release_if_unused(id);
-        let was_notified = std::mem::replace(&mut table.is_notified, true);
-        let is_awaited = table.end_calls(without_outcome);
+        let was_notified = std::mem::replace(&mut table.is_loop_notified, true);
+        let is_awaited = table.record_ended_calls(without_outcome);
         self.submits.notify_if_room(table);
         if is_awaited {
             self.submits.calls_ended.notify_all();
@@ -425,7 +425,7 @@ impl Session {
         }
         // The other queued events use ids of the old session.
         table.events.retain(|event| matches!(event, Event::AwaitOutcomes(_) | Event::StopAwaiting(_)));
-        let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
+        let open = table.batches.iter().filter(|(_, batch)| !batch.has_ended);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
         drop(table);
         for id in open {
@@ -436,12 +436,12 @@ impl Session {
     /// Ends all batches, promises and waits, because the loop has ended.
     pub(super) fn close_submits(&self, end: &BatchEnd) {
         let mut table = self.submits.table();
-        table.ended = Some(end.clone());
+        table.session_end = Some(end.clone());
         table.events.clear();
         let ids: Vec<BatchId> = table.batches.keys().copied().collect();
-        let foreign = table.requested.take_all();
-        let fetching = std::mem::take(&mut table.fetching).into_values().flatten();
-        let fetching = fetching.chain(table.unfetched.take_all());
+        let foreign = table.requested_outcomes.take_all();
+        let fetching = std::mem::take(&mut table.fetch_waiters).into_values().flatten();
+        let fetching = fetching.chain(table.unfetched_values.take_all());
         drop(table);
         self.submits.room_available.notify_all();
         self.submits.calls_ended.notify_all();
@@ -477,7 +477,7 @@ impl Session {
         table.flush_segment(task.batch);
         let range = TaskRange::new(task.index, task.index + 1);
         if let Some(batch) = table.batches.get_mut(&task.batch) {
-            batch.settled.insert(range);
+            batch.settled_tasks.insert(range);
         }
         table.events.push(Event::CancelTasks { batch: task.batch, range });
         self.notify_loop(table);
@@ -495,7 +495,7 @@ impl Session {
             table.flush_segment(id);
             let Some(batch) = table.batches.get_mut(&id) else { continue };
             batch.mark_all_cancelled();
-            let range = TaskRange::new(0, batch.tasks);
+            let range = TaskRange::new(0, batch.task_count);
             table.events.push(Event::CancelTasks { batch: id, range });
         }
         table.events.push(Event::CancelGroup { group: group.into() });
@@ -504,14 +504,14 @@ impl Session {
 
     /// Returns the existing promise for `of`. If there is none, the error says whether a new
     /// promise counts as a reference to its batch.
-    pub fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
+    pub fn find_promise(&self, awaited: Awaited) -> Result<Arc<Promise>, bool> {
         let mut table = self.submits.table();
-        let Some(batch) = table.batches.get_mut(&of.task.batch) else { return Err(false) };
-        match batch.promise(of) {
+        let Some(batch) = table.batches.get_mut(&awaited.task.batch) else { return Err(false) };
+        match batch.pending_promise(awaited) {
             Some(promise) => Ok(promise),
             None if batch.is_released => Err(false),
             None => {
-                batch.add_promise(of.task.index);
+                batch.add_promise(awaited.task.index);
                 Err(true)
             }
         }

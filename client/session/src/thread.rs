@@ -43,7 +43,7 @@ const SCRIPT_SHUTDOWN_TIMEOUT: Duration = SHUTDOWN_TIMEOUT;
 #[derive(Debug)]
 pub enum ClusterLocation {
     /// The coordinators are at `places`, and the session authenticates with `identity`.
-    Remote { identity: Identity, places: Vec<HostPort>, job: JobSpec },
+    Remote { identity: Identity, addresses: Vec<HostPort>, job: JobSpec },
     /// In this process.
     Embedded(EmbeddedConfig),
 }
@@ -129,17 +129,17 @@ pub fn session_with(id: ClusterId) -> Option<Arc<RunningSession>> {
 /// not an error here: see [`Session::wait_attached`].
 pub fn start(source: ClusterLocation, timeouts: SessionTimeouts) -> Result<RunningSession, Error> {
     let session = Arc::new(Session::default());
-    let (started, begins) = mpsc::sync_channel(1);
+    let (started, start_result) = mpsc::sync_channel(1);
     let (alive, ended) = mpsc::sync_channel(1);
-    let own = Arc::clone(&session);
+    let thread_session = Arc::clone(&session);
     std::thread::Builder::new()
         .name("allhands-session".into())
         .spawn(move || {
-            run_thread(own, source, timeouts, started);
+            run_thread(thread_session, source, timeouts, started);
             drop(alive);
         })
         .map_err(Error::thread)?;
-    match begins.recv() {
+    match start_result.recv() {
         Ok(started) => started.map(|data| RunningSession::new(session, data, timeouts, ended)),
         Err(mpsc::RecvError) => Err(Error::thread(std::io::Error::other("it panicked"))),
     }
@@ -177,8 +177,8 @@ impl RunningSession {
             named_runs.end();
         }
         // A program that is already exiting reads no more values.
-        if crate::plan::exit().is_none() {
-            self.session.fetch_unread();
+        if crate::plan::program_exit().is_none() {
+            self.session.fetch_remaining_values();
         }
         let left = self.session.close();
         if left > 0 {
@@ -193,7 +193,7 @@ impl RunningSession {
                 "unfinished executions were cancelled: {left}. Wait for them with {how}"
             ));
         }
-        if let Some((calls, first)) = self.session.take_unobserved().first() {
+        if let Some((calls, first)) = self.session.take_unobserved_failures().count_and_first() {
             notice(format_args!(
                 "calls that failed and were never awaited: {calls}; the first: {first}"
             ));
@@ -206,7 +206,7 @@ impl RunningSession {
             SHUTDOWN_TIMEOUT
         });
         drop(ended);
-        self.data.end();
+        self.data.shut_down();
     }
 }
 
@@ -223,39 +223,39 @@ fn run_thread(
     started: mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
     open_files::raise_limit(open_files::PROGRAM_LIMIT);
-    let tell = started.clone();
-    let lived = local::run(async move {
+    let error_sender = started.clone();
+    let run_result = local::run(async move {
         match source {
-            ClusterLocation::Remote { identity, places, job } => {
-                run_remote(session, identity, places, job, timeouts, &started).await;
+            ClusterLocation::Remote { identity, addresses, job } => {
+                run_remote(session, identity, addresses, job, timeouts, &started).await;
             }
             ClusterLocation::Embedded(config) => {
                 embedded(session, config, timeouts, &started).await;
             }
         }
     });
-    if let Err(error) = lived {
+    if let Err(error) = run_result {
         // If the session had already started, the receiver is gone.
-        _ = tell.try_send(Err(Error::thread(error)));
+        _ = error_sender.try_send(Err(Error::thread(error)));
     }
 }
 
 async fn run_remote(
     session: Arc<Session>,
     identity: Identity,
-    places: Vec<HostPort>,
+    addresses: Vec<HostPort>,
     job: JobSpec,
     timeouts: SessionTimeouts,
     started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
-    let prepared = config(identity.own().cluster, job, timeouts, Executable::for_remote())
+    let prepared = session_config(identity.own().cluster, job, timeouts, Executable::for_remote())
         .and_then(|prepared| {
-            let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), places.clone());
+            let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), addresses.clone());
             let data = SessionBlobs::remote(data_plane);
-            let bound = Endpoint::bind_to_dial(identity, &places);
+            let bound = Endpoint::bind_to_dial(identity, &addresses);
             Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
         });
-    let ((config, executable), data, endpoint) = match prepared {
+    let ((config, executable), blobs, endpoint) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
             _ = started.send(Err(error));
@@ -263,13 +263,13 @@ async fn run_remote(
         }
     };
     session.job_kind.get_or_init(|| config.job_kind);
-    let (events, links) = unbounded_channel();
-    let peers = places.len();
-    let dialled = link::Links::start(endpoint.clone(), places, events);
-    session.begin_submits(config.cluster, config.session);
-    _ = started.send(Ok(data.clone()));
-    run(session, LoopParameters { config, executable, data, peers, links }).await;
-    dialled.end().await;
+    let (events, link_events) = unbounded_channel();
+    let coordinator_count = addresses.len();
+    let dialled = link::Links::start(endpoint.clone(), addresses, events);
+    session.init_batch_ids(config.cluster, config.session);
+    _ = started.send(Ok(blobs.clone()));
+    run(session, LoopParameters { config, executable, blobs, coordinator_count, link_events }).await;
+    dialled.wait_closed().await;
     _ = tokio::time::timeout(
         Duration::from_millis(500),
         endpoint.close("the client program is disconnecting"),
@@ -286,9 +286,9 @@ async fn embedded(
 ) {
     let slots = session.wanted_slots.subscribe();
     let prepared =
-        config(embedded.cluster, JobSpec::ORDINARY, timeouts, Executable::for_embedded())
+        session_config(embedded.cluster, JobSpec::ORDINARY, timeouts, Executable::for_embedded())
             .and_then(|prepared| Ok((prepared, super::embedded::start(embedded, slots)?)));
-    let ((config, executable), (cluster, client, why)) = match prepared {
+    let ((config, executable), (cluster, client, fatal_error)) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
             _ = started.send(Err(error));
@@ -296,12 +296,12 @@ async fn embedded(
         }
     };
     let data = SessionBlobs::local(config.cluster, cluster.blobs());
-    session.lookup.get_or_init(|| cluster.lookup());
-    session.has_own_history.get_or_init(|| cluster.has_history());
-    session.begin_submits(config.cluster, config.session);
+    session.cache_lookup.get_or_init(|| cluster.cache_lookup());
+    session.has_embedded_history.get_or_init(|| cluster.has_history());
+    session.init_batch_ids(config.cluster, config.session);
     _ = started.send(Ok(data.clone()));
-    run_over_channel(session, config, executable, data, client, why).await;
-    cluster.end().await;
+    run_over_channel(session, config, executable, data, client, fatal_error).await;
+    cluster.shut_down().await;
 }
 
 /// Runs the session against a coordinator on this thread. The coordinator sets `why` before it ends
@@ -311,18 +311,18 @@ async fn run_over_channel(
     session: Arc<Session>,
     config: Config,
     executable: Executable,
-    data: SessionBlobs,
+    blobs: SessionBlobs,
     client: link::ClientChannel,
-    why: std::rc::Rc<std::cell::OnceCell<String>>,
+    fatal_error: std::rc::Rc<std::cell::OnceCell<String>>,
 ) {
-    let (events, links) = unbounded_channel();
+    let (events, link_events) = unbounded_channel();
     tokio::task::spawn_local(async move {
-        if let Some(link_ended) = link::serve(allhands_protocol::Peer(0), client, &events).await {
-            let cause = why.get().cloned().unwrap_or(link_ended);
-            _ = events.send(link::LinkEvent::Lost { cause });
+        if let Some(link_ended) = link::serve_channel(allhands_protocol::Peer(0), client, &events).await {
+            let cause = fatal_error.get().cloned().unwrap_or(link_ended);
+            _ = events.send(link::LinkEvent::EmbeddedClusterEnded { cause });
         }
     });
-    run(session, LoopParameters { config, executable, data, peers: 1, links }).await;
+    run(session, LoopParameters { config, executable, blobs, coordinator_count: 1, link_events }).await;
 }
 
 /// Starts a session against a fake coordinator, for tests.
@@ -335,7 +335,7 @@ pub fn start_with_fake<F: Future<Output = ()> + 'static>(
 
     let session = Arc::new(Session::default());
     let (alive, ended) = mpsc::sync_channel(1);
-    let own = Arc::clone(&session);
+    let thread_session = Arc::clone(&session);
     // Handles find their cluster by its id: no two tests have the same.
     let cluster = ClusterId(random_id().unwrap());
     std::thread::spawn(move || {
@@ -344,9 +344,9 @@ pub fn start_with_fake<F: Future<Output = ()> + 'static>(
             tokio::task::spawn_local(coordinator(theirs));
             let executable = Executable::for_remote();
             let (config, executable) =
-                config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), executable).unwrap();
+                session_config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), executable).unwrap();
             let data = SessionBlobs::local(cluster, NoWorker);
-            run_over_channel(own, config, executable, data, client, Default::default()).await;
+            run_over_channel(thread_session, config, executable, data, client, Default::default()).await;
         })
         .unwrap();
         drop(alive);
@@ -369,7 +369,7 @@ async fn embedded(
     _ = begun.send(Err(Error::no_embedded()));
 }
 
-pub(super) fn config(
+pub(super) fn session_config(
     cluster: ClusterId,
     job: JobSpec,
     timeouts: SessionTimeouts,

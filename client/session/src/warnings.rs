@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup};
 
-use crate::lookups::{file_warning, variable_warning};
+use crate::lookups::{file_warning, env_variable_warning};
 use crate::notice::notice;
 use crate::program::SCRIPT;
 
@@ -16,31 +16,31 @@ use crate::program::SCRIPT;
 const WARNINGS_MAX: usize = 16;
 
 /// The maximum number of variables that are checked in one session.
-const VARIABLES_MAX: usize = 4096;
+const ENV_VARIABLES_MAX: usize = 4096;
 
-static PENDING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
-static HAS_PENDING: AtomicBool = AtomicBool::new(false);
+static PENDING_WARNINGS: Mutex<Vec<PendingWarning>> = Mutex::new(Vec::new());
+static HAS_PENDING_WARNINGS: AtomicBool = AtomicBool::new(false);
 
 /// What a session has warned about.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
-    subjects: Mutex<BTreeSet<String>>,
-    variables: Mutex<BTreeSet<String>>,
+    warned_subjects: Mutex<BTreeSet<String>>,
+    checked_variables: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug)]
-enum Pending {
+enum PendingWarning {
     Warning(String),
     /// A task has found this variable unset. The check is deferred to the interpreter's thread,
     /// because an interpreter sets variables without Rust's lock.
-    Variable(String),
+    UnsetVariable(String),
 }
 
 impl Warnings {
     /// Warns, unless there was already a warning on the subject `about`.
     pub(crate) fn warn(&self, about: String, text: String) {
-        if insert_bounded(&self.subjects, about, WARNINGS_MAX) {
-            add(Pending::Warning(text));
+        if insert_bounded(&self.warned_subjects, about, WARNINGS_MAX) {
+            print_or_queue(PendingWarning::Warning(text));
         }
     }
 
@@ -49,8 +49,8 @@ impl Warnings {
         let mut all: Vec<_> = note.lines().filter_map(Lookup::decode).collect();
         for variable in all.extract_if(.., |lookup| lookup.kind == Kind::Variable) {
             let name = variable.path.display().to_string();
-            if insert_bounded(&self.variables, name.clone(), VARIABLES_MAX) {
-                add(Pending::Variable(name));
+            if insert_bounded(&self.checked_variables, name.clone(), ENV_VARIABLES_MAX) {
+                print_or_queue(PendingWarning::UnsetVariable(name));
             }
         }
         all
@@ -58,7 +58,7 @@ impl Warnings {
 
     /// Warns about files that only this program has. `is_output` tells whether a path is a declared
     /// output. Blocks.
-    pub(crate) fn check(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
+    pub(crate) fn warn_about_files(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
         let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
         for (about, text) in warnings {
             self.warn(about, text);
@@ -66,11 +66,11 @@ impl Warnings {
     }
 }
 
-impl Pending {
+impl PendingWarning {
     fn into_text(self) -> Option<String> {
         match self {
             Self::Warning(text) => Some(text),
-            Self::Variable(name) => variable_warning(&name),
+            Self::UnsetVariable(name) => env_variable_warning(&name),
         }
     }
 }
@@ -80,24 +80,24 @@ fn insert_bounded(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bo
     all.len() < most && all.insert(one)
 }
 
-fn add(pending: Pending) {
+fn print_or_queue(pending: PendingWarning) {
     if SCRIPT.get().is_none() {
         if let Some(text) = pending.into_text() {
             notice(text);
         }
         return;
     }
-    lock(&PENDING).push(pending);
-    HAS_PENDING.store(true, Ordering::Release);
+    lock(&PENDING_WARNINGS).push(pending);
+    HAS_PENDING_WARNINGS.store(true, Ordering::Release);
 }
 
 /// The warnings since the last call. They arrive before the outcomes of their tasks.
-pub fn take() -> Vec<String> {
+pub fn take_pending() -> Vec<String> {
     let waiting =
-        HAS_PENDING.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&PENDING)));
-    waiting.into_iter().flatten().filter_map(Pending::into_text).collect()
+        HAS_PENDING_WARNINGS.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&PENDING_WARNINGS)));
+    waiting.into_iter().flatten().filter_map(PendingWarning::into_text).collect()
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -56,14 +56,14 @@ impl EmbeddedBuilder {
     /// # Errors
     /// The cluster cannot be started, or `init()` was not called.
     pub fn start(self) -> Result<Cluster> {
-        let arguments = init_check::executor_arguments()?;
+        let executor_arguments = init_check::executor_arguments()?;
         let slots = self.slots.unwrap_or_else(machine::cores);
         let cluster = ClusterId(random_id().map_err(ClusterError::thread)?);
         let config = EmbeddedConfig {
             cluster,
             slots,
-            arguments,
-            cache: self.cache.unwrap_or_else(cache_directory),
+            executor_arguments,
+            cache_dir: self.cache.unwrap_or_else(cache_directory),
             cache_bytes: self.cache_bytes.unwrap_or(CACHE_BYTES_DEFAULT),
         };
         let running = start(ClusterLocation::Embedded(config), SessionTimeouts::default())?;

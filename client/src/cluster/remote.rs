@@ -51,17 +51,17 @@ impl RemoteBuilder {
         let identity = Identity::load(&self.identity);
         let has_gateways =
             identity.as_ref().is_ok_and(|one| !Gateway::load_all(one, notice).is_empty());
-        let places = resolve_addresses(&self.addresses, has_gateways)?;
+        let addresses = resolve_addresses(&self.addresses, has_gateways)?;
         let identity = identity.map_err(|error| {
             let directory = self.identity.display().to_string();
             ClusterError::caused(ErrorKind::Identity { directory }, error)
         })?;
-        let names: Vec<String> = places.iter().map(|place| place.name().to_owned()).collect();
+        let names: Vec<String> = addresses.iter().map(|place| place.name().to_owned()).collect();
         let least = self.lease.map_or(LEADER_TIMEOUT, |lease| lease.max(LEADER_TIMEOUT));
         let timeouts =
             SessionTimeouts { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
         let running =
-            start(ClusterLocation::Remote { identity, places, job: JobSpec::ORDINARY }, timeouts)?;
+            start(ClusterLocation::Remote { identity, addresses, job: JobSpec::ORDINARY }, timeouts)?;
         let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
             // There may be more causes than addresses, because followers report further

@@ -46,7 +46,7 @@ impl OutcomeSource for SessionlessSource {
     }
 
     fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
-        allhands_session::caller::fetch(promise, reference);
+        allhands_session::caller::fetch_large_result(promise, reference);
     }
 }
 

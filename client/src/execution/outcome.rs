@@ -367,7 +367,7 @@ impl UntypedExecution {
                         .keep_alive
                         .cluster()
                         .zip(worker)
-                        .and_then(|(cluster, worker)| cluster.session().workers().name(worker));
+                        .and_then(|(cluster, worker)| cluster.session().worker_names().name(worker));
                     let stack = match self.promise().settled() {
                         Some(Settled::Outcome(outcome)) => outcome.error.clone(),
                         _ => None,

@@ -81,7 +81,7 @@ impl Backend {
 
     /// The display name of a worker.
     pub(super) fn worker_name(&self, worker: Option<WorkerId>) -> Option<String> {
-        self.cluster.as_ref()?.session().workers().name(worker?)
+        self.cluster.as_ref()?.session().worker_names().name(worker?)
     }
 
     /// Tells the carrier about new data in `outbox`, if `notify` asks for that.

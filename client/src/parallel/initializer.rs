@@ -117,7 +117,7 @@ impl Initializer {
         arrays: &mut Vec<ReferencedArray>,
     ) -> Result<(String, String)> {
         for array in &self.arrays {
-            cluster.map_or(Ok(()), |cluster| cluster.blobs().provide(&array.mapping))?;
+            cluster.map_or(Ok(()), |cluster| cluster.blobs().share_with_workers(&array.mapping))?;
             arrays.push(array.clone());
         }
         let place = match self.encoded_arguments.len() {

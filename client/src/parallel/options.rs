@@ -119,7 +119,7 @@ impl Options {
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.and_then(|cluster| cluster.blobs().data_plane()) {
             env_settings::add_files_and_outputs(&self.files, &self.outputs, &mut options)?;
-            plane.complete_trees(&mut options.trees)?;
+            plane.prepare_batch_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
             options.env.push(initializer.to_env_variable(cluster, arrays)?);

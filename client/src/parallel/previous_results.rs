@@ -139,13 +139,13 @@ impl PreviousResults {
         // If the cache is unavailable, the calls get no cached results either, and the session
         // warns about that.
         let Ok(CacheResponse::Functions { mut functions, more, now_ms, .. }) =
-            cluster.session().ask_cache(CacheRequest::Functions, LEADER_TIMEOUT)
+            cluster.session().query_cache(CacheRequest::Functions, LEADER_TIMEOUT)
         else {
             return false;
         };
         let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
-        let own_build_id = program::own_id().map(|id| id.to_string());
+        let own_build_id = program::own_build_id().map(|id| id.to_string());
         let is_other =
             |it: &&CachedFunction| build_id(it).is_some() && build_id(it) != own_build_id.as_deref();
         for listed in functions.iter().filter(is_other) {

@@ -143,7 +143,7 @@ impl NamedRunKeys {
                     // An interpreter has put its function into the key already.
                     Some(_) => Default::default(),
                     None => {
-                        let build = program::own_id().ok_or(RunFailure::InvalidOption(
+                        let build = program::own_build_id().ok_or(RunFailure::InvalidOption(
                             "cannot resume the run: /proc/self/exe is unreadable, so a changed \
                              program would not be noticed; mount /proc, or leave out `resume`",
                         ))?;

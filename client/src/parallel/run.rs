@@ -281,7 +281,7 @@ impl Run {
             if index == 0
                 && let Some(cluster) = self.backend.cluster()
             {
-                cluster.session().warn_without_cache();
+                cluster.session().warn_if_cache_unusable();
             }
         }
         Ok(())
@@ -469,12 +469,12 @@ impl Run {
         if let Some(data) = data {
             context_arrays
                 .iter()
-                .try_for_each(|named| data.provide(&named.mapping))
+                .try_for_each(|named| data.share_with_workers(&named.mapping))
                 .map_err(cluster_reason)?;
         }
         let data_plane = data.and_then(SessionBlobs::data_plane);
         if let Some(data_plane) = data_plane {
-            data_plane.session().persist(context_arrays, (&[], &[])).map_err(cluster_reason)?;
+            data_plane.session().persist_blobs(context_arrays, (&[], &[])).map_err(cluster_reason)?;
         }
         if data_plane.is_some() || data.is_none() {
             let keep_alives =

@@ -104,7 +104,7 @@ impl UntypedRun {
         let mut defaults = PartDefaults::clone(&self.base_defaults);
         let plane = self.outcomes.run.backend.blobs().and_then(SessionBlobs::data_plane);
         defaults.batch_options.extend(env);
-        let persisted = plane.map(|plane| plane.complete_trees(&mut defaults.batch_options.trees));
+        let persisted = plane.map(|plane| plane.prepare_batch_trees(&mut defaults.batch_options.trees));
         persisted.transpose().map_err(|error| run_error(RunFailure::Cluster(error.into())))?;
         defaults.map_context = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })

@@ -160,9 +160,9 @@ fn program_and_task_run_submit_cancel_and_detach_calls_in_bytes() {
     let cluster = EmbeddedConfig {
         cluster: ClusterId(random_id().unwrap()),
         slots: 2,
-        cache: directory.path().join("cache"),
+        cache_dir: directory.path().join("cache"),
         cache_bytes: 1 << 20,
-        arguments: ["--exact", name].into_iter().chain(flags).map(Into::into).collect(),
+        executor_arguments: ["--exact", name].into_iter().chain(flags).map(Into::into).collect(),
     };
     let running = start(ClusterLocation::Embedded(cluster), SessionTimeouts::default()).unwrap();
     let session: Arc<dyn Caller> = Arc::clone(&running.session) as _;

@@ -25,8 +25,8 @@ use allhands_store::tree::{pack, stamp};
 use super::DataPlane;
 use crate::holdings::{HoldError, LocalPutError, OfferGuard};
 use progress::Progress;
-use sources::Source;
-pub(crate) use sources::named_files;
+use sources::TreeSource;
+pub(crate) use sources::listed_user_files;
 pub use sources::{digest_files, environment, files, resolved};
 
 /// The maximum number of trees whose blobs a session keeps. An older tree is packed again if a
@@ -34,7 +34,7 @@ pub use sources::{digest_files, environment, files, resolved};
 const TREES_MAX: usize = 8;
 
 /// The maximum number of threads that pack one tree. Together they saturate 10 Gbit/s.
-const THREADS_MAX: usize = 4;
+const PACK_THREADS_MAX: usize = 4;
 
 /// How long to wait for each worker's response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,23 +48,23 @@ pub(super) struct Trees {
 
 #[derive(Debug)]
 struct ServedTree {
-    source: Arc<Source>,
-    state: Mutex<State>,
+    source: Arc<TreeSource>,
+    state: Mutex<PackingState>,
     /// In a detached job: the listing that workers keep, if they need one.
-    persisted: OnceLock<Result<Option<BlobRef>, String>>,
+    persisted_listing: OnceLock<Result<Option<BlobRef>, String>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    requested: BTreeSet<PackId>,
+struct PackingState {
+    requested_packs: BTreeSet<PackId>,
     to_pack: VecDeque<PackId>,
-    blobs: BTreeMap<PackId, (BlobRef, Arc<OfferGuard>)>,
+    packed_blobs: BTreeMap<PackId, (BlobRef, Arc<OfferGuard>)>,
     failure: Option<String>,
-    threads: usize,
+    running_threads: usize,
     progress: Progress,
     /// The channel for probe responses. Each says whether one worker sees the files, and how many
     /// workers were probed.
-    probe: Option<Sender<(bool, u32)>>,
+    probe_responses: Option<Sender<(bool, u32)>>,
 }
 
 impl Trees {
@@ -76,7 +76,7 @@ impl Trees {
             None => {
                 let source = sources::get(tree)?;
                 let state = Mutex::default();
-                Arc::new(ServedTree { source, state, persisted: OnceLock::new() })
+                Arc::new(ServedTree { source, state, persisted_listing: OnceLock::new() })
             }
         };
         all.push_back(Arc::clone(&served));
@@ -86,11 +86,11 @@ impl Trees {
     }
 
     /// Stops packing, and withdraws the blobs.
-    pub(super) fn end(&self) {
+    pub(super) fn shut_down(&self) {
         for served in self.served.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             let mut state = served.state();
             state.to_pack.clear();
-            state.progress.end();
+            state.progress.finish();
         }
     }
 }
@@ -105,7 +105,7 @@ impl DataPlane {
         let (tree, packs, missing_bytes) = match message {
             ToProgram::Want { tree, packs, missing_bytes } => (tree, packs, missing_bytes),
             ToProgram::Probed { tree, is_shared, workers } => {
-                _ = self.trees.get(tree)?.state().probe.as_ref()?.send((is_shared, workers));
+                _ = self.trees.get(tree)?.state().probe_responses.as_ref()?.send((is_shared, workers));
                 return None;
             }
         };
@@ -117,19 +117,19 @@ impl DataPlane {
         };
         let mut state = served.state();
         if packs != [LISTING] {
-            state.progress.update(served.source.name(), worker, missing_bytes);
+            state.progress.update(served.source.display_name(), worker, missing_bytes);
         }
         for pack in &packs {
-            if state.requested.insert(*pack) {
+            if state.requested_packs.insert(*pack) {
                 state.to_pack.push_back(*pack);
             }
         }
-        while state.threads < pack_threads().min(state.to_pack.len()) && state.failure.is_none() {
+        while state.running_threads < pack_thread_count().min(state.to_pack.len()) && state.failure.is_none() {
             let served = Arc::clone(&served);
             let plane = Arc::clone(self);
             let thread = std::thread::Builder::new().name("allhands-pack".into());
             match thread.spawn(move || served.pack_queued(&plane)) {
-                Ok(_) => state.threads += 1,
+                Ok(_) => state.running_threads += 1,
                 Err(error) => {
                     state.failure = Some(format!(
                         "the calling program cannot start a thread to pack its files: {error}"
@@ -137,7 +137,7 @@ impl DataPlane {
                 }
             }
         }
-        let ready = |pack: &PackId| Some((*pack, state.blobs.get(pack)?.0));
+        let ready = |pack: &PackId| Some((*pack, state.packed_blobs.get(pack)?.0));
         let blobs: Vec<_> = packs.iter().filter_map(ready).collect();
         Some(match state.failure.clone().filter(|_| blobs.len() < packs.len()) {
             Some(cause) => FromProgram::Failed { tree, cause },
@@ -150,8 +150,8 @@ impl DataPlane {
     ///
     /// # Errors
     /// A file cannot be read, or there is no room for the blobs.
-    pub fn complete_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
-        trees.libraries.stamp = sources::libraries()?;
+    pub fn prepare_batch_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
+        trees.libraries.stamp = sources::register_libraries()?;
         if !self.session().job_kind().opens_detached() {
             return Ok(());
         }
@@ -162,7 +162,7 @@ impl DataPlane {
             let Some(served) = stamp::tree_id(stamp).and_then(|tree| self.trees.get(tree)) else {
                 continue;
             };
-            let persisted = served.persisted.get_or_init(|| match served.is_shared(self, stamp) {
+            let persisted = served.persisted_listing.get_or_init(|| match served.is_visible_to_all_workers(self, stamp) {
                 true => Ok(None),
                 false => served.persist(self).map(Some),
             });
@@ -173,7 +173,7 @@ impl DataPlane {
 }
 
 impl ServedTree {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PackingState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -184,24 +184,24 @@ impl ServedTree {
             drop(state);
             let made = self.source.scan().and_then(|scan| match scan.packs.get(&id) {
                 Some(entries) => {
-                    put(plane, pack::encode_files(entries).map_err(|error| chain(&error))?)
+                    store_and_offer(plane, pack::encode_files(entries).map_err(|error| chain(&error))?)
                 }
-                None => put(plane, pack::encode_listing(&scan.listing, &[])),
+                None => store_and_offer(plane, pack::encode_listing(&scan.listing, &[])),
             });
             state = self.state();
             match made {
-                Ok(blob) => _ = state.blobs.insert(id, blob),
+                Ok(blob) => _ = state.packed_blobs.insert(id, blob),
                 Err(cause) => _ = state.failure.get_or_insert(cause),
             }
         }
-        state.threads -= 1;
+        state.running_threads -= 1;
     }
 
     /// Whether there are workers, and all of them see the program's own files.
-    fn is_shared(&self, plane: &DataPlane, stamp: &str) -> bool {
+    fn is_visible_to_all_workers(&self, plane: &DataPlane, stamp: &str) -> bool {
         let (sender, receiver) = channel();
-        self.state().probe = Some(sender);
-        plane.session().probe(stamp.to_owned());
+        self.state().probe_responses = Some(sender);
+        plane.session().probe_tree(stamp.to_owned());
         let responses = (1..).zip(std::iter::from_fn(|| receiver.recv_timeout(PROBE_TIMEOUT).ok()));
         let mut same =
             responses.map_while(|(count, (is_shared, all))| is_shared.then_some(count >= all));
@@ -212,37 +212,37 @@ impl ServedTree {
     fn persist(&self, plane: &DataPlane) -> Result<BlobRef, String> {
         let scan = self.source.scan()?;
         let mut state = self.state();
-        let new: Vec<_> = scan.packs.keys().filter(|id| !state.blobs.contains_key(id)).collect();
+        let new: Vec<_> = scan.packs.keys().filter(|id| !state.packed_blobs.contains_key(id)).collect();
         state.to_pack.extend(new);
-        state.threads += pack_threads();
+        state.running_threads += pack_thread_count();
         drop(state);
         std::thread::scope(|scope| {
-            for _ in 0..pack_threads() {
+            for _ in 0..pack_thread_count() {
                 scope.spawn(|| self.pack_queued(plane));
             }
         });
         let state = self.state();
-        let blobs = scan.listing.packs.iter().map(|pack| state.blobs.get(&pack.id).cloned());
+        let blobs = scan.listing.packs.iter().map(|pack| state.packed_blobs.get(&pack.id).cloned());
         let mut blobs: Vec<_> = blobs
             .collect::<Option<_>>()
             .ok_or_else(|| state.failure.clone().unwrap_or_default())?;
         drop(state);
         let references: Vec<BlobRef> = blobs.iter().map(|(blob, _)| *blob).collect();
-        let (listing, offered) = put(plane, pack::encode_listing(&scan.listing, &references))?;
+        let (listing, offered) = store_and_offer(plane, pack::encode_listing(&scan.listing, &references))?;
         blobs.push((listing, offered));
         for (blob, offered) in blobs {
-            let persisted = plane.session().persist(&[], (&[blob], &[offered as KeepAlive]));
+            let persisted = plane.session().persist_blobs(&[], (&[blob], &[offered as KeepAlive]));
             persisted.map_err(|error| chain(&error))?;
         }
         Ok(listing)
     }
 }
 
-fn pack_threads() -> usize {
-    THREADS_MAX.min(machine::cores() as usize)
+fn pack_thread_count() -> usize {
+    PACK_THREADS_MAX.min(machine::cores() as usize)
 }
 
-fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<OfferGuard>), String> {
+fn store_and_offer(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<OfferGuard>), String> {
     let holdings = plane.holdings().map_err(|error| chain(&error))?;
     let offered = holdings.put(|store| store.put(blob)).map_err(|error| match &error {
         // The cause names the file.
@@ -251,7 +251,7 @@ fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<OfferG
         }
         error => chain(error),
     })?;
-    let stored = offered.stored().ok_or(
+    let stored = offered.stored_blob().ok_or(
         "the program's temporary archive has disappeared: check that nothing removes temporary \
          files",
     )?;

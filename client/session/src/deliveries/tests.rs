@@ -11,7 +11,7 @@ const B: BatchId = BatchId([2; 16]);
 const MIB: u64 = 1 << 20;
 
 /// Results are their numbers.
-type Queue = Deliveries<u8>;
+type Queue = DeliveryQueue<u8>;
 
 /// Of which batch, the task and its results; none: the end.
 type Shown = (BatchId, Option<(u32, Vec<u8>)>);
@@ -30,7 +30,7 @@ fn add(queue: &mut Queue, batch: BatchId, task: u32, names: &[u8]) {
     let mut builder = SegmentBuilder::new(1);
     builder.push(0, std::iter::once(&[][..]));
     let segment = Segment::parse(builder.finish()).unwrap();
-    queue.add(batch, TaskRange::new(task, task + 1), (segment, Vec::new()), names);
+    queue.push_outcomes(batch, TaskRange::new(task, task + 1), (segment, Vec::new()), names);
 }
 
 fn start(queue: &mut Queue) -> Vec<u8> {
@@ -45,7 +45,7 @@ fn here(queue: &mut Queue, number: u8) -> Vec<Shown> {
 fn shown(deliveries: Vec<(BatchId, Delivery<u8>)>) -> Vec<Shown> {
     let show = |(batch, delivery)| match delivery {
         Delivery::Outcomes(ready) => {
-            let stored = ready.fetched.into_iter().map(|(_, result)| result.unwrap());
+            let stored = ready.fetch_results.into_iter().map(|(_, result)| result.unwrap());
             (batch, Some((ready.range.start, stored.collect())))
         }
         Delivery::End(_) => (batch, None),
@@ -62,7 +62,7 @@ fn results_are_delivered_in_order_even_if_downloads_finish_out_of_order() {
     add(&mut queue, A, 1, &[]);
     add(&mut queue, A, 2, &[2]);
     add(&mut queue, A, 3, &[]);
-    queue.end(A, COMPLETE);
+    queue.push_end(A, COMPLETE);
     assert_eq!(start(&mut queue), [1, 2]);
     assert_eq!(here(&mut queue, 2), [], "it waits for those before it");
     let all = here(&mut queue, 1);
@@ -70,17 +70,17 @@ fn results_are_delivered_in_order_even_if_downloads_finish_out_of_order() {
     let expected: Vec<_> =
         tasks.into_iter().map(|task| (A, Some(task))).chain([(A, None)]).collect();
     assert_eq!(all, expected);
-    assert!(!queue.is_waiting(&A));
+    assert!(!queue.has_queued(&A));
 }
 
 #[test]
 fn pending_download_of_one_batch_does_not_delay_results_of_another() {
     let mut queue = Queue::default();
     add(&mut queue, A, 0, &[1]);
-    assert!(queue.is_waiting(&A) && !queue.is_waiting(&B));
+    assert!(queue.has_queued(&A) && !queue.has_queued(&B));
     add(&mut queue, B, 0, &[2]);
     assert_eq!(here(&mut queue, 2), [(B, Some((0, vec![2])))]);
-    assert!(queue.is_waiting(&A) && !queue.is_waiting(&B));
+    assert!(queue.has_queued(&A) && !queue.has_queued(&B));
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn failed_download_is_delivered_as_an_error_along_with_the_other_results() {
     let why = Err("its worker is gone".to_owned());
     let mut delivered = queue.finish_fetch(id(2), &why);
     let Some((A, Delivery::Outcomes(ready))) = delivered.pop() else { panic!("{delivered:?}") };
-    assert_eq!(ready.fetched, [(id(1), Ok(1)), (id(2), why)]);
+    assert_eq!(ready.fetch_results, [(id(1), Ok(1)), (id(2), why)]);
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn number_of_concurrent_fetches_is_limited() {
     for number in 0..=FETCHES_MAX {
         let names = vec![named(u8::try_from(number).unwrap(), MIB)];
         let segment = Segment::parse(SegmentBuilder::new(1).finish()).unwrap();
-        queue.add(A, TaskRange::new(0, 0), (segment, Vec::new()), names);
+        queue.push_outcomes(A, TaskRange::new(0, 0), (segment, Vec::new()), names);
     }
     assert_eq!(start(&mut queue).len(), FETCHES_MAX);
 }
@@ -139,8 +139,8 @@ fn number_of_concurrent_fetches_is_limited() {
 fn oversized_result_is_fetched_alone() {
     let mut queue = Queue::default();
     let segment = || Segment::parse(SegmentBuilder::new(1).finish()).unwrap();
-    queue.add(A, TaskRange::new(0, 0), (segment(), Vec::new()), vec![named(1, u64::MAX)]);
-    queue.add(A, TaskRange::new(0, 0), (segment(), Vec::new()), vec![named(2, u64::MAX)]);
+    queue.push_outcomes(A, TaskRange::new(0, 0), (segment(), Vec::new()), vec![named(1, u64::MAX)]);
+    queue.push_outcomes(A, TaskRange::new(0, 0), (segment(), Vec::new()), vec![named(2, u64::MAX)]);
     assert_eq!(start(&mut queue), [1]);
     here(&mut queue, 1);
     assert_eq!(start(&mut queue), [2]);
@@ -154,13 +154,13 @@ fn abandoning_a_batch_cancels_the_downloads_that_only_it_needs() {
     add(&mut queue, B, 0, &[2]);
     assert_eq!(start(&mut queue), [1, 2]);
     add(&mut queue, A, 2, &[3]);
-    assert_eq!(queue.forget(&A), [id(1)], "the other batch wants 2, and 3 was not begun");
+    assert_eq!(queue.remove_batch(&A), [id(1)], "the other batch wants 2, and 3 was not begun");
     assert_eq!((queue.active_fetches, queue.fetching_bytes), (1, 8 * MIB));
     assert!(start(&mut queue).is_empty(), "3 is not begun any more");
     assert_eq!(here(&mut queue, 1), [], "it came all the same");
     assert_eq!(here(&mut queue, 2), [(B, Some((0, vec![2])))]);
-    assert_eq!((queue.active_fetches, queue.fetching_bytes, queue.blobs.len()), (0, 0, 0));
-    assert_eq!(queue.forget(&A), []);
+    assert_eq!((queue.active_fetches, queue.fetching_bytes, queue.pending_blobs.len()), (0, 0, 0));
+    assert_eq!(queue.remove_batch(&A), []);
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn failure_that_ended_a_batch_is_delivered_after_its_results_have_been_downloade
         attempt: None,
         tries: 1,
     };
-    queue.end(A, BatchEnd::Complete { rest: Some(failed.clone()) });
+    queue.push_end(A, BatchEnd::Complete { rest: Some(failed.clone()) });
     let delivered = queue.finish_fetch(id(1), &Ok(1));
     let Some((_, Delivery::End(end))) = delivered.into_iter().last() else { panic!("no end") };
     assert_eq!(end, BatchEnd::Complete { rest: Some(failed) });

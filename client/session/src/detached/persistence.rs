@@ -18,10 +18,10 @@ use super::{JobRequestError, Session};
 
 /// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
-pub(super) struct Persistence {
+pub(super) struct JobBlobs {
     blobs: BTreeMap<BlobId, PersistedBlob>,
     /// How many of the blobs workers keep.
-    kept_count: usize,
+    stored_count: usize,
 }
 
 #[derive(Debug)]
@@ -44,10 +44,10 @@ pub enum PlacementError {
     Unknown(JobRequestError),
 }
 
-impl Persistence {
+impl JobBlobs {
     /// The blobs that failed to reach workers. With `only_permanent`, only those for which waiting
     /// cannot help.
-    fn stuck(&self, only_permanent: bool) -> Vec<(BlobId, Placement)> {
+    fn stuck_blobs(&self, only_permanent: bool) -> Vec<(BlobId, Placement)> {
         let is_stuck = |placement: &Placement| match placement {
             Placement::Refused(_) | Placement::TooMany => true,
             Placement::NoWorker | Placement::Lost => !only_permanent,
@@ -61,7 +61,7 @@ impl Persistence {
     }
 
     /// The blobs that are on their way to workers, or have no status yet.
-    fn in_transit(&self) -> Vec<(BlobId, Placement)> {
+    fn blobs_in_transit(&self) -> Vec<(BlobId, Placement)> {
         let waits = |persisted: &PersistedBlob| {
             matches!(persisted.placement, None | Some(Placement::Coming))
         };
@@ -76,21 +76,21 @@ impl Session {
     ///
     /// # Errors
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
-    pub fn persist(
+    pub fn persist_blobs(
         &self,
-        named: &[ReferencedArray],
+        referenced_arrays: &[ReferencedArray],
         (large, held): (&[BlobRef], &[KeepAlive]),
     ) -> Result<(), Error> {
         if !self.job_kind().opens_detached() {
             return Ok(());
         }
-        let arrays = named.iter().filter_map(|ReferencedArray { mapping, .. }| {
+        let arrays = referenced_arrays.iter().filter_map(|ReferencedArray { mapping, .. }| {
             let blob = BlobRef { id: mapping.known_blob()?, bytes: mapping.content().bytes() };
             Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as KeepAlive]))
         });
         let large = large.iter().map(|blob| (*blob, None, held.to_vec()));
         for (blob, replicas, keep_alive) in arrays.chain(large) {
-            let mut table = self.detached.table();
+            let mut table = self.detached_job.table();
             if table.persistence.blobs.contains_key(&blob.id) {
                 continue;
             }
@@ -102,7 +102,7 @@ impl Session {
                 .persistence
                 .blobs
                 .insert(blob.id, PersistedBlob { request, placement: None, keep_alive });
-            table.events.push(Event::PersistBlobs { blobs: vec![request] });
+            table.pending_events.push(Event::PersistBlobs { blobs: vec![request] });
             drop(table);
             self.wake_loop.notify_one();
         }
@@ -111,8 +111,8 @@ impl Session {
 
     /// The event that persists all blobs again when the job of named runs is replaced, so that the
     /// new job can outlive this process too.
-    pub(crate) fn persist_again(&self) -> Option<Event> {
-        let table = self.detached.table();
+    pub(crate) fn repersist_event(&self) -> Option<Event> {
+        let table = self.detached_job.table();
         let blobs: Vec<_> =
             table.persistence.blobs.values().map(|persisted| persisted.request).collect();
         drop(table);
@@ -123,12 +123,12 @@ impl Session {
     /// Records the status of blobs, as reported by the leader.
     pub(crate) fn record_placements(&self, news: Vec<(BlobId, Placement)>) {
         let mut free = Vec::new();
-        self.detached.change(|table| {
+        self.detached_job.update_and_notify(|table| {
             for (blob, placement) in news {
                 let Some(persisted) = table.persistence.blobs.get_mut(&blob) else { continue };
                 if placement == Placement::Kept && persisted.placement != Some(Placement::Kept) {
                     free.append(&mut persisted.keep_alive);
-                    table.persistence.kept_count += 1;
+                    table.persistence.stored_count += 1;
                 }
                 persisted.placement = Some(placement);
             }
@@ -141,13 +141,13 @@ impl Session {
     ///
     /// # Errors
     /// Workers do not keep all of them.
-    pub fn wait_placed(&self, timeout: Duration) -> Result<(), PlacementError> {
+    pub fn wait_for_blobs_stored(&self, timeout: Duration) -> Result<(), PlacementError> {
         loop {
-            let before = self.detached.table().persistence.kept_count;
-            let waited = self.detached.wait(Some(timeout), |table| {
-                let stuck = table.persistence.stuck(true);
+            let before = self.detached_job.table().persistence.stored_count;
+            let waited = self.detached_job.wait_for(Some(timeout), |table| {
+                let stuck = table.persistence.stuck_blobs(true);
                 match stuck.is_empty() {
-                    true if table.persistence.kept_count == table.persistence.blobs.len() => {
+                    true if table.persistence.stored_count == table.persistence.blobs.len() => {
                         Some(Ok(()))
                     }
                     true => None,
@@ -159,10 +159,10 @@ impl Session {
                 Err(JobRequestError::TimedOut) => {}
                 Err(unknown) => return Err(PlacementError::Unknown(unknown)),
             }
-            let table = self.detached.table();
-            let kept = table.persistence.kept_count;
-            let stuck = table.persistence.stuck(false);
-            let coming = table.persistence.in_transit();
+            let table = self.detached_job.table();
+            let kept = table.persistence.stored_count;
+            let stuck = table.persistence.stuck_blobs(false);
+            let coming = table.persistence.blobs_in_transit();
             drop(table);
             if kept == before {
                 return Err(match stuck.is_empty() {

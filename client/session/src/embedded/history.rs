@@ -27,17 +27,17 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How many programs' histories are kept, besides those of programs that still run.
-const PROGRAMS_MAX: usize = 100;
+const HISTORY_FILES_MAX: usize = 100;
 
 /// Limit on the details of one program: some 40,000 attempts.
 const DETAILS_BYTES_MAX: usize = 4 << 20;
 
 /// Records that may wait for the disk. Further ones are dropped.
-const QUEUED_MAX: usize = 256;
+const QUEUED_RECORDS_MAX: usize = 256;
 
 /// The minimum interval between two interim summaries. The interval grows with the program's age,
 /// to limit their number.
-const INTERIM_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const SUMMARY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// How long an ending program waits for the disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ const OWN_JOB: JobId = JobId(0);
 enum Record {
     Summary(Summary),
     /// A provisional summary, which is used if the program is killed.
-    Interim(Summary),
+    InterimSummary(Summary),
     Report(Report),
     Details(Details),
     /// Dropped when all earlier records are written.
@@ -68,9 +68,9 @@ impl History {
             return None;
         }
         let directory = history_directory();
-        let (records, received) = mpsc::sync_channel(QUEUED_MAX);
+        let (records, received) = mpsc::sync_channel(QUEUED_RECORDS_MAX);
         let thread = std::thread::Builder::new().name("allhands-history".into()).spawn(move || {
-            if let Err(error) = write(&directory, &socket, &received) {
+            if let Err(error) = write_records(&directory, &socket, &received) {
                 tracing::debug!(
                     %error,
                     directory = %directory.display(),
@@ -96,8 +96,8 @@ impl History {
         let began = Instant::now();
         spawn_local(async move {
             loop {
-                sleep(INTERIM_INTERVAL_MIN.max(began.elapsed() / 50)).await;
-                if history.add_interim(&server).await.is_none() {
+                sleep(SUMMARY_INTERVAL_MIN.max(began.elapsed() / 50)).await;
+                if history.queue_interim_summary(&server).await.is_none() {
                     return;
                 }
             }
@@ -105,25 +105,25 @@ impl History {
     }
 
     /// Waits until the file is complete.
-    pub(super) async fn end(&self, server: &ServerHandle) {
+    pub(super) async fn finish(&self, server: &ServerHandle) {
         let (written, is_written) = oneshot::channel();
         let end = async {
             // A job whose tasks are still being cancelled has no summary yet.
-            self.add_interim(server).await;
-            self.add(Record::End(written));
+            self.queue_interim_summary(server).await;
+            self.queue_record(Record::End(written));
             _ = is_written.await;
         };
         _ = timeout(FLUSH_TIMEOUT, end).await;
     }
 
     /// Queues an interim summary. Returns `None` if the job has finished.
-    async fn add_interim(&self, server: &ServerHandle) -> Option<()> {
+    async fn queue_interim_summary(&self, server: &ServerHandle) -> Option<()> {
         let live = query(server, AdminRequest::LiveJob(OWN_JOB)).await?.into_live()?;
-        self.add(Record::Interim(live.summary));
+        self.queue_record(Record::InterimSummary(live.summary));
         Some(())
     }
 
-    fn add(&self, record: Record) {
+    fn queue_record(&self, record: Record) {
         _ = self.0.try_send(record);
     }
 }
@@ -131,20 +131,20 @@ impl History {
 impl Recorder for History {
     fn summary(&self, summary: Summary) {
         if summary.job == OWN_JOB {
-            self.add(Record::Summary(summary));
+            self.queue_record(Record::Summary(summary));
         }
     }
 
     fn report(&self, job: JobId, report: Report) {
         if job == OWN_JOB {
-            self.add(Record::Report(report));
+            self.queue_record(Record::Report(report));
         }
     }
 
     fn details(&self, details: Vec<Details>) {
         let own = details.into_iter().filter(|details| details.job == OWN_JOB);
         for details in own {
-            self.add(Record::Details(details));
+            self.queue_record(Record::Details(details));
         }
     }
 }
@@ -163,8 +163,8 @@ async fn serve_connection(mut stream: UnixStream, server: ServerHandle) -> Optio
     stream.write_all(&bytes).await.ok()
 }
 
-fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Result<()> {
-    let (job, mut file) = create(directory)?;
+fn write_records(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Result<()> {
+    let (job, mut file) = create_history_file(directory)?;
     let mut append = |frame: Result<Vec<u8>, _>| {
         let frame = frame.map_err(io::Error::other)?;
         file.write_all(&frame).map(|()| frame.len())
@@ -178,7 +178,7 @@ fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Res
             Record::Summary(summary) => {
                 append(frames::write(SUMMARY, job, now_ms, &Summary { job, ..summary }))?;
             }
-            Record::Interim(summary) => {
+            Record::InterimSummary(summary) => {
                 if !has_report {
                     let lost = Report {
                         exit: Some(Exit::Lost),
@@ -212,7 +212,7 @@ fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Res
 }
 
 /// Makes and locks the file with the next number, and removes the oldest.
-fn create(directory: &Path) -> io::Result<(JobId, File)> {
+fn create_history_file(directory: &Path) -> io::Result<(JobId, File)> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let path = |number: u64| directory.join(format!("{number}-0"));
     let names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
@@ -229,7 +229,7 @@ fn create(directory: &Path) -> io::Result<(JobId, File)> {
         }
     };
     file.lock()?;
-    for old in numbers.iter().rev().skip(PROGRAMS_MAX - 1).map(|number| path(*number)) {
+    for old in numbers.iter().rev().skip(HISTORY_FILES_MAX - 1).map(|number| path(*number)) {
         if !frames::is_being_written(&old) {
             // Another program may have removed the file already.
             _ = fs::remove_file(old);
@@ -250,12 +250,12 @@ mod tests {
     #[test]
     fn oldest_job_history_files_are_removed_unless_their_program_still_runs() {
         let directory = tempfile::tempdir().unwrap();
-        let _running = create(directory.path()).unwrap();
-        let numbers = (0..=PROGRAMS_MAX).map(|_| {
-            let (job, file) = create(directory.path()).unwrap();
+        let _running = create_history_file(directory.path()).unwrap();
+        let numbers = (0..=HISTORY_FILES_MAX).map(|_| {
+            let (job, file) = create_history_file(directory.path()).unwrap();
             file.unlock().map(|()| job.0).unwrap()
         });
-        assert!(numbers.eq(1..=PROGRAMS_MAX as u64 + 1));
+        assert!(numbers.eq(1..=HISTORY_FILES_MAX as u64 + 1));
         let exists = |name| directory.path().join(name).exists();
         assert_eq!(["0-0", "1-0", "2-0"].map(exists), [true, false, true]);
     }

@@ -19,7 +19,7 @@ fn holdings() -> (Holdings, Arc<Session>) {
 
 /// Which blobs it may have, and which not any more.
 fn told(session: &Session) -> Vec<(BlobId, bool)> {
-    let offers = std::mem::take(&mut session.state().offers);
+    let offers = std::mem::take(&mut session.state().offer_changes);
     let has = |offer: Option<Offer>| offer.is_some_and(|offer| offer.changed_path.is_none());
     offers.into_iter().map(|(blob, offer)| (blob, has(offer))).collect()
 }
@@ -46,7 +46,7 @@ fn program_serves_stored_data_until_its_last_handle_is_dropped() {
     let two = holdings.put(|store| store.put(bytes.as_slice())).unwrap();
     let blob = Manifest::of(&bytes).unwrap().id();
     assert_eq!((one.blob(), two.blob()), (blob, blob));
-    assert!(one.stored().is_some());
+    assert!(one.stored_blob().is_some());
     assert_eq!(told(&session), [(blob, true)]);
     assert_eq!(read(&holdings, blob), Some(bytes.clone()));
 
@@ -69,16 +69,16 @@ fn data_that_tasks_still_need_is_served_after_its_handles_are_dropped() {
     let path = directory.path().join("array");
     fs::write(&path, vec![6; MIB]).unwrap();
     let put = holdings.put_bytes(&[5; 9]).unwrap();
-    let file = holdings.add_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
+    let file = holdings.offer_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
     let blobs = [put.blob(), file.blob()];
-    let held = blobs.map(|blob| holdings.hold(blob).unwrap());
+    let held = blobs.map(|blob| holdings.retain_offer(blob).unwrap());
     drop((put, file));
     assert_eq!(told(&session), blobs.map(|blob| (blob, true)));
     assert_eq!(blobs.map(|blob| read(&holdings, blob).map(|all| all.len())), [Some(9), Some(MIB)]);
     drop(held);
     assert_eq!(told(&session), blobs.map(|blob| (blob, false)));
     assert!(
-        blobs.iter().all(|blob| holdings.hold(*blob).is_none() && read(&holdings, *blob).is_none())
+        blobs.iter().all(|blob| holdings.retain_offer(*blob).is_none() && read(&holdings, *blob).is_none())
     );
 }
 
@@ -133,14 +133,14 @@ fn shared_file_is_served_without_being_copied() {
     let bytes: Vec<u8> = (0..3 * MIB + 9).map(|at| (at / 1000) as u8).collect();
     fs::write(&path, &bytes).unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
-    let offered = holdings.add_file(Arc::clone(&file)).unwrap();
+    let offered = holdings.offer_file(Arc::clone(&file)).unwrap();
     let blob = Manifest::of(&bytes).unwrap().id();
-    assert_eq!((offered.blob(), offered.stored().is_none()), (blob, true));
+    assert_eq!((offered.blob(), offered.stored_blob().is_none()), (blob, true));
     assert_eq!(read(&holdings, blob), Some(bytes.clone()));
     assert_eq!(ChunkStore::present(&holdings, blob).unwrap().len(), 4);
     assert!(holdings.0.store.list().is_empty(), "nothing was copied");
 
-    let twice = holdings.add_file(file).unwrap();
+    let twice = holdings.offer_file(file).unwrap();
     drop(offered);
     assert_eq!(read(&holdings, blob), Some(bytes));
     drop(twice);
@@ -155,20 +155,20 @@ fn shared_file_that_changed_is_reported_and_no_longer_served() {
     let path = directory.path().join("array");
     fs::write(&path, vec![1; 2 * MIB]).unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
-    let offered = holdings.add_file(file).unwrap();
+    let offered = holdings.offer_file(file).unwrap();
     assert_eq!(told(&session), [(offered.blob(), true)]);
     fs::write(&path, vec![2; 2 * MIB + 1]).unwrap();
     assert!(matches!(ChunkStore::read(&holdings, offered.blob(), 0).unwrap(), ChunkLookup::Absent));
     assert!(ChunkStore::present(&holdings, offered.blob()).unwrap().is_empty());
     assert_eq!(read(&holdings, offered.blob()), None);
-    let offers = std::mem::take(&mut session.state().offers);
+    let offers = std::mem::take(&mut session.state().offer_changes);
     let [(blob, Some(Offer { changed_path: Some(changed), .. }))] = &offers[..] else {
         panic!("{offers:?}")
     };
     assert_eq!((*blob, changed.as_str()), (offered.blob(), path.to_str().unwrap()));
 
     fs::write(&path, vec![1; 2 * MIB]).unwrap();
-    let again = holdings.add_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
+    let again = holdings.offer_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
     assert_eq!(told(&session), [(again.blob(), true)], "it is there again");
     assert_eq!(read(&holdings, again.blob()), Some(vec![1; 2 * MIB]));
 }
@@ -180,7 +180,7 @@ fn blob_shared_from_two_identical_files_is_still_served_after_one_of_them_change
     let guards = ["one", "two"].map(|name| {
         fs::write(directory.path().join(name), vec![1; MIB]).unwrap();
         let file = Arc::new(FileInPlace::open(&directory.path().join(name)).unwrap());
-        holdings.add_file(file).unwrap()
+        holdings.offer_file(file).unwrap()
     });
     fs::write(directory.path().join("one"), "cut").unwrap();
     assert_eq!(read(&holdings, guards[0].blob()), Some(vec![1; MIB]));
@@ -231,9 +231,9 @@ fn storing_data_fails_once_the_program_serves_too_many_blobs() {
         id[..8].copy_from_slice(&(number as u64).to_le_bytes());
         (BlobId(id), 1)
     });
-    holdings.0.inventory().offers = many.collect();
+    holdings.0.inventory().offer_counts = many.collect();
     let error = holdings.put_bytes(b"one more").unwrap_err();
-    assert!(matches!(error, HoldError::TooMany), "{error}");
+    assert!(matches!(error, HoldError::TooManyOffers), "{error}");
     assert!(holdings.0.store.list().is_empty(), "what is not offered takes no room");
 }
 
@@ -242,7 +242,7 @@ fn received(holdings: &Holdings, blob: BlobId, bytes: &[u8]) -> ReceivedBlob {
     let mut received = holdings.receive(blob);
     let stored = holdings.0.store.put_bytes(bytes).unwrap();
     assert_eq!(stored.id(), blob);
-    assert!(received.complete().unwrap().is_some());
+    assert!(received.complete_blob().unwrap().is_some());
     received
 }
 
@@ -261,7 +261,7 @@ fn dropped_result_frees_its_space() {
     assert_eq!(told(&session), [], "nobody is offered a result");
 
     let mut waits = holdings.receive(blob);
-    assert!(waits.complete().unwrap().is_none());
+    assert!(waits.complete_blob().unwrap().is_none());
 }
 
 /// A task may return just what it was given.
@@ -292,11 +292,11 @@ fn result_identical_to_a_shared_file_is_copied_from_it_and_survives_changes_to_i
     let path = dir.path().join("array");
     let bytes = vec![8; 2 * MIB + 1];
     fs::write(&path, &bytes).unwrap();
-    let offered = holdings.add_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
+    let offered = holdings.offer_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
     let mut result = holdings.receive(offered.blob());
     let part = result.map(5..9).unwrap();
     assert!(result.file_range(0..5).is_some());
-    assert!(result.complete().unwrap().is_some());
+    assert!(result.complete_blob().unwrap().is_some());
     drop(offered);
     fs::write(&path, "something else").unwrap();
     assert_eq!(*part, [8; 4]);

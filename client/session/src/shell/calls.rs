@@ -20,83 +20,83 @@ use allhands_protocol::{Event, JobKind, Resubmission};
 use bytes::Bytes;
 
 use super::{ActiveBatch, Shell};
-use crate::append::append;
+use crate::append::append_event;
 use crate::notice::notice;
 
 /// A batch that belongs to one part of a `Parallel`.
-pub(super) struct PartBatch {
+pub(super) struct ParallelBatch {
     pub(super) outbox: Arc<Outbox>,
     spec: Arc<BatchSpec>,
     context: Bytes,
     opened_at: Instant,
     /// The index of its first task in the part.
-    pub(super) first: u32,
+    pub(super) first_task: u32,
     /// The index of its next task in the part. `None` once it is sealed.
-    next: Option<u32>,
+    next_task: Option<u32>,
     /// The tasks without an outcome, by their indices in the part.
     unfinished: RangeSet,
     /// The number of delivered outcome segments, if they count as consumed at once.
-    consumed: Option<u32>,
+    consumed_segments: Option<u32>,
     /// Whether its tasks refer to executions, which end with their session.
     has_dependencies: bool,
 }
 
 /// The batches that have replaced each part's original batch, keyed by the address of the part's
 /// outbox. An unsealed batch comes last.
-pub(super) type Replacements = BTreeMap<usize, Vec<BatchId>>;
+pub(super) type ResubmittedBatches = BTreeMap<usize, Vec<BatchId>>;
 
 /// Argument segments, each with its number of tasks.
-type Segments = Vec<(u32, Bytes)>;
+type ArgumentSegments = Vec<(u32, Bytes)>;
 
 fn outbox_key(outbox: &Arc<Outbox>) -> usize {
     Arc::as_ptr(outbox).addr()
 }
 
-impl PartBatch {
+impl ParallelBatch {
     pub(super) fn new(
         outbox: Arc<Outbox>,
         spec: Arc<BatchSpec>,
         context: Bytes,
         opened_at: Instant,
     ) -> Self {
-        let consumed = outbox.inbox.rules().hold.then_some(0);
+        let consumed_segments = outbox.inbox.rules().hold.then_some(0);
         let unfinished = RangeSet::new();
-        let first = 0;
-        let next = Some(0);
+        let first_task = 0;
+        let next_task = Some(0);
         let has_dependencies = false;
         Self {
             outbox,
             spec,
             context,
             opened_at,
-            first,
-            next,
+            first_task,
+            next_task,
             unfinished,
-            consumed,
+            consumed_segments,
             has_dependencies,
         }
     }
 
     /// Turns this into a sealed batch with one unfinished task.
     pub(super) fn with_single_task(self) -> Self {
-        Self { next: None, unfinished: RangeSet::of(TaskRange::new(0, 1)), ..self }
+        Self { next_task: None, unfinished: RangeSet::of(TaskRange::new(0, 1)), ..self }
     }
 
     /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as
     /// consuming.
     pub(super) fn deliver(&mut self, range: TaskRange, outcomes: Outcomes) -> Option<u32> {
-        let range = TaskRange::new(self.first + range.start, self.first + range.end);
+        let range = TaskRange::new(self.first_task + range.start, self.first_task + range.end);
         self.unfinished.remove(range);
         self.outbox.release(range);
         if self.outbox.inbox.deliver(self.outbox.part, range, outcomes) {
             self.outbox.stop();
         }
-        self.consumed = self.consumed.map(|held| held + 1);
-        self.consumed
+        self.consumed_segments = self.consumed_segments.map(|held| held + 1);
+        self.consumed_segments
     }
 
-    fn append(&mut self, cut: &CallSegment) {
-        if let Some(next) = &mut self.next {
+    fn track_new_tasks(&mut self, cut: &CallSegment) {
+        if let Some(next) = &mut self.next_task {
             self.unfinished.insert(TaskRange::new(*next, *next + cut.tasks));
             *next += cut.tasks;
         }
@@ -104,7 +104,7 @@ impl PartBatch {
     }
 
     /// The argument segments of `tasks`. `None` if some were dropped to save memory.
-    fn arguments(&self, tasks: TaskRange) -> Option<Segments> {
+    fn argument_segments(&self, tasks: TaskRange) -> Option<ArgumentSegments> {
         let pending = self.outbox.inbox.state().pending_of(self.outbox.part).covering(tasks);
         let cut = pending.into_iter().filter(|_| !tasks.is_empty()).map(|pending| {
             let own = pending.range.intersection(tasks);
@@ -118,24 +118,24 @@ impl PartBatch {
 
     /// The batches that replace this one, with their arguments. `None` if it cannot be submitted
     /// again.
-    fn resubmissions(&self, now: Instant) -> Option<Vec<(Self, Segments)>> {
+    fn resubmissions(&self, now: Instant) -> Option<Vec<(Self, ArgumentSegments)>> {
         let planned = Resubmission::plan(
             &self.spec.policy,
             now - self.opened_at,
             &self.unfinished,
-            self.next,
+            self.next_task,
         );
         let batch = |Resubmission { tasks, policy, is_sealed }| {
             let spec = Arc::new(BatchSpec { policy, ..(*self.spec).clone() });
             let call = Self {
-                first: tasks.start,
-                next: (!is_sealed).then_some(tasks.end),
+                first_task: tasks.start,
+                next_task: (!is_sealed).then_some(tasks.end),
                 unfinished: RangeSet::of(tasks),
                 // The caller counts the segments of all batches together.
-                consumed: Some(0),
+                consumed_segments: Some(0),
                 ..Self::new(Arc::clone(&self.outbox), spec, self.context.clone(), now)
             };
-            Some((call, self.arguments(tasks)?))
+            Some((call, self.argument_segments(tasks)?))
         };
         planned.filter(|_| !self.has_dependencies)?.into_iter().map(batch).collect()
     }
@@ -143,92 +143,92 @@ impl PartBatch {
 
 impl Shell {
     /// Opens the batch of `call`.
-    pub(super) fn open_call(&mut self, call: PartBatch) -> Option<BatchId> {
+    pub(super) fn open_parallel_batch(&mut self, call: ParallelBatch) -> Option<BatchId> {
         let (batch, sequence) = self.session.submits.next_batch_id()?;
         let spec = Arc::clone(&call.spec);
         let context = call.context.clone();
         let number = call.outbox.inbox.get_or_init_number(sequence);
         self.events.push(Event::OpenBatch { batch, sequence, first_sequence: number, spec, context, keeps_outcomes: false });
-        self.batches.insert(batch, ActiveBatch::Call(call));
+        self.batches.insert(batch, ActiveBatch::Parallel(call));
         Some(batch)
     }
 
     /// The batches of a part that was submitted again.
-    pub(super) fn replacements_of(&self, outbox: &Arc<Outbox>) -> Option<Vec<BatchId>> {
-        self.replacements.get(&outbox_key(outbox)).cloned()
+    pub(super) fn resubmitted_batches_of(&self, outbox: &Arc<Outbox>) -> Option<Vec<BatchId>> {
+        self.resubmitted_batches.get(&outbox_key(outbox)).cloned()
     }
 
     /// Passes a caller's changes on to the `batches` of its part.
-    pub(super) fn feed(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: OutboxChanges) {
+    pub(super) fn apply_outbox_changes(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: OutboxChanges) {
         if let Some(&batch) = batches.last()
-            && let Some(ActiveBatch::Call(call)) = self.batches.get_mut(&batch)
+            && let Some(ActiveBatch::Parallel(call)) = self.batches.get_mut(&batch)
         {
             for cut in &taken.segments {
-                call.append(cut);
+                call.track_new_tasks(cut);
             }
-            self.events.extend(taken.segments.into_iter().map(|cut| append(batch, cut)));
+            self.events.extend(taken.segments.into_iter().map(|cut| append_event(batch, cut)));
             if taken.sealed {
-                call.next = None;
+                call.next_task = None;
                 self.events.push(Event::Seal { batch });
             }
         }
         if let [batch] = *batches
             && taken.consumed > 0
-            && !self.replacements.contains_key(&outbox_key(outbox))
+            && !self.resubmitted_batches.contains_key(&outbox_key(outbox))
         {
             self.events.push(Event::Consumed { batch, segments: taken.consumed });
         }
         if let Some(reason) = taken.cancel {
-            self.replacements.remove(&outbox_key(outbox));
-            self.cancel_all(batches, &reason);
+            self.resubmitted_batches.remove(&outbox_key(outbox));
+            self.cancel_batches(batches, &reason);
         }
     }
 
-    fn cancel_all(&mut self, batches: &[BatchId], reason: &str) {
+    fn cancel_batches(&mut self, batches: &[BatchId], reason: &str) {
         for &batch in batches {
-            self.forget(&batch);
+            self.remove_batch(&batch);
             self.events.push(Event::Cancel { batch, reason: reason.to_owned() });
         }
     }
 
     /// Notes the end of one of a part's batches. Returns whether the part ends with it.
-    pub(super) fn ends_part(
+    pub(super) fn record_batch_end(
         &mut self,
         outbox: &Arc<Outbox>,
         batch: BatchId,
         end: &BatchEnd,
     ) -> bool {
-        let Some(mut others) = self.replacements.remove(&outbox_key(outbox)) else { return true };
+        let Some(mut others) = self.resubmitted_batches.remove(&outbox_key(outbox)) else { return true };
         others.retain(|other| *other != batch);
         if *end == (BatchEnd::Complete { rest: None }) && !others.is_empty() {
-            self.replacements.insert(outbox_key(outbox), others);
+            self.resubmitted_batches.insert(outbox_key(outbox), others);
             return false;
         }
-        self.cancel_all(&others, "other tasks of the same `Parallel` failed or were cancelled");
+        self.cancel_batches(&others, "other tasks of the same `Parallel` failed or were cancelled");
         true
     }
 
     /// Submits the unfinished calls of all `Parallel`s to the new session, or ends them if that is
     /// not allowed.
     pub(super) fn resubmit(&mut self) {
-        let mut parts: BTreeMap<usize, Vec<PartBatch>> = BTreeMap::new();
+        let mut parts: BTreeMap<usize, Vec<ParallelBatch>> = BTreeMap::new();
         for batch in self.batches.keys().copied().collect::<Vec<_>>() {
-            let calls = match self.forget(&batch) {
-                Some(ActiveBatch::Call(call)) => vec![call],
-                Some(ActiveBatch::Singles(singles)) => singles.into_calls(self.now()),
+            let calls = match self.remove_batch(&batch) {
+                Some(ActiveBatch::Parallel(call)) => vec![call],
+                Some(ActiveBatch::SingleCalls(singles)) => singles.into_separate_batches(self.now()),
                 None => continue,
             };
             for it in calls {
                 parts.entry(outbox_key(&it.outbox)).or_default().push(it);
             }
         }
-        self.replacements.clear();
+        self.resubmitted_batches.clear();
         // A detached job keeps running after the expiry but accepts no more calls, so nothing is
         // resubmitted to it.
         let is_allowed = matches!(self.session.job_kind(), JobKind::Ordinary | JobKind::NamedRuns);
         let mut tasks = 0;
         for (address, mut calls) in parts {
-            calls.sort_by_key(|call| call.first);
+            calls.sort_by_key(|call| call.first_task);
             let outbox = Arc::clone(&calls[0].outbox);
             let again =
                 calls.iter().map(|call| call.resubmissions(self.now()).filter(|_| is_allowed));
@@ -240,7 +240,7 @@ impl Shell {
                     let opened =
                         again.into_iter().flatten().filter_map(|it| self.open_resubmission(it));
                     let opened = opened.collect();
-                    self.replacements.insert(address, opened);
+                    self.resubmitted_batches.insert(address, opened);
                     continue;
                 }
             };
@@ -255,9 +255,9 @@ impl Shell {
         }
     }
 
-    fn open_resubmission(&mut self, (call, arguments): (PartBatch, Segments)) -> Option<BatchId> {
-        let is_sealed = call.next.is_none();
-        let batch = self.open_call(call)?;
+    fn open_resubmission(&mut self, (call, arguments): (ParallelBatch, ArgumentSegments)) -> Option<BatchId> {
+        let is_sealed = call.next_task.is_none();
+        let batch = self.open_parallel_batch(call)?;
         for (tasks, segment) in arguments {
             let dependencies = Vec::new();
             self.events.push(Event::Append { batch, tasks, segment, dependencies, needs: None });

@@ -17,14 +17,14 @@ use crate::direct::{DirectEvent, LinkRequest};
 #[derive(Debug, Default)]
 pub(super) struct DirectLinks {
     /// The send queue of each link. It has at most one answer for each of the worker's requests.
-    out: BTreeMap<WorkerLinkId, UnboundedSender<ClientToWorker>>,
+    senders: BTreeMap<WorkerLinkId, UnboundedSender<ClientToWorker>>,
     /// For each output stream of an executor, the number of the last piece that was printed.
-    printed: BTreeMap<u64, u64>,
+    last_printed_piece: BTreeMap<u64, u64>,
 }
 
 impl DirectLinks {
     pub(super) fn send(&self, link: WorkerLinkId, message: ClientToWorker) {
-        if let Some(out) = self.out.get(&link) {
+        if let Some(out) = self.senders.get(&link) {
             // A closed link is reported by its own event.
             _ = out.send(message);
         }
@@ -34,16 +34,16 @@ impl DirectLinks {
 impl Shell {
     pub(super) fn on_direct_event(&mut self, link: WorkerLinkId, event: DirectEvent) {
         let event = match event {
-            DirectEvent::Up { worker, out, round_trip, is_relayed } => {
-                self.direct.out.insert(link, out);
+            DirectEvent::Up { worker, sender, round_trip, is_relayed } => {
+                self.direct_links.senders.insert(link, sender);
                 WorkerEvent::Up { worker, round_trip, is_relayed }
             }
             DirectEvent::Received(WorkerToClient::Printed(piece)) => {
-                return self.print(link, piece);
+                return self.print_task_output(link, piece);
             }
             DirectEvent::Received(message) => WorkerEvent::Received(message),
             DirectEvent::Down => {
-                self.direct.out.remove(&link);
+                self.direct_links.senders.remove(&link);
                 WorkerEvent::Down
             }
             DirectEvent::Unreachable(worker) => {
@@ -54,10 +54,10 @@ impl Shell {
     }
 
     /// Prints what an executor has printed, and then tells its worker to send more.
-    fn print(&mut self, link: WorkerLinkId, piece: PrintedOutput) {
+    fn print_task_output(&mut self, link: WorkerLinkId, piece: PrintedOutput) {
         let PrintedOutput { stream, number, is_stderr, is_last, bytes } = piece;
-        let Some(out) = self.direct.out.get(&link).cloned() else { return };
-        let is_repeated = self.direct.printed.insert(stream, number) == Some(number);
+        let Some(out) = self.direct_links.senders.get(&link).cloned() else { return };
+        let is_repeated = self.direct_links.last_printed_piece.insert(stream, number) == Some(number);
         let bytes = if is_repeated { Vec::new() } else { bytes.bytes.into() };
         let done = move || _ = out.send(ClientToWorker::Printed { stream });
         self.session.listeners.print(Piece { stream, is_error: is_stderr, is_last, bytes }, done);
@@ -66,7 +66,7 @@ impl Shell {
     /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the
     /// bytes.
     pub(super) fn dial(&self, node: Holder, link: LinkRequest) {
-        match self.data.data_plane().map(|data_plane| data_plane.holdings()) {
+        match self.blobs.data_plane().map(|data_plane| data_plane.holdings()) {
             Some(Err(error)) => {
                 tracing::warn!(
                     error = chain(&error),

@@ -30,14 +30,14 @@ use bytes::Bytes;
 
 use super::{ActiveBatch, Shell};
 use crate::RecomputeResult;
-use crate::lineage::{Lineage, NO_LINEAGE};
+use crate::lineage::{Lineage, NO_LINEAGE_MESSAGE};
 use crate::remote;
 
 /// A task that is being rerun.
 #[derive(Debug)]
 pub(super) struct Rerun {
-    blob: BlobId,
-    waiting: Vec<Requester>,
+    lost_blob: BlobId,
+    requesters: Vec<Requester>,
     /// The lost output has had no reader.
     is_unread: bool,
     /// Keeps alive the values that the arguments refer to.
@@ -52,15 +52,15 @@ pub(super) enum Requester {
     /// A caller that waits on this channel.
     Caller(SyncSender<RecomputeResult>),
     /// Queued outcomes, with the reason why the fetch failed.
-    Outcomes(String),
+    QueuedOutcomes(String),
 }
 
 impl Shell {
     /// The lineage of a task whose outcome this process has not delivered yet.
     pub(super) fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
         let called = match self.batches.get(&task.batch) {
-            Some(ActiveBatch::Call(call)) => call.outbox.arguments_of(call.first + task.index),
-            Some(ActiveBatch::Singles(singles)) => singles.call(task.index)?.arguments_of(0),
+            Some(ActiveBatch::Parallel(call)) => call.outbox.arguments_of(call.first_task + task.index),
+            Some(ActiveBatch::SingleCalls(singles)) => singles.outbox_of(task.index)?.arguments_of(0),
             None => self.session.submitted_arguments(task),
         };
         let (spec, context) = self.client.spec_and_context(&task.batch)?;
@@ -69,28 +69,28 @@ impl Shell {
 
     /// The lineage of the task that produced `blob`, and whether the blob has had no reader.
     fn blob_lineage(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
-        if let Some(lineage) = remote::lineage_for(self.data.cluster(), blob) {
+        if let Some(lineage) = remote::lineage_for(self.blobs.cluster(), blob) {
             return lineage.map(|lineage| (lineage, false));
         }
-        let made = self.deliveries.producer(blob);
+        let made = self.deliveries.rerunnable_producer(blob);
         let lineage =
             made.and_then(|(task, alone)| Some((Arc::new(self.task_lineage(task)?), alone)));
-        lineage.ok_or_else(|| NO_LINEAGE.into())
+        lineage.ok_or_else(|| NO_LINEAGE_MESSAGE.into())
     }
 
-    /// Reruns the task that produced the lost `blob`, unless a rerun is under way.
-    pub(super) fn recompute(&mut self, blob: BlobId, requester: Requester) {
-        if let Some(running) = self.reruns.values_mut().find(|running| running.blob == blob) {
-            return running.waiting.push(requester);
+    /// Reruns the task that produced the lost `lost_blob`, unless a rerun is under way.
+    pub(super) fn recompute(&mut self, lost_blob: BlobId, requester: Requester) {
+        if let Some(running) = self.reruns.values_mut().find(|running| running.lost_blob == lost_blob) {
+            return running.requesters.push(requester);
         }
-        let (lineage, is_unread) = match self.blob_lineage(&blob) {
+        let (lineage, is_unread) = match self.blob_lineage(&lost_blob) {
             Ok(found) => found,
-            Err(why) => return self.fail_recompute(blob, vec![requester], &why),
+            Err(why) => return self.fail_recompute(lost_blob, vec![requester], &why),
         };
-        // Cannot fail: `begin_submits` runs before the loop.
+        // Cannot fail: `init_batch_ids` runs before the loop.
         let Some((batch, sequence)) = self.session.submits.next_batch_id() else { return };
-        tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
-        let (spec, context, segment) = lineage.rerun_batch();
+        tracing::info!(blob = %lost_blob, %batch, "a task's result is lost; running the task again");
+        let (spec, context, segment) = lineage.rerun_inputs();
         let first_sequence = sequence;
         let dependencies = lineage.dependencies();
         self.events.extend([
@@ -98,52 +98,52 @@ impl Shell {
             Event::Append { batch, tasks: 1, segment, dependencies, needs: None },
             Event::Seal { batch },
         ]);
-        let waiting = vec![requester];
-        self.reruns.insert(batch, Rerun { blob, waiting, is_unread, _lineage: lineage });
+        let requesters = vec![requester];
+        self.reruns.insert(batch, Rerun { lost_blob, requesters, is_unread, _lineage: lineage });
     }
 
     /// Handles the outcome of a rerun. Returns `false` if `batch` is not a rerun.
     pub(super) fn on_rerun_outcome(&mut self, batch: BatchId, segment: &Bytes) -> bool {
         let Some(rerun) = self.reruns.remove(&batch) else { return false };
-        let Rerun { blob, waiting, is_unread, _lineage } = rerun;
+        let Rerun { lost_blob, requesters, is_unread, _lineage } = rerun;
         let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
         let Some(outcome) = outcome else {
-            self.fail_recompute(blob, waiting, "An automatic rerun returned an unreadable result");
+            self.fail_recompute(lost_blob, requesters, "An automatic rerun returned an unreadable result");
             return true;
         };
         let (made, by) = produced_blobs(&outcome);
         let result = large_result_of(&outcome, 0);
-        if made.contains(&blob) {
+        if made.contains(&lost_blob) {
             // All outputs of the first run were lost together. They must be kept before the batch
             // ends, which would release them.
             self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
-            let is_fetched = waiting.iter().any(Requester::is_outcomes) && self.is_awaited(&blob);
-            for requester in waiting {
+            let is_fetched = requesters.iter().any(Requester::is_queued_outcomes) && self.is_awaited(&lost_blob);
+            for requester in requesters {
                 requester.notify(Ok(()));
             }
             match result.filter(|_| is_fetched) {
                 Some(result) => {
-                    self.unfetched_reruns.insert(blob, batch);
-                    self.fetch(result);
+                    self.unfetched_reruns.insert(lost_blob, batch);
+                    self.start_fetch(result);
                 }
                 None => self.events.push(Event::Consumed { batch, segments: 1 }),
             }
-        } else if is_unread && waiting.iter().all(Requester::is_outcomes) {
-            self.replace_outcome(blob, batch, outcome);
+        } else if is_unread && requesters.iter().all(Requester::is_queued_outcomes) {
+            self.replace_outcome(lost_blob, batch, outcome);
             match result.filter(|result| self.is_awaited(&result.id)) {
                 Some(result) => _ = self.unfetched_reruns.insert(result.id, batch),
                 None => self.events.push(Event::Consumed { batch, segments: 1 }),
             }
         } else {
             self.events.push(Event::Consumed { batch, segments: 1 });
-            self.fail_recompute(blob, waiting, &rerun_failure_reason(&outcome));
+            self.fail_recompute(lost_blob, requesters, &rerun_failure_reason(&outcome));
         }
         true
     }
 
     /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
     pub(super) fn on_rerun_ended(&mut self, batch: BatchId, end: &BatchEnd) -> bool {
-        let Some(Rerun { blob, waiting, .. }) = self.reruns.remove(&batch) else {
+        let Some(Rerun { lost_blob, requesters, .. }) = self.reruns.remove(&batch) else {
             return false;
         };
         let why = match (end, error_of_end(end)) {
@@ -151,17 +151,17 @@ impl Shell {
             (_, Some(error)) => chain(&error),
             (_, None) => "the cluster sent neither a result nor an error".into(),
         };
-        self.fail_recompute(blob, waiting, &format!("An automatic rerun failed: {why}"));
+        self.fail_recompute(lost_blob, requesters, &format!("An automatic rerun failed: {why}"));
         true
     }
 
     /// Gives up on a lost blob, and tells the requesters why.
     fn fail_recompute(&mut self, blob: BlobId, waiting: Vec<Requester>, why: &str) {
-        remote::record_rerun_error(self.data.cluster(), &blob, why);
+        remote::record_rerun_error(self.blobs.cluster(), &blob, why);
         self.events.push(Event::Recomputed { blob, by: None });
         for requester in waiting {
             match requester {
-                Requester::Outcomes(lost) => {
+                Requester::QueuedOutcomes(lost) => {
                     self.complete_fetch(blob, &Err(format!("{lost}. {why}")));
                 }
                 requester => requester.notify(Err(why.to_owned())),
@@ -174,7 +174,7 @@ impl Shell {
     fn replace_outcome(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
         let replaced = self
             .pin_arrays(batch, TaskRange::new(0, 1), outcome)
-            .and_then(|(outcome, named)| self.deliveries.replace(&blob, &outcome, named));
+            .and_then(|(outcome, named)| self.deliveries.replace_producer_outcome(&blob, &outcome, named));
         match replaced {
             Ok(ready) => self.deliver_ready(ready),
             Err(error) => {
@@ -194,8 +194,8 @@ impl Shell {
 }
 
 impl Requester {
-    const fn is_outcomes(&self) -> bool {
-        matches!(self, Self::Outcomes(_))
+    const fn is_queued_outcomes(&self) -> bool {
+        matches!(self, Self::QueuedOutcomes(_))
     }
 
     fn notify(self, result: RecomputeResult) {

@@ -22,16 +22,16 @@ use crate::warnings::Warnings;
 #[derive(Debug)]
 pub(super) struct OutputWriter {
     /// The value of [`SESSION`].
-    session: String,
+    session_tag: String,
     /// `None` until the thread is needed.
     commands: Option<Sender<WriterCommand>>,
     has_outputs: bool,
     /// How many arrivals of each batch the thread has yet to return.
-    waiting: BTreeMap<BatchId, usize>,
+    pending_arrivals: BTreeMap<BatchId, usize>,
     /// How many lists of lookups the thread has yet to return.
     pending_lookups: usize,
     /// The sequence number of the next list of lookups from each executor.
-    next_lists: BTreeMap<u64, u64>,
+    next_lookup_numbers: BTreeMap<u64, u64>,
     warnings: Arc<Warnings>,
 }
 
@@ -39,40 +39,40 @@ impl OutputWriter {
     pub(super) fn new(session: SessionId, purpose: JobKind) -> Self {
         let end = if purpose == JobKind::Ordinary { "" } else { DETACHED_SUFFIX };
         Self {
-            session: format!("{session}{end}"),
+            session_tag: format!("{session}{end}"),
             commands: None,
             has_outputs: false,
-            waiting: BTreeMap::new(),
+            pending_arrivals: BTreeMap::new(),
             pending_lookups: 0,
-            next_lists: BTreeMap::new(),
+            next_lookup_numbers: BTreeMap::new(),
             warnings: Arc::default(),
         }
     }
 
-    pub(super) fn close(&self, batch: BatchId) {
+    pub(super) fn close_batch(&self, batch: BatchId) {
         for commands in &self.commands {
-            _ = commands.send(WriterCommand::Close(batch));
+            _ = commands.send(WriterCommand::CloseBatch(batch));
         }
     }
 
     /// Whether a list of lookups with this value of [`LOOKUPS_FIELD`] has arrived before. It must
     /// not be checked again: a file that its task did not find may have arrived as an output since.
-    fn is_repeated(&mut self, list: &str) -> bool {
+    fn is_duplicate_lookup_list(&mut self, list: &str) -> bool {
         let mut numbers = list.split(' ').flat_map(str::parse::<u64>);
         let Some((executor, number)) = numbers.next().zip(numbers.next()) else { return false };
-        let next = self.next_lists.entry(executor).or_default();
+        let next = self.next_lookup_numbers.entry(executor).or_default();
         number < std::mem::replace(next, number.saturating_add(1).max(*next))
     }
 
-    fn is_waiting(&self, batch: &BatchId) -> bool {
-        self.waiting.contains_key(batch)
+    fn has_pending_arrivals(&self, batch: &BatchId) -> bool {
+        self.pending_arrivals.contains_key(batch)
     }
 }
 
 impl Shell {
     /// Completes the batches that the next events open on a cluster, and notes their outputs.
     pub(super) fn prepare_batches(&mut self) {
-        if self.data.data_plane().is_none() {
+        if self.blobs.data_plane().is_none() {
             return;
         }
         for at in 0..self.events.len() {
@@ -80,12 +80,12 @@ impl Shell {
             // A resubmitted batch already has the variable.
             if spec.options.variable(SESSION).is_none() {
                 let spec = Arc::make_mut(spec);
-                spec.options.env.push((SESSION.into(), self.output_writer.session.clone()));
+                spec.options.env.push((SESSION.into(), self.output_writer.session_tag.clone()));
                 spec.isolate_outputs();
             }
             if let (batch, Some(outputs)) = (*batch, spec.options.outputs.clone()) {
                 self.allow_outputs(&outputs);
-                self.send_to_writer(WriterCommand::Open(batch));
+                self.send_to_writer(WriterCommand::OpenBatch(batch));
             }
         }
     }
@@ -93,18 +93,18 @@ impl Shell {
     /// Lets tasks write to the paths in this list.
     pub(super) fn allow_outputs(&mut self, list: &str) {
         self.output_writer.has_outputs = true;
-        self.send_to_writer(WriterCommand::Allow(hex::decode_paths(list)));
+        self.send_to_writer(WriterCommand::AllowPaths(hex::decode_paths(list)));
     }
 
     fn send_to_writer(&mut self, order: WriterCommand) {
         if self.output_writer.commands.is_none() {
             let session = Arc::clone(&self.session);
             let warnings = Arc::clone(&self.output_writer.warnings);
-            match outputs::start(warnings, move |arrival| session.report_written(arrival)) {
+            match outputs::start(warnings, move |arrival| session.report_outputs_written(arrival)) {
                 Ok(commands) => self.output_writer.commands = Some(commands),
                 Err(error) => {
                     let why = format!("cannot start the thread that writes outputs: {error}");
-                    self.end = Some(BatchEnd::Unreadable(why));
+                    self.end_reason = Some(BatchEnd::Unreadable(why));
                 }
             }
         }
@@ -122,7 +122,7 @@ impl Shell {
                 self.output_writer.warnings.warn(about.into(), line.text.clone());
             } else if let Some(list) = note.field(LOOKUPS_FIELD).next() {
                 let lookups = self.output_writer.warnings.split_lookups(&line.text);
-                if !lookups.is_empty() && !self.output_writer.is_repeated(list) {
+                if !lookups.is_empty() && !self.output_writer.is_duplicate_lookup_list(list) {
                     self.output_writer.pending_lookups += 1;
                     self.send_to_writer(WriterCommand::Write(Arrival::Lookups(lookups)));
                 }
@@ -141,33 +141,33 @@ impl Shell {
             Arrival::Outcomes { batch, segment, .. } => (Some(*batch), has_files(segment)),
             Arrival::End(batch, _) => (Some(*batch), false),
             Arrival::Lookups(_) => (None, false),
-            Arrival::Awaited(given, _) => {
+            Arrival::AwaitedOutcome(given, _) => {
                 (None, Segment::parse(given.outcome.bytes.clone()).is_ok_and(|it| has_files(&it)))
             }
         };
-        let is_behind = batch.is_some_and(|batch| self.output_writer.is_waiting(&batch));
+        let is_behind = batch.is_some_and(|batch| self.output_writer.has_pending_arrivals(&batch));
         if !has_files && !is_behind && self.output_writer.pending_lookups == 0 {
             return self.deliver_arrival(arrival);
         }
         if let Some(batch) = batch {
-            *self.output_writer.waiting.entry(batch).or_default() += 1;
+            *self.output_writer.pending_arrivals.entry(batch).or_default() += 1;
         }
         self.send_to_writer(WriterCommand::Write(arrival));
     }
 
     /// Takes arrivals back from the thread.
-    pub(super) fn take_written(&mut self, written: Vec<Arrival>) {
+    pub(super) fn deliver_written(&mut self, written: Vec<Arrival>) {
         if self.output_writer.has_outputs && !written.is_empty() {
             // A call that is made after these files have arrived may replace them, so it needs a
             // newer batch.
-            self.session.seal_submits();
+            self.session.seal_open_batches();
         }
         for arrival in written {
             if let Arrival::Outcomes { batch, .. } | Arrival::End(batch, _) = &arrival
                 && let Some(count) =
-                    self.output_writer.waiting.remove(batch).filter(|count| *count > 1)
+                    self.output_writer.pending_arrivals.remove(batch).filter(|count| *count > 1)
             {
-                self.output_writer.waiting.insert(*batch, count - 1);
+                self.output_writer.pending_arrivals.insert(*batch, count - 1);
             }
             self.deliver_arrival(arrival);
         }
@@ -178,8 +178,8 @@ impl Shell {
             Arrival::Outcomes { batch, range, segment, arrays } => {
                 self.route_outcomes(batch, range, segment, arrays);
             }
-            Arrival::Awaited(given, named) => self.session.settle_requested(vec![(given, named)]),
-            Arrival::End(batch, end) => self.end_in_order(batch, end),
+            Arrival::AwaitedOutcome(given, named) => self.session.settle_requested(vec![(given, named)]),
+            Arrival::End(batch, end) => self.end_after_deliveries(batch, end),
             Arrival::Lookups(_) => self.output_writer.pending_lookups -= 1,
         }
     }

@@ -42,13 +42,13 @@ impl Shell {
             // are decoded.
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
-            let producer = Producer { worker: names.worker, batch, task: task.index };
+            let producer = Producer { worker: names.worker, batch, task_index: task.index };
             // The large result of an execution passes between tasks like an array.
-            let is_kept = || self.data.data_plane().is_some() && self.session.is_kept_batch(batch);
+            let is_kept = || self.blobs.data_plane().is_some() && self.session.is_kept_batch(batch);
             // A result that contains arrays must be fetched: a task that gets only the result's
             // blob could not find them.
-            let is_left = || self.leaves_large_results(batch) && names.contents.is_empty();
-            let large = large_result_of(&segment, row).filter(|_| is_kept() || is_left());
+            let stays_on_worker = || self.leaves_results_on_workers(batch) && names.contents.is_empty();
+            let large = large_result_of(&segment, row).filter(|_| is_kept() || stays_on_worker());
             let made_any = large.is_some() || names.contents.iter().any(|(_, made)| *made);
             let lineage = match made_any && !names.has_called {
                 true => self.task_lineage(task).map(Arc::new),
@@ -91,7 +91,7 @@ impl Shell {
                 // The reader will report the damage.
                 Err(_) => Vec::new(),
             };
-            self.route_arrival(Arrival::Awaited(given, arrays));
+            self.route_arrival(Arrival::AwaitedOutcome(given, arrays));
         }
     }
 
@@ -105,21 +105,21 @@ impl Shell {
     ) -> Result<Option<Arc<Mapping>>, String> {
         // This process may already hold the array: it passed it to the task, or got it from another
         // task.
-        let held = mapping::find_for_cluster(self.data.cluster(), content);
+        let held = mapping::find_for_cluster(self.blobs.cluster(), content);
         let Content::Blob { id, bytes } = content else { return Ok(held) };
         if held.is_some() {
             return Ok(held);
         }
         let blob = BlobRef { id, bytes };
-        let Some(data_plane) = self.data.data_plane() else {
+        let Some(data_plane) = self.blobs.data_plane() else {
             return Ok(self
-                .data
-                .claim_array(TaskId { batch: producer.batch, index: producer.task }, &id));
+                .blobs
+                .claim_array(TaskId { batch: producer.batch, index: producer.task_index }, &id));
         };
-        if !self.session.try_count_pin() {
+        if !self.session.try_reserve_pin() {
             return Err(mapping::too_many_pins_message());
         }
-        let replicas = self.replicas_of(producer.batch, producer.task);
+        let replicas = self.replica_count(producer.batch, producer.task_index);
         let lineage = lineage.filter(|_| made).cloned();
         let is_recomputable = lineage.is_some();
         pins.push(KeepRequest {
@@ -138,17 +138,17 @@ impl Shell {
 
     /// Whether the caller of `batch` leaves its large results on workers, and handles them as
     /// arrays.
-    pub(super) fn leaves_large_results(&self, batch: BatchId) -> bool {
+    pub(super) fn leaves_results_on_workers(&self, batch: BatchId) -> bool {
         let opened = self.batches.get(&batch);
-        matches!(opened, Some(ActiveBatch::Call(call)) if call.outbox.inbox.leaves_large_on_workers())
+        matches!(opened, Some(ActiveBatch::Parallel(call)) if call.outbox.inbox.leaves_large_on_workers())
     }
 
     /// How many workers keep the arrays that a task has left.
-    fn replicas_of(&self, batch: BatchId, task: u32) -> u8 {
+    fn replica_count(&self, batch: BatchId, task: u32) -> u8 {
         match self.batches.get(&batch) {
-            Some(ActiveBatch::Call(call)) => call.outbox.replicas(),
-            Some(ActiveBatch::Singles(singles)) => {
-                singles.call(task).map_or(1, |call| call.replicas())
+            Some(ActiveBatch::Parallel(call)) => call.outbox.replicas(),
+            Some(ActiveBatch::SingleCalls(singles)) => {
+                singles.outbox_of(task).map_or(1, |call| call.replicas())
             }
             None => 1,
         }

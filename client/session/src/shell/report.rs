@@ -17,7 +17,7 @@ use super::Shell;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
-pub(super) struct Reporting {
+pub(super) struct PlanReporter {
     /// The last plan that was sent, and to which leader.
     last_sent: Option<((Peer, Term), Option<u64>)>,
     next_check_at: Option<Instant>,
@@ -25,8 +25,8 @@ pub(super) struct Reporting {
     is_check_pending: bool,
 }
 
-impl Reporting {
-    pub(super) fn link_up(&mut self, peer: Peer) {
+impl PlanReporter {
+    pub(super) fn on_link_up(&mut self, peer: Peer) {
         self.last_sent.take_if(|((to, _), _)| *to == peer);
     }
 
@@ -37,15 +37,15 @@ impl Reporting {
 
 impl Shell {
     /// Sends a tree's stamp to all workers.
-    pub(super) fn probe(&self, stamp: String) {
-        if let Some((leader, _)) = self.data.data_plane().and_then(|_| self.client.leader()) {
+    pub(super) fn send_tree_probe(&self, stamp: String) {
+        if let Some((leader, _)) = self.blobs.data_plane().and_then(|_| self.client.leader()) {
             self.send(leader, FromClient::Tree(None, FromProgram::Probe { stamp }));
         }
     }
 
     /// Sends the plan if the leader lacks it. This runs after each step, so heartbeats pick up
     /// changes that did not wake the loop.
-    pub(super) fn report_plan(&mut self) {
+    pub(super) fn report_expected_tasks(&mut self) {
         self.reporting.is_check_pending = false;
         let Some(leader) = self.leader_with_history() else { return };
         let now = self.now();
@@ -68,8 +68,8 @@ impl Shell {
 
     /// The leader, if it has a history.
     fn leader_with_history(&self) -> Option<(Peer, Term)> {
-        if self.session.has_own_history.get() != Some(&true) {
-            self.data.data_plane()?;
+        if self.session.has_embedded_history.get() != Some(&true) {
+            self.blobs.data_plane()?;
         }
         self.client.leader()
     }

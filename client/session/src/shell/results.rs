@@ -29,7 +29,7 @@ impl Shell {
         let called = self.batches.contains_key(&batch);
         if !called
             && !self.session.is_kept_batch(batch)
-            && !self.session.detached.is_reading(&batch)
+            && !self.session.detached_job.is_reading(&batch)
         {
             return;
         }
@@ -43,7 +43,7 @@ impl Shell {
             }
             Err(error) => return self.fail_unreadable(batch, &error.to_string()),
         };
-        self.session.has_task_ended.store(true, Ordering::Relaxed);
+        self.session.has_any_task_ended.store(true, Ordering::Relaxed);
         // Pin the arrays before any acknowledgement, because unpinned arrays are released with the
         // batch.
         let (segment, arrays) = match self.pin_arrays(batch, range, segment) {
@@ -70,26 +70,26 @@ impl Shell {
             return self.events.push(Event::Consumed { batch, segments });
         }
         if !called {
-            return self.session.detached.push_outcomes(batch, range, segment, arrays);
+            return self.session.detached_job.push_outcomes(batch, range, segment, arrays);
         }
         let mut names = Outcomes::large_results(&segment);
-        if self.leaves_large_results(batch) {
+        if self.leaves_results_on_workers(batch) {
             names.retain(|large| !arrays.iter().any(|left| left.content() == large.content()));
         }
         if !names.is_empty() {
             self.batches_with_blobs.insert(batch);
         }
-        if self.data.data_plane().is_none() {
+        if self.blobs.data_plane().is_none() {
             let outcomes = Outcomes::claimed(segment, |row, id| {
-                self.data.claim(TaskId { batch, index: range.start + row }, id)
+                self.blobs.claim_blob(TaskId { batch, index: range.start + row }, id)
             });
-            return self.deliver(batch, range, Ok(outcomes.with_arrays(arrays)));
+            return self.deliver_outcomes(batch, range, Ok(outcomes.with_arrays(arrays)));
         }
-        if names.is_empty() && !self.deliveries.is_waiting(&batch) {
-            return self.deliver(batch, range, Ok(Outcomes::plain(segment).with_arrays(arrays)));
+        if names.is_empty() && !self.deliveries.has_queued(&batch) {
+            return self.deliver_outcomes(batch, range, Ok(Outcomes::plain(segment).with_arrays(arrays)));
         }
-        self.deliveries.add(batch, range, (segment, arrays), names);
-        self.fetch_more();
+        self.deliveries.push_outcomes(batch, range, (segment, arrays), names);
+        self.start_queued_fetches();
     }
 
     /// Handles finished fetches.
@@ -102,7 +102,7 @@ impl Shell {
             let was_recomputed = self.release_rerun(&blob);
             match result {
                 Err(LoadError::Lost(why)) if !was_recomputed && self.is_awaited(&blob) => {
-                    self.recompute(blob, Requester::Outcomes(why));
+                    self.recompute(blob, Requester::QueuedOutcomes(why));
                 }
                 result => self.complete_fetch(blob, &result.map_err(LoadError::into_text)),
             }
@@ -110,10 +110,10 @@ impl Shell {
     }
 
     /// Holds or releases blobs of this process for calls that tasks have made.
-    pub(super) fn hold(&mut self, blobs: Vec<BlobId>, held: bool) {
-        let holdings = self.data.data_plane().and_then(|data_plane| data_plane.holdings().ok());
+    pub(super) fn set_blobs_held(&mut self, blobs: Vec<BlobId>, held: bool) {
+        let holdings = self.blobs.data_plane().and_then(|data_plane| data_plane.holdings().ok());
         for blob in blobs {
-            let offered = holdings.as_ref().filter(|_| held).and_then(|here| here.hold(blob));
+            let offered = holdings.as_ref().filter(|_| held).and_then(|here| here.retain_offer(blob));
             match offered {
                 Some(offered) => self.held_blobs.insert(blob, offered),
                 None => self.held_blobs.remove(&blob),
@@ -123,7 +123,7 @@ impl Shell {
 
     /// Whether outcomes or promises wait for this large result.
     pub(super) fn is_awaited(&self, blob: &BlobId) -> bool {
-        self.deliveries.awaits(blob) || self.session.has_waiting_promise(blob)
+        self.deliveries.is_waiting_for(blob) || self.session.has_waiting_promise(blob)
     }
 
     /// Passes a finished fetch to the promises and outcomes that wait for it.
@@ -140,41 +140,41 @@ impl Shell {
                 Delivery::Outcomes(ready) => {
                     let (segment, arrays) = ready.outcomes;
                     let stored = ready
-                        .fetched
+                        .fetch_results
                         .into_iter()
                         .map(|(id, result)| (id, result.map(|it| it as _)));
                     let outcomes = Outcomes::received(segment, stored);
                     let outcomes = outcomes.map(|outcomes| outcomes.with_arrays(arrays));
-                    self.deliver(batch, ready.range, outcomes);
+                    self.deliver_outcomes(batch, ready.range, outcomes);
                 }
-                Delivery::End(end) => self.end(batch, end),
+                Delivery::End(end) => self.end_batch(batch, end),
             }
         }
-        self.fetch_more();
+        self.start_queued_fetches();
     }
 
     /// Starts as many fetches as the limits allow.
-    fn fetch_more(&mut self) {
+    fn start_queued_fetches(&mut self) {
         loop {
             let start = self.deliveries.start_fetches();
             if start.is_empty() {
                 return;
             }
             for result in start {
-                self.fetch(result);
+                self.start_fetch(result);
             }
         }
     }
 
-    pub(super) fn fetch(&mut self, result: BlobRef) {
-        let fetched = self.data.data_plane().map(|data_plane| data_plane.fetch(result));
+    pub(super) fn start_fetch(&mut self, result: BlobRef) {
+        let fetched = self.blobs.data_plane().map(|data_plane| data_plane.start_fetch(result));
         if let Some(Err(error)) = fetched {
             let why = allhands_common::chain::chain(&error);
             self.complete_fetch(result.id, &Err(why));
         }
     }
 
-    fn deliver(
+    fn deliver_outcomes(
         &mut self,
         batch: BatchId,
         range: TaskRange,
@@ -192,7 +192,7 @@ impl Shell {
     }
 
     fn fail_unreadable(&mut self, batch: BatchId, why: &str) {
-        self.end(batch, BatchEnd::Unreadable(why.to_owned()));
+        self.end_batch(batch, BatchEnd::Unreadable(why.to_owned()));
         self.events.push(Event::Cancel {
             batch,
             reason: "the calling program received damaged results for this call".into(),
@@ -200,22 +200,22 @@ impl Shell {
     }
 
     /// Ends a batch. A completed batch ends after its queued outcomes, any other at once.
-    pub(super) fn end_in_order(&mut self, batch: BatchId, end: BatchEnd) {
+    pub(super) fn end_after_deliveries(&mut self, batch: BatchId, end: BatchEnd) {
         match end {
-            BatchEnd::Complete { .. } if self.deliveries.is_waiting(&batch) => {
+            BatchEnd::Complete { .. } if self.deliveries.has_queued(&batch) => {
                 self.session.close_batch(batch);
-                self.deliveries.end(batch, end);
+                self.deliveries.push_end(batch, end);
             }
-            end => self.end(batch, end),
+            end => self.end_batch(batch, end),
         }
     }
 
     /// Removes a batch, and cancels the fetches that only it needed.
-    pub(super) fn forget(&mut self, batch: &BatchId) -> Option<ActiveBatch> {
+    pub(super) fn remove_batch(&mut self, batch: &BatchId) -> Option<ActiveBatch> {
         let opened = self.batches.remove(batch);
         self.batches_with_blobs.remove(batch);
-        self.output_writer.close(*batch);
-        let unneeded = self.deliveries.forget(batch);
+        self.output_writer.close_batch(*batch);
+        let unneeded = self.deliveries.remove_batch(batch);
         let unneeded: Vec<BlobId> =
             unneeded.into_iter().filter(|blob| !self.session.has_waiting_promise(blob)).collect();
         for blob in &unneeded {
@@ -224,7 +224,7 @@ impl Shell {
             _ = self.session.send_to_fetcher(FetchOrder::Cancel(*blob));
         }
         if !unneeded.is_empty() {
-            self.fetch_more();
+            self.start_queued_fetches();
         }
         opened
     }

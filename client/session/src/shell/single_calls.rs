@@ -19,7 +19,7 @@ use allhands_common::time::Instant;
 use allhands_protocol::Event;
 use bytes::Bytes;
 
-use super::calls::PartBatch;
+use super::calls::ParallelBatch;
 use super::{ActiveBatch, Shell};
 
 /// The calls of one batch that wait for their outcomes.
@@ -27,15 +27,15 @@ use super::{ActiveBatch, Shell};
 pub(super) struct SingleCalls {
     spec: Arc<BatchSpec>,
     /// The outbox of each call, by task index from `first` on.
-    calls: VecDeque<Option<Arc<Outbox>>>,
-    first: u32,
+    outboxes: VecDeque<Option<Arc<Outbox>>>,
+    first_task: u32,
     /// The number of delivered outcome segments.
-    pub(super) delivered: u32,
+    pub(super) delivered_segments: u32,
 }
 
 /// The specification of the shared batch that this call can join, or `None` if it needs its own.
 /// Concurrency, range size and failure limit mean nothing for one task, so they are normalized.
-pub(super) fn shared_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<BatchSpec> {
+pub(super) fn shared_batch_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<BatchSpec> {
     let (spec, context) = taken.open.as_ref()?;
     let lone = |cut: &CallSegment| cut.tasks == 1 && cut.dependencies.is_empty();
     let one_task = taken.sealed && matches!(&taken.segments[..], [only] if lone(only));
@@ -57,30 +57,30 @@ pub(super) fn shared_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<Batc
 
 impl SingleCalls {
     fn new(spec: &BatchSpec) -> Self {
-        Self { spec: Arc::new(spec.clone()), calls: VecDeque::new(), first: 0, delivered: 0 }
+        Self { spec: Arc::new(spec.clone()), outboxes: VecDeque::new(), first_task: 0, delivered_segments: 0 }
     }
 
     /// The remaining calls, as if each had a batch of its own.
-    pub(super) fn into_calls(self, now: Instant) -> Vec<PartBatch> {
-        let call = |outbox| PartBatch::new(outbox, Arc::clone(&self.spec), Bytes::new(), now);
-        self.calls.into_iter().flatten().map(call).map(PartBatch::with_single_task).collect()
+    pub(super) fn into_separate_batches(self, now: Instant) -> Vec<ParallelBatch> {
+        let call = |outbox| ParallelBatch::new(outbox, Arc::clone(&self.spec), Bytes::new(), now);
+        self.outboxes.into_iter().flatten().map(call).map(ParallelBatch::with_single_task).collect()
     }
 
     /// Removes a call, with or without its outcome. Returns `None` if it was already removed.
     fn remove(&mut self, task: u32) -> Option<Arc<Outbox>> {
-        let at = task.checked_sub(self.first)? as usize;
-        let call = self.calls.get_mut(at)?.take();
-        while let Some(None) = self.calls.front() {
-            self.calls.pop_front();
-            self.first += 1;
+        let at = task.checked_sub(self.first_task)? as usize;
+        let call = self.outboxes.get_mut(at)?.take();
+        while let Some(None) = self.outboxes.front() {
+            self.outboxes.pop_front();
+            self.first_task += 1;
         }
         call
     }
 
     /// The call of `task`, unless it was removed.
-    pub(super) fn call(&self, task: u32) -> Option<&Arc<Outbox>> {
-        let at = task.checked_sub(self.first)? as usize;
-        self.calls.get(at)?.as_ref()
+    pub(super) fn outbox_of(&self, task: u32) -> Option<&Arc<Outbox>> {
+        let at = task.checked_sub(self.first_task)? as usize;
+        self.outboxes.get(at)?.as_ref()
     }
 
     /// Gives each call its outcome.
@@ -92,7 +92,7 @@ impl SingleCalls {
         range: TaskRange,
         outcomes: &Outcomes,
     ) -> Result<(), SegmentError> {
-        self.delivered += 1;
+        self.delivered_segments += 1;
         for (row, task) in (range.start..range.end).enumerate() {
             let row = u32::try_from(row).unwrap_or(u32::MAX);
             let one = match range.len() {
@@ -108,7 +108,7 @@ impl SingleCalls {
 
     /// Ends all remaining calls.
     pub(super) fn end(self, end: &BatchEnd) {
-        for call in self.calls.into_iter().flatten() {
+        for call in self.outboxes.into_iter().flatten() {
             call.inbox.end(call.part, end.clone());
         }
     }
@@ -135,20 +135,20 @@ impl Shell {
             chunk_needs: cut.needs.and_then(|needs| ChunkNeeds::of_first_task(&needs)),
             ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
         };
-        // Cannot fail: `begin_submits` runs before the loop.
-        let Some(task) = self.session.add_unkept_call(submission, &|| spec.clone()) else { return };
+        // Cannot fail: `init_batch_ids` runs before the loop.
+        let Some(task) = self.session.add_single_parallel_call(submission, &|| spec.clone()) else { return };
         call.set_destination(Destination::Task(task.batch, task.index));
         let opened = self.batches.entry(task.batch);
-        if let ActiveBatch::Singles(singles) =
-            opened.or_insert_with(|| ActiveBatch::Singles(SingleCalls::new(spec)))
+        if let ActiveBatch::SingleCalls(singles) =
+            opened.or_insert_with(|| ActiveBatch::SingleCalls(SingleCalls::new(spec)))
         {
-            singles.calls.push_back(Some(call));
+            singles.outboxes.push_back(Some(call));
         }
     }
 
     /// Cancels one single call.
     pub(super) fn cancel_single_call(&mut self, batch: BatchId, task: u32) {
-        if let Some(ActiveBatch::Singles(singles)) = self.batches.get_mut(&batch)
+        if let Some(ActiveBatch::SingleCalls(singles)) = self.batches.get_mut(&batch)
             && singles.remove(task).is_some()
         {
             let range = TaskRange::new(task, task + 1);

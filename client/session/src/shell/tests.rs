@@ -9,22 +9,22 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::*;
 use crate::submits::tests::{spec, submit};
-use crate::thread::{JobSpec, SessionTimeouts, config};
+use crate::thread::{JobSpec, SessionTimeouts, session_config};
 
-/// A session that is about to begin with `peers` coordinators, and what it hears of its links.
-fn beginning(peers: usize) -> (LoopParameters, UnboundedSender<LinkEvent>) {
-    let (events, links) = unbounded_channel();
+/// A session that is about to begin with `coordinator_count` coordinators, and what it hears of its links.
+fn beginning(coordinator_count: usize) -> (LoopParameters, UnboundedSender<LinkEvent>) {
+    let (events, link_events) = unbounded_channel();
     let cluster = allhands_common::id::ClusterId([9; 16]);
     let (config, executable) =
-        config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), Executable::for_remote())
+        session_config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), Executable::for_remote())
             .unwrap();
     (
         LoopParameters {
             config,
             executable,
-            data: SessionBlobs::local(cluster, crate::blobs::NoWorker),
-            peers,
-            links,
+            blobs: SessionBlobs::local(cluster, crate::blobs::NoWorker),
+            coordinator_count,
+            link_events,
         },
         events,
     )

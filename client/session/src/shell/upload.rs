@@ -15,7 +15,7 @@ use crate::notice::notice;
 use crate::program::Executable;
 
 /// Once this many bytes are sent, the user is told that an upload delays the tasks.
-const SILENT_BYTES_MAX: u64 = 32 << 20;
+const NOTICE_THRESHOLD_BYTES: u64 = 32 << 20;
 
 /// The executable, and how much of it was sent.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Upload {
 
     /// Sends a piece from a blocking thread. The coordinator requests only a few at a time, which
     /// limits the threads.
-    pub(super) fn send(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
+    pub(super) fn send_piece(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
         let upload = Arc::clone(self);
         spawn_blocking(move || upload.send_blocking(piece, &out));
     }
@@ -46,7 +46,7 @@ impl Upload {
             let earlier = builds.similar_to(self.executable.program.bytes);
             send(FromClient::OfferCompression { program, earlier });
         }
-        match self.executable.read(piece, &builds) {
+        match self.executable.read_piece(piece, &builds) {
             Ok(bytes) => {
                 self.record_sent(bytes.len() as u64);
                 send(FromClient::ProgramPiece { program, piece, bytes: bytes.into() });
@@ -64,7 +64,7 @@ impl Upload {
 
     fn record_sent(&self, bytes: u64) {
         let before = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if (before..before + bytes).contains(&SILENT_BYTES_MAX) {
+        if (before..before + bytes).contains(&NOTICE_THRESHOLD_BYTES) {
             notice(format_args!(
                 "uploading this program to the cluster: {} MB",
                 self.executable.program.bytes / 1_000_000

@@ -26,7 +26,7 @@ use super::unobserved::{UnobservedFailures, root_cause};
 
 /// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits
 /// for one call after another would leave hundreds of large results in the cluster.
-const RESULT_BYTES_MAX: u64 = 4 << 20;
+const BATCH_RESULT_BYTES_MAX: u64 = 4 << 20;
 
 /// The largest outcome that is copied out of its segment. A larger one shares the segment, and
 /// keeps it alive.
@@ -37,23 +37,23 @@ const COPIED_BYTES_MAX: usize = 16 << 10;
 pub(super) struct KeptBatch {
     pub(super) group: Option<String>,
     /// The number of tasks submitted so far.
-    pub(super) tasks: u32,
+    pub(super) task_count: u32,
     result_bytes: u64,
     /// The arguments of unfinished tasks, kept for error messages.
     pub(super) arguments: PendingArguments,
     /// Promises of tasks without an outcome, from `first` on.
     promises: VecDeque<Weak<Promise>>,
-    first: u32,
+    first_promise_index: u32,
     keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
     /// Uncommitted calls, in order.
     uncommitted: VecDeque<UncommittedCall>,
-    committed: u32,
+    committed_tasks: u32,
     /// The number of outcome segments that have arrived.
-    pub(super) delivered: u32,
+    pub(super) delivered_segments: u32,
     /// The number of tasks that have ended.
-    pub(super) ended: u32,
+    pub(super) ended_tasks: u32,
     /// Tasks whose outcome is here, or that this process has cancelled.
-    pub(super) settled: RangeSet,
+    pub(super) settled_tasks: RangeSet,
     /// Tasks whose outcome came from the cache, and that have not ended for the cluster.
     pub(super) uncommitted_hits: RangeSet,
     /// The number of live counted promises.
@@ -67,13 +67,13 @@ pub(super) struct KeptBatch {
     /// The loop was told that no execution of the batch is left.
     pub(super) is_released: bool,
     /// The batch has ended.
-    pub(super) is_over: bool,
+    pub(super) has_ended: bool,
 }
 
 /// A call that is not committed.
 #[derive(Debug)]
 struct UncommittedCall {
-    bytes: usize,
+    argument_bytes: usize,
     /// The call's dependencies, kept alive until the commit. After that the replicated state keeps
     /// them.
     dependencies: Vec<Arc<Promise>>,
@@ -83,21 +83,21 @@ struct UncommittedCall {
 /// lock is held: it may hold the last reference to a promise.
 #[derive(Debug, Default)]
 pub(super) struct CommittedCalls {
-    pub(super) calls: usize,
-    pub(super) bytes: usize,
+    pub(super) call_count: usize,
+    pub(super) argument_bytes: usize,
     dependencies: Vec<Arc<Promise>>,
 }
 
 /// Outcomes that have arrived. Their promises are settled after the lock is released.
 #[derive(Debug, Default)]
-pub(super) struct Settlements {
-    pub(super) settled: Vec<(Arc<Promise>, Settled)>,
+pub(super) struct ArrivedOutcomes {
+    pub(super) to_settle: Vec<(Arc<Promise>, Settled)>,
     /// An event for each large value that has no promise left.
-    pub(super) dropped: Vec<Event>,
+    pub(super) drop_events: Vec<Event>,
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
-    merged: Vec<Arc<Promise>>,
+    merged_promises: Vec<Arc<Promise>>,
     keep_alives: Vec<KeepAlive>,
-    pub(super) unobserved: UnobservedFailures,
+    pub(super) unobserved_failures: UnobservedFailures,
     /// Failed calls that are reported through the failure of a dependent call.
     pub(super) root_causes: Vec<TaskId>,
 }
@@ -110,14 +110,14 @@ pub(super) struct EndedBatch {
     keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
 }
 
-impl Settlements {
+impl ArrivedOutcomes {
     /// Takes the promises whose outcomes must still be requested.
-    pub(super) fn take_merged(&mut self) -> Vec<Arc<Promise>> {
-        std::mem::take(&mut self.merged)
+    pub(super) fn take_merged_promises(&mut self) -> Vec<Arc<Promise>> {
+        std::mem::take(&mut self.merged_promises)
     }
 
     pub(super) fn settle(self) {
-        for (promise, settled) in self.settled {
+        for (promise, settled) in self.to_settle {
             promise.settle(settled);
         }
         drop(self.keep_alives);
@@ -150,49 +150,49 @@ impl KeptBatch {
     pub(super) fn new(group: Option<&str>) -> Self {
         Self {
             group: group.map(str::to_owned),
-            tasks: 0,
+            task_count: 0,
             result_bytes: 0,
             arguments: PendingArguments::default(),
             promises: VecDeque::new(),
-            first: 0,
+            first_promise_index: 0,
             keep_alives: BTreeMap::new(),
             uncommitted: VecDeque::new(),
-            committed: 0,
-            delivered: 0,
-            ended: 0,
-            settled: RangeSet::new(),
+            committed_tasks: 0,
+            delivered_segments: 0,
+            ended_tasks: 0,
+            settled_tasks: RangeSet::new(),
             uncommitted_hits: RangeSet::new(),
             live_promises: 0,
             live_promises_by_task: Vec::new(),
             bytes_on_workers: BTreeMap::new(),
             is_open: true,
             is_released: false,
-            is_over: false,
+            has_ended: false,
         }
     }
 
-    /// Whether the batch's results have reached [`RESULT_BYTES_MAX`], so that no more calls may
+    /// Whether the batch's results have reached [`BATCH_RESULT_BYTES_MAX`], so that no more calls may
     /// join it.
-    pub(super) const fn has_large_results(&self) -> bool {
-        self.result_bytes >= RESULT_BYTES_MAX
+    pub(super) const fn has_reached_result_limit(&self) -> bool {
+        self.result_bytes >= BATCH_RESULT_BYTES_MAX
     }
 
-    /// Records the next task: a call of `bytes` bytes that depends on `needs`.
-    pub(super) fn push(
+    /// Records the next task: a call of `argument_bytes` bytes that depends on `needs`.
+    pub(super) fn push_call(
         &mut self,
         promise: &Arc<Promise>,
-        bytes: usize,
+        argument_bytes: usize,
         needs: &[ReferencedExecution],
         keep_alives: Vec<KeepAlive>,
     ) {
         if !keep_alives.is_empty() {
-            self.keep_alives.insert(self.tasks, keep_alives);
+            self.keep_alives.insert(self.task_count, keep_alives);
         }
         let dependencies =
             needs.iter().map(|dependencies| Arc::clone(&dependencies.promise)).collect();
-        self.uncommitted.push_back(UncommittedCall { bytes, dependencies });
+        self.uncommitted.push_back(UncommittedCall { argument_bytes, dependencies });
         self.promises.push_back(Arc::downgrade(promise));
-        self.tasks += 1;
+        self.task_count += 1;
         self.live_promises += 1;
         self.live_promises_by_task.push(1);
     }
@@ -211,23 +211,23 @@ impl KeptBatch {
         self.live_promises -= 1;
         let alive = self.live_promises_by_task.get_mut(task.index as usize)?;
         *alive = alive.saturating_sub(1);
-        self.drop_if_unheld(task)
+        self.drop_value_if_unreferenced(task)
     }
 
-    fn drop_if_unheld(&mut self, task: TaskId) -> Option<Event> {
+    fn drop_value_if_unreferenced(&mut self, task: TaskId) -> Option<Event> {
         self.live_promises_by_task.get(task.index as usize).filter(|alive| **alive == 0)?;
         self.bytes_on_workers.remove(&task.index).map(|bytes| Event::DropValue { task, bytes })
     }
 
     /// Records that the first `tasks` tasks are committed.
     pub(super) fn commit(&mut self, tasks: u32) -> CommittedCalls {
-        let tasks = tasks.min(self.tasks);
-        let calls = (tasks.saturating_sub(self.committed) as usize).min(self.uncommitted.len());
-        self.committed = self.committed.max(tasks);
+        let tasks = tasks.min(self.task_count);
+        let call_count = (tasks.saturating_sub(self.committed_tasks) as usize).min(self.uncommitted.len());
+        self.committed_tasks = self.committed_tasks.max(tasks);
         self.arguments.commit(tasks, 1);
-        let mut committed = CommittedCalls { calls, ..CommittedCalls::default() };
-        for UncommittedCall { bytes, dependencies } in self.uncommitted.drain(..calls) {
-            committed.bytes += bytes;
+        let mut committed = CommittedCalls { call_count, ..CommittedCalls::default() };
+        for UncommittedCall { argument_bytes, dependencies } in self.uncommitted.drain(..call_count) {
+            committed.argument_bytes += argument_bytes;
             committed.dependencies.extend(dependencies);
         }
         committed
@@ -235,12 +235,12 @@ impl KeptBatch {
 
     /// The number of tasks that have neither ended nor been cancelled here.
     pub(super) fn count_running(&self) -> usize {
-        (self.tasks - self.settled.len()) as usize
+        (self.task_count - self.settled_tasks.len()) as usize
     }
 
     /// Marks all tasks as cancelled.
     pub(super) fn mark_all_cancelled(&mut self) {
-        self.settled.insert(TaskRange::new(0, self.tasks));
+        self.settled_tasks.insert(TaskRange::new(0, self.task_count));
     }
 
     /// Pairs cached outcomes with their promises. For the cluster, these tasks have not ended yet.
@@ -249,9 +249,9 @@ impl KeptBatch {
         range: TaskRange,
         segment: &Segment,
     ) -> Vec<(Arc<Promise>, Settled)> {
-        self.settled.insert(range);
+        self.settled_tasks.insert(range);
         let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
-            let promise = self.promises.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
+            let promise = self.promises.get(task.checked_sub(self.first_promise_index)? as usize)?.upgrade()?;
             let (tag, string) = segment.value(row)?;
             self.uncommitted_hits.insert(TaskRange::new(task, task + 1));
             let codec = segment.codec();
@@ -282,34 +282,34 @@ impl KeptBatch {
         range: TaskRange,
         segment: &Segment,
         arrays: &[Arc<Mapping>],
-    ) -> Settlements {
-        self.ended += range.len();
+    ) -> ArrivedOutcomes {
+        self.ended_tasks += range.len();
         self.uncommitted_hits.remove(range);
         let large = large_result_rows(segment).map(|(_, result)| result.bytes);
         let large = large.chain(arrays.iter().map(|array| array.content().bytes()));
         self.result_bytes += segment.bytes().len() as u64 + large.sum::<u64>();
-        self.settled.insert(range);
+        self.settled_tasks.insert(range);
         let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
         let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
         self.arguments.finish(range);
-        let mut settlements = Settlements::default();
+        let mut settlements = ArrivedOutcomes::default();
         let arrays: BTreeMap<_, _> = arrays.iter().map(|it| (it.content(), it)).collect();
         for (row, task) in (0u32..).zip(range.start..range.end) {
             settlements.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
-            let (bytes, arrays) = left_on_workers(segment, row, &arrays);
+            let (bytes, arrays) = data_on_workers(segment, row, &arrays);
             if bytes > 0 {
                 self.bytes_on_workers.insert(task, bytes);
-                settlements.dropped.extend(self.drop_if_unheld(TaskId { batch: id, index: task }));
+                settlements.drop_events.extend(self.drop_value_if_unreferenced(TaskId { batch: id, index: task }));
             }
-            let at = task.checked_sub(self.first).map(|at| at as usize);
+            let at = task.checked_sub(self.first_promise_index).map(|at| at as usize);
             let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
             let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
-                settlements.unobserved.record(TaskId { batch: id, index: task }, segment, row);
+                settlements.unobserved_failures.record(TaskId { batch: id, index: task }, segment, row);
                 continue;
             };
             let settled = match segment.value(row) {
                 Some((MERGED, _)) => {
-                    settlements.merged.push(promise);
+                    settlements.merged_promises.push(promise);
                     continue;
                 }
                 Some((tag, string)) => {
@@ -326,21 +326,21 @@ impl KeptBatch {
                 }
                 None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),
             };
-            settlements.settled.push((promise, settled));
+            settlements.to_settle.push((promise, settled));
         }
         while self.promises.pop_front_if(|promise| promise.strong_count() == 0).is_some() {
-            self.first += 1;
+            self.first_promise_index += 1;
         }
         settlements
     }
 
     /// Ends the batch.
     pub(super) fn end(&mut self) -> EndedBatch {
-        self.is_over = true;
+        self.has_ended = true;
         self.is_open = false;
-        self.ended = self.tasks;
+        self.ended_tasks = self.task_count;
         self.uncommitted_hits = RangeSet::new();
-        let committed = self.commit(self.tasks);
+        let committed = self.commit(self.task_count);
         self.arguments = PendingArguments::default();
         let promises = std::mem::take(&mut self.promises);
         let promises = promises.iter().filter_map(Weak::upgrade).collect();
@@ -348,15 +348,15 @@ impl KeptBatch {
     }
 
     /// The promise of a task that has no outcome yet.
-    pub(super) fn promise(&self, of: Awaited) -> Option<Arc<Promise>> {
-        let at = of.task.index.checked_sub(self.first)? as usize;
+    pub(super) fn pending_promise(&self, of: Awaited) -> Option<Arc<Promise>> {
+        let at = of.task.index.checked_sub(self.first_promise_index)? as usize;
         self.promises.get(at).filter(|_| !of.follow)?.upgrade()
     }
 }
 
 /// Returns how many bytes the task of `row` has left on workers, and which of the `arrays` its
 /// value needs. If it held all of them, a small result would keep its neighbours' large ones alive.
-fn left_on_workers(
+fn data_on_workers(
     segment: &Segment,
     row: u32,
     arrays: &BTreeMap<Content, &Arc<Mapping>>,

@@ -16,13 +16,13 @@ use allhands_common::time::Instant;
 use allhands_protocol::Event;
 use bytes::Bytes;
 
-use super::Table;
+use super::SubmitTable;
 use super::batch::KeptBatch;
 use crate::Session;
-use crate::append::append;
+use crate::append::append_event;
 
 /// The maximum number of open batches. There is one for each key in current use.
-pub(super) const OPEN_MAX: usize = 16;
+pub(super) const OPEN_BATCHES_MAX: usize = 16;
 
 /// A batch that no call joins is sealed after this time. Pauses between calls in a loop are
 /// shorter, and a batch should not appear to run for ever.
@@ -31,18 +31,18 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// On a link with high latency, the loop collects calls for a round trip divided by this number
 /// before it sends more. Otherwise each call of a slow loop, as in Python, would be its own log
 /// entry.
-const PAUSES_IN_ROUND_TRIP: u32 = 8;
+const FLUSHES_PER_ROUND_TRIP: u32 = 8;
 
 /// A shorter pause is skipped, because timers are not that precise.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
+const BATCHING_DELAY_MIN: Duration = Duration::from_millis(2);
 
 /// The maximum number of appends to one batch. Each leaves a record in the replicated state until
 /// its tasks have ended.
-const APPENDS_MAX: u32 = 512;
+const APPENDS_PER_BATCH_MAX: u32 = 512;
 
 /// The maximum number of tasks in one batch. The cluster keeps all outcomes of a kept batch while
 /// any one execution is held.
-const TASKS_MAX: u32 = 1 << 13;
+const TASKS_PER_BATCH_MAX: u32 = 1 << 13;
 
 /// A batch that calls may join.
 #[derive(Debug)]
@@ -51,15 +51,15 @@ pub(super) struct OpenBatch {
     key: Box<dyn BatchingKey>,
     /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are
     /// delivered.
-    is_kept: bool,
+    keeps_outcomes: bool,
     writer: Writer,
-    appends: u32,
+    append_count: u32,
     /// The number of tasks that the loop has seen, and when it first saw that many.
     last_growth: Option<(u32, Instant)>,
 }
 
 impl OpenBatch {
-    fn idle_at(&self) -> Option<Instant> {
+    fn idle_deadline(&self) -> Option<Instant> {
         self.last_growth.map(|(_, joined)| joined + IDLE_TIMEOUT)
     }
 
@@ -69,7 +69,7 @@ impl OpenBatch {
     }
 }
 
-impl Table {
+impl SubmitTable {
     /// Adds `call` to an open batch, and returns its task. `spec` is called if a batch must be
     /// opened. Returns `None` before the session has begun.
     pub(super) fn add_call(
@@ -78,20 +78,20 @@ impl Table {
         spec: &dyn Fn() -> BatchSpec,
         kept: bool,
     ) -> Option<TaskId> {
-        let at = self.find_open(call.key, kept).or_else(|| self.open(call.key, spec(), kept))?;
-        let id = self.open[at].id;
-        if !self.open[at].writer.fits(call.codec, call.bytes(), call.needs.len()) {
+        let at = self.find_open_batch(call.key, kept).or_else(|| self.open_batch(call.key, spec(), kept))?;
+        let id = self.open_batches[at].id;
+        if !self.open_batches[at].writer.fits(call.codec, call.bytes(), call.needs.len()) {
             self.flush_segment_at(at);
         }
         for named in call.needs {
             let on = named.promise.awaited().task;
             if on.batch != id
-                && let Some(other) = self.open.iter().position(|open| open.is_in_open_segment(on))
+                && let Some(other) = self.open_batches.iter().position(|open| open.is_in_open_segment(on))
             {
                 self.flush_segment_at(other);
             }
         }
-        let writer = &mut self.open[at].writer;
+        let writer = &mut self.open_batches[at].writer;
         let index = writer.tasks();
         if let Some(parts) = call.chunk_needs.take() {
             writer.set_next_needs(parts);
@@ -105,57 +105,57 @@ impl Table {
     }
 
     /// Finds the open batch for `key`. If it is full, seals it instead.
-    fn find_open(&mut self, key: &dyn BatchingKey, kept: bool) -> Option<usize> {
-        let at = self.open.iter().position(|open| open.is_kept == kept && open.key.is_same(key))?;
-        let OpenBatch { id, writer, appends, .. } = &self.open[at];
-        let is_full = *appends >= APPENDS_MAX
-            || writer.tasks() >= TASKS_MAX
-            || self.batches.get(id).is_some_and(KeptBatch::has_large_results);
+    fn find_open_batch(&mut self, key: &dyn BatchingKey, kept: bool) -> Option<usize> {
+        let at = self.open_batches.iter().position(|open| open.keeps_outcomes == kept && open.key.is_same(key))?;
+        let OpenBatch { id, writer, append_count, .. } = &self.open_batches[at];
+        let is_full = *append_count >= APPENDS_PER_BATCH_MAX
+            || writer.tasks() >= TASKS_PER_BATCH_MAX
+            || self.batches.get(id).is_some_and(KeptBatch::has_reached_result_limit);
         if is_full {
             self.seal(at);
         }
         (!is_full).then_some(at)
     }
 
-    fn open(&mut self, key: &dyn BatchingKey, spec: BatchSpec, is_kept: bool) -> Option<usize> {
-        if self.open.len() >= OPEN_MAX {
+    fn open_batch(&mut self, key: &dyn BatchingKey, spec: BatchSpec, keeps_outcomes: bool) -> Option<usize> {
+        if self.open_batches.len() >= OPEN_BATCHES_MAX {
             self.seal(0);
         }
         let (id, sequence) = self.batch_ids.as_mut()?.next_batch();
         let first_sequence = key.call_number().map_or(sequence, |call| *call.get_or_init(|| sequence));
-        if is_kept {
+        if keeps_outcomes {
             self.batches.insert(id, KeptBatch::new(key.group()));
             self.unfinished_batches += 1;
         }
         let spec = Arc::new(spec);
         let context = Bytes::new();
-        self.events.push(Event::OpenBatch { batch: id, sequence, first_sequence, spec, context, keeps_outcomes: is_kept });
+        self.events.push(Event::OpenBatch { batch: id, sequence, first_sequence, spec, context, keeps_outcomes: keeps_outcomes });
         let key = key.to_box();
         let writer = Writer::default();
-        self.open.push(OpenBatch { id, key, is_kept, writer, appends: 0, last_growth: None });
-        Some(self.open.len() - 1)
+        self.open_batches.push(OpenBatch { id, key, keeps_outcomes, writer, append_count: 0, last_growth: None });
+        Some(self.open_batches.len() - 1)
     }
 
     /// Queues a batch's open segment for the loop.
     pub(super) fn flush_segment(&mut self, id: BatchId) {
-        if let Some(at) = self.open.iter().position(|open| open.id == id) {
+        if let Some(at) = self.open_batches.iter().position(|open| open.id == id) {
             self.flush_segment_at(at);
         }
     }
 
     fn flush_segment_at(&mut self, at: usize) {
-        let open = &mut self.open[at];
+        let open = &mut self.open_batches[at];
         let Some(cut) = open.writer.cut() else { return };
-        open.appends += 1;
+        open.append_count += 1;
         if let Some(batch) = self.batches.get_mut(&open.id) {
             batch.arguments.push(cut.tasks, cut.segment.clone(), cut.stored);
         }
-        self.events.push(append(open.id, cut));
+        self.events.push(append_event(open.id, cut));
     }
 
     fn seal(&mut self, at: usize) {
         self.flush_segment_at(at);
-        let id = self.open.remove(at).id;
+        let id = self.open_batches.remove(at).id;
         self.events.push(Event::Seal { batch: id });
         if let Some(batch) = self.batches.get_mut(&id) {
             batch.is_open = false;
@@ -164,15 +164,15 @@ impl Table {
     }
 
     /// Stops calls from joining a batch, because it has ended.
-    pub(super) fn close(&mut self, id: BatchId) {
-        self.open.retain(|open| open.id != id);
+    pub(super) fn remove_open_batch(&mut self, id: BatchId) {
+        self.open_batches.retain(|open| open.id != id);
     }
 }
 
 impl Session {
     /// Adds a call whose batch is not kept, on the loop's thread. Its events come with the next
     /// `take_submits`.
-    pub(crate) fn add_unkept_call(
+    pub(crate) fn add_single_parallel_call(
         &self,
         mut call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
@@ -182,44 +182,44 @@ impl Session {
 
     /// Stops calls from joining a batch, because it has ended.
     pub(crate) fn close_batch(&self, id: BatchId) {
-        self.submits.table().close(id);
+        self.submits.table().remove_open_batch(id);
     }
 
     /// Cuts all open segments, and takes the queued events.
-    pub(crate) fn take_submits(&self, now: Instant) -> Vec<Event> {
+    pub(crate) fn take_submit_events(&self, now: Instant) -> Vec<Event> {
         let mut table = self.submits.table();
-        for at in 0..table.open.len() {
+        for at in 0..table.open_batches.len() {
             table.flush_segment_at(at);
-            let OpenBatch { writer, last_growth, .. } = &mut table.open[at];
+            let OpenBatch { writer, last_growth, .. } = &mut table.open_batches[at];
             if last_growth.is_none_or(|(tasks, _)| tasks != writer.tasks()) {
                 *last_growth = Some((writer.tasks(), now));
             }
         }
-        let pause = self.round_trip() / PAUSES_IN_ROUND_TRIP;
-        table.is_notified = pause >= PAUSE_MIN && !table.events.is_empty();
-        table.pause_ends = table.is_notified.then(|| now + pause);
+        let pause = self.round_trip() / FLUSHES_PER_ROUND_TRIP;
+        table.is_loop_notified = pause >= BATCHING_DELAY_MIN && !table.events.is_empty();
+        table.next_poll_at = table.is_loop_notified.then(|| now + pause);
         std::mem::take(&mut table.events)
     }
 
     /// When the loop's pause ends, or the next open batch becomes idle.
-    pub(crate) fn submits_due_at(&self) -> Option<Instant> {
+    pub(crate) fn next_submit_deadline(&self) -> Option<Instant> {
         let table = self.submits.table();
-        table.open.iter().filter_map(OpenBatch::idle_at).chain(table.pause_ends).min()
+        table.open_batches.iter().filter_map(OpenBatch::idle_deadline).chain(table.next_poll_at).min()
     }
 
     /// Seals all open batches.
-    pub(crate) fn seal_submits(&self) {
+    pub(crate) fn seal_open_batches(&self) {
         let mut table = self.submits.table();
-        for _ in 0..table.open.len() {
+        for _ in 0..table.open_batches.len() {
             table.seal(0);
         }
     }
 
     /// Seals the idle batches.
-    pub(crate) fn seal_idle_submits(&self, now: Instant) {
+    pub(crate) fn seal_idle_batches(&self, now: Instant) {
         let mut table = self.submits.table();
-        for at in (0..table.open.len()).rev() {
-            if table.open[at].idle_at().is_some_and(|idle| idle <= now) {
+        for at in (0..table.open_batches.len()).rev() {
+            if table.open_batches[at].idle_deadline().is_some_and(|idle| idle <= now) {
                 table.seal(at);
             }
         }

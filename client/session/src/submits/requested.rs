@@ -31,18 +31,18 @@ impl RequestedOutcomes {
     }
 
     /// Removes the dropped promises for `of`. Returns whether that was the last one.
-    fn remove(&mut self, of: Awaited) -> bool {
-        let Some(waiting) = self.0.get_mut(&of) else { return false };
+    fn remove_dropped(&mut self, awaited: Awaited) -> bool {
+        let Some(waiting) = self.0.get_mut(&awaited) else { return false };
         waiting.retain(|promise| promise.strong_count() > 0);
         let last = waiting.is_empty();
         if last {
-            self.0.remove(&of);
+            self.0.remove(&awaited);
         }
         last
     }
 
-    fn take(&mut self, of: Awaited) -> Vec<Weak<Promise>> {
-        self.0.remove(&of).unwrap_or_default()
+    fn take(&mut self, awaited: Awaited) -> Vec<Weak<Promise>> {
+        self.0.remove(&awaited).unwrap_or_default()
     }
 
     pub(super) fn take_all(&mut self) -> Vec<Weak<Promise>> {
@@ -54,22 +54,22 @@ impl Session {
     /// Requests the outcome of `promise`.
     pub fn await_outcome(&self, promise: &Arc<Promise>) {
         let mut table = self.submits.table();
-        if let Some(end) = table.ended.clone() {
+        if let Some(end) = table.session_end.clone() {
             drop(table);
             return promise.settle(Settled::Ended(end));
         }
         table.flush_segment(promise.awaited().task.batch);
-        if table.requested.add(promise) {
+        if table.requested_outcomes.add(promise) {
             table.events.push(Event::AwaitOutcomes(vec![promise.awaited()]));
             self.notify_loop(table);
         }
     }
 
     /// Withdraws the request for `of`, if its last promise was dropped.
-    pub fn stop_awaiting(&self, of: Awaited) {
+    pub fn stop_awaiting(&self, awaited: Awaited) {
         let mut table = self.submits.table();
-        if table.requested.remove(of) {
-            table.events.push(Event::StopAwaiting(vec![of]));
+        if table.requested_outcomes.remove_dropped(awaited) {
+            table.events.push(Event::StopAwaiting(vec![awaited]));
             self.notify_loop(table);
         }
     }
@@ -77,7 +77,7 @@ impl Session {
     /// Settles the promises of requested outcomes.
     pub(crate) fn settle_requested(&self, given: Vec<(OutcomeReply, Vec<Arc<Mapping>>)>) {
         for (OutcomeReply { awaited, outcome, .. }, arrays) in given {
-            let promises = self.submits.table().requested.take(awaited);
+            let promises = self.submits.table().requested_outcomes.take(awaited);
             let settled = match outcome_of(&outcome.bytes) {
                 Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
                 None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),
@@ -85,7 +85,7 @@ impl Session {
             for promise in promises.iter().filter_map(Weak::upgrade) {
                 if settled.resident().is_some() {
                     let mut table = self.submits.table();
-                    table.expect_value(&promise, &settled, true);
+                    table.register_unfetched_value(&promise, &settled, true);
                     self.notify_loop(table);
                 }
                 promise.settle(settled.clone());
@@ -94,18 +94,18 @@ impl Session {
     }
 
     /// Fetches the large result `reference` into `promise`.
-    pub fn fetch_large(&self, data: &SessionBlobs, promise: &Arc<Promise>, reference: BlobRef) {
+    pub fn fetch_large_result(&self, data: &SessionBlobs, promise: &Arc<Promise>, reference: BlobRef) {
         let Some(data_plane) = data.data_plane() else {
             let gone = "the worker that ran the task no longer has its result";
-            let here = data.result(&reference.id).map(|blob| FetchedValue::Stored(blob, None));
+            let here = data.local_result(&reference.id).map(|blob| FetchedValue::Stored(blob, None));
             return promise.put_large(here.ok_or_else(|| gone.into()));
         };
         let mut table = self.submits.table();
-        let waiting = table.fetching.entry(reference.id).or_default();
+        let waiting = table.fetch_waiters.entry(reference.id).or_default();
         waiting.push(Arc::downgrade(promise));
         let first = waiting.len() == 1;
         drop(table);
-        if let Some(Err(error)) = first.then(|| data_plane.fetch(reference)) {
+        if let Some(Err(error)) = first.then(|| data_plane.start_fetch(reference)) {
             let why = chain(&error);
             self.deliver_to_promises(reference.id, &Err(why));
         }
@@ -113,12 +113,12 @@ impl Session {
 
     /// Whether a promise waits for this large result.
     pub(crate) fn has_waiting_promise(&self, blob: &BlobId) -> bool {
-        self.submits.table().fetching.contains_key(blob)
+        self.submits.table().fetch_waiters.contains_key(blob)
     }
 
     /// Passes a finished fetch to the promises that wait for it.
     pub(crate) fn deliver_to_promises(&self, blob: BlobId, result: &FetchedResult) {
-        let waiting = self.submits.table().fetching.remove(&blob).unwrap_or_default();
+        let waiting = self.submits.table().fetch_waiters.remove(&blob).unwrap_or_default();
         for promise in waiting.iter().filter_map(Weak::upgrade) {
             promise.put_large(result.clone().and_then(|received| match received.blob().cloned() {
                 Some(blob) => Ok(FetchedValue::Stored(blob, Some(received))),

@@ -14,7 +14,7 @@ use allhands_common::resident::{Resident, ValueId};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
-use super::Table;
+use super::SubmitTable;
 use crate::Session;
 
 /// While a session ends, how long it waits for each unread value before it gives up.
@@ -38,10 +38,10 @@ impl UnfetchedValues {
     }
 }
 
-impl Table {
+impl SubmitTable {
     /// Registers `promise` as waiting for a fetch, if `settled` refers to a resident value. Call
     /// this before settling the promise.
-    pub(super) fn expect_value(
+    pub(super) fn register_unfetched_value(
         &mut self,
         promise: &Arc<Promise>,
         settled: &Settled,
@@ -49,7 +49,7 @@ impl Table {
     ) {
         let Some(value) = settled.resident() else { return };
         let new = || MissingValue { value, promises: Vec::new(), has_reader: false };
-        self.unfetched
+        self.unfetched_values
             .0
             .entry(value.id.task)
             .or_insert_with(new)
@@ -63,13 +63,13 @@ impl Table {
     /// Stops fetching a value that nobody reads, after an execution of `task` was passed on or
     /// dropped.
     pub(super) fn cancel_prefetch(&mut self, task: TaskId) {
-        let Some(missing) = self.unfetched.0.get_mut(&task) else { return };
+        let Some(missing) = self.unfetched_values.0.get_mut(&task) else { return };
         missing.promises.retain(|promise| promise.strong_count() > 0);
         if !missing.has_reader {
             self.events.push(Event::CancelValueFetch(missing.value.id));
         }
         if missing.promises.is_empty() {
-            self.unfetched.0.remove(&task);
+            self.unfetched_values.0.remove(&task);
         }
     }
 }
@@ -78,7 +78,7 @@ impl Session {
     /// Fetches a value before others, because a caller waits for it.
     pub(crate) fn fetch_value_urgently(&self, value: Resident) {
         let mut table = self.submits.table();
-        if let Some(missing) = table.unfetched.0.get_mut(&value.id.task) {
+        if let Some(missing) = table.unfetched_values.0.get_mut(&value.id.task) {
             missing.has_reader = true;
             table.events.push(Event::FetchValue { value, is_urgent: true });
             self.notify_loop(table);
@@ -87,12 +87,12 @@ impl Session {
 
     pub(crate) fn on_value_fetched(&self, id: ValueId, value: Result<Bytes, String>) {
         let mut table = self.submits.table();
-        let Some(missing) = table.unfetched.0.get(&id.task) else { return };
+        let Some(missing) = table.unfetched_values.0.get(&id.task) else { return };
         // Ignore a failed prefetch: the replicas may be back by the time the value is read.
         if value.is_err() && !missing.has_reader {
             return;
         }
-        let missing = table.unfetched.0.remove(&id.task);
+        let missing = table.unfetched_values.0.remove(&id.task);
         drop(table);
         for promise in missing.iter().flat_map(|it| &it.promises).filter_map(Weak::upgrade) {
             promise.put_large(value.clone().map(FetchedValue::Bytes));
@@ -102,14 +102,14 @@ impl Session {
 
     /// Fetches the values of all executions that are still held, so that they can be read after the
     /// session's end.
-    pub(crate) fn fetch_unread(&self) {
-        let all: Vec<_> = self.submits.table().unfetched.0.values().map(|it| it.value).collect();
+    pub(crate) fn fetch_remaining_values(&self) {
+        let all: Vec<_> = self.submits.table().unfetched_values.0.values().map(|it| it.value).collect();
         for value in &all {
             self.fetch_value_urgently(*value);
         }
         let mut table = self.submits.table();
         for value in all.iter().rev() {
-            let is_missing = |table: &mut Table| table.unfetched.0.contains_key(&value.id.task);
+            let is_missing = |table: &mut SubmitTable| table.unfetched_values.0.contains_key(&value.id.task);
             let waited =
                 self.submits.calls_ended.wait_timeout_while(table, FINAL_FETCH_TIMEOUT, is_missing);
             let waited = waited.unwrap_or_else(PoisonError::into_inner);

@@ -6,7 +6,7 @@ use allhands_common::segment::{DONE, SegmentBuilder};
 
 use allhands_common::time::Instant;
 
-use super::open_batches::{IDLE_TIMEOUT, OPEN_MAX};
+use super::open_batches::{IDLE_TIMEOUT, OPEN_BATCHES_MAX};
 use super::*;
 
 pub(crate) fn spec() -> BatchSpec {
@@ -20,7 +20,7 @@ pub(crate) fn spec() -> BatchSpec {
 
 fn session() -> Arc<Session> {
     let session = Arc::<Session>::default();
-    session.begin_submits(ClusterId([1; 16]), SessionId([2; 16]));
+    session.init_batch_ids(ClusterId([1; 16]), SessionId([2; 16]));
     session
 }
 
@@ -59,7 +59,7 @@ fn seen(session: &Session, at: u64) -> Vec<(&'static str, BatchId, u32)> {
         Event::CancelTasks { batch, range } => ("cancel", batch, range.start),
         other => panic!("{other:?}"),
     };
-    session.take_submits(Instant(at)).into_iter().map(short).collect()
+    session.take_submit_events(Instant(at)).into_iter().map(short).collect()
 }
 
 #[test]
@@ -69,11 +69,11 @@ fn client_collects_calls_for_an_eighth_of_the_network_round_trip_before_sending(
     let first = submit(&session, "one", &[]).unwrap();
     let batch = first.awaited().task.batch;
     assert_eq!(seen(&session, 0), [("open", batch, 0), ("append", batch, 1)]);
-    assert_eq!(session.submits_due_at(), Some(Instant(10_000)));
+    assert_eq!(session.next_submit_deadline(), Some(Instant(10_000)));
     let _more = [(); 3].map(|()| submit(&session, "one", &[]).unwrap());
     assert_eq!(seen(&session, 10_000), [("append", batch, 3)]);
     assert_eq!(seen(&session, 20_000), []);
-    assert!(!session.submits.table().is_notified, "the next call wakes the loop at once");
+    assert!(!session.submits.table().is_loop_notified, "the next call wakes the loop at once");
 }
 
 #[test]
@@ -100,15 +100,15 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
 #[test]
 fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
     let session = session();
-    let join = || session.add_unkept_call(Submission::new(&spec(), 1, 0, &[b"7"]), &spec).unwrap();
+    let join = || session.add_single_parallel_call(Submission::new(&spec(), 1, 0, &[b"7"]), &spec).unwrap();
     let batch = join().batch;
     assert_eq!(join(), TaskId { batch, index: 1 });
-    let events = session.take_submits(Instant(0));
+    let events = session.take_submit_events(Instant(0));
     assert!(matches!(
         events[..],
         [Event::OpenBatch { keeps_outcomes: false, .. }, Event::Append { tasks: 2, .. }]
     ));
-    session.seal_idle_submits(Instant(0) + IDLE_TIMEOUT);
+    session.seal_idle_batches(Instant(0) + IDLE_TIMEOUT);
     assert_eq!(seen(&session, 0), [("seal", batch, 0)]);
     assert!(!session.is_kept_batch(batch) && session.wait_committed(Duration::ZERO).is_ok());
     // The cluster may end an open batch.
@@ -123,15 +123,15 @@ fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     let promise = submit(&session, "one", &[]).unwrap();
     let batch = promise.awaited().task.batch;
     assert_eq!(seen(&session, 5).len(), 2);
-    let idle = session.submits_due_at().unwrap();
+    let idle = session.next_submit_deadline().unwrap();
     assert_eq!(idle, Instant(5) + IDLE_TIMEOUT);
     // Somebody joins meanwhile.
     submit(&session, "one", &[]).unwrap();
     assert_eq!(seen(&session, 9), [("append", batch, 1)]);
-    session.seal_idle_submits(idle);
+    session.seal_idle_batches(idle);
     assert_eq!(seen(&session, 9), []);
-    session.seal_idle_submits(Instant(9) + IDLE_TIMEOUT);
-    assert_eq!((seen(&session, 10), session.submits_due_at()), (vec![("seal", batch, 0)], None));
+    session.seal_idle_batches(Instant(9) + IDLE_TIMEOUT);
+    assert_eq!((seen(&session, 10), session.next_submit_deadline()), (vec![("seal", batch, 0)], None));
     drop(promise);
     assert_eq!(seen(&session, 10), [("release", batch, 0)]);
     assert!(session.is_kept_batch(batch), "it is not over");
@@ -147,7 +147,7 @@ fn all_handles_of_a_task_receive_its_result() {
     let session = session();
     let promises: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
     let batch = promises[0].awaited().task.batch;
-    assert!(Arc::ptr_eq(&session.find(promises[1].awaited()).unwrap(), &promises[1]));
+    assert!(Arc::ptr_eq(&session.find_promise(promises[1].awaited()).unwrap(), &promises[1]));
     let mut builder = SegmentBuilder::new(1);
     for n in 0..2u8 {
         builder.push(DONE, std::iter::once(&[n][..]));
@@ -158,7 +158,7 @@ fn all_handles_of_a_task_receive_its_result() {
     assert_eq!((outcome.tag, &outcome.bytes[..]), (DONE, &[1][..]));
     assert!(promises[0].settled().is_none() && promises[1].settled().is_some());
     // A handle that is read after that is counted, and asks.
-    assert!(matches!(session.find(promises[1].awaited()), Err(true)));
+    assert!(matches!(session.find_promise(promises[1].awaited()), Err(true)));
     session.release_promise(promises[1].awaited().task);
 }
 
@@ -172,10 +172,10 @@ fn client_can_wait_until_the_cluster_also_reports_results_already_read_from_cach
     builder.push(DONE, std::iter::once(&b"7"[..]));
     let segment = Segment::parse(builder.finish()).unwrap();
     session.settle_cache_hits(batch, first, segment.bytes().clone());
-    assert!(promises[0].settled().is_some() && !session.wait_for_hits(Duration::ZERO));
+    assert!(promises[0].settled().is_some() && !session.wait_for_cache_hit_commits(Duration::ZERO));
     std::thread::scope(|scope| {
         scope.spawn(|| session.settle_outcomes(batch, first, &segment, Vec::new()));
-        assert!(session.wait_for_hits(Duration::MAX), "the other call is no hit");
+        assert!(session.wait_for_cache_hit_commits(Duration::MAX), "the other call is no hit");
     });
 }
 
@@ -193,7 +193,7 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
     });
     let mut promises = Vec::new();
     loop {
-        while session.submits.table().waiting_for_room == 0 && !caller.is_finished() {
+        while session.submits.table().capacity_waiters == 0 && !caller.is_finished() {
             std::thread::yield_now();
         }
         promises.extend(given.try_iter());
@@ -202,7 +202,7 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
         if caller.is_finished() {
             break;
         }
-        session.take_submits(Instant(0));
+        session.take_submit_events(Instant(0));
         // All of its batch that there is.
         let batch =
             promises.last().map_or(BatchId([0; 16]), |promise| promise.awaited().task.batch);
@@ -216,7 +216,7 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
 fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     let session = session();
     let execution = submit(&session, "one", &[]).unwrap();
-    session.take_submits(Instant(0));
+    session.take_submit_events(Instant(0));
     let unseen = submit(&session, "other", &[]).unwrap();
     session.replace_session_id(SessionId([3; 16]));
     for promise in [&execution, &unseen] {
@@ -257,5 +257,5 @@ fn batch_size_and_number_of_open_batches_are_both_limited() {
     for retries in 0..40 {
         submit(&session, &format!("one, tried {retries} times"), &[]).unwrap();
     }
-    assert!(session.submits.table().open.len() <= OPEN_MAX);
+    assert!(session.submits.table().open_batches.len() <= OPEN_BATCHES_MAX);
 }

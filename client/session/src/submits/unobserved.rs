@@ -13,14 +13,14 @@ const EXAMPLES_MAX: usize = 64;
 pub(crate) struct UnobservedFailures {
     /// The first such calls, each with a description of the call and its error.
     examples: Vec<(TaskId, String)>,
-    omitted: usize,
+    omitted_count: usize,
 }
 
 impl UnobservedFailures {
     /// The number of calls, and the description of the first.
-    pub(crate) fn first(&self) -> Option<(usize, &str)> {
+    pub(crate) fn count_and_first(&self) -> Option<(usize, &str)> {
         let (_, first) = self.examples.first()?;
-        Some((self.examples.len() + self.omitted, first))
+        Some((self.examples.len() + self.omitted_count, first))
     }
 
     /// Records the outcome of `task`, in `row` of `segment`, if it is a failure.
@@ -44,19 +44,19 @@ impl UnobservedFailures {
     fn add(&mut self, call: (TaskId, String)) {
         match self.examples.len() < EXAMPLES_MAX {
             true => self.examples.push(call),
-            false => self.omitted += 1,
+            false => self.omitted_count += 1,
         }
     }
 
     pub(super) fn add_all(&mut self, others: Self) {
-        self.omitted += others.omitted;
+        self.omitted_count += others.omitted_count;
         for call in others.examples {
             self.add(call);
         }
     }
 
     /// Forgets `roots`: the program learns of them through the failure of a dependent call.
-    pub(super) fn observe(&mut self, roots: &[TaskId]) {
+    pub(super) fn mark_observed(&mut self, roots: &[TaskId]) {
         if !roots.is_empty() {
             self.examples.retain(|(task, _)| !roots.contains(task));
         }
@@ -99,8 +99,8 @@ mod tests {
         for row in 0..4 {
             unobserved.record(task(row), &segment, row);
         }
-        assert_eq!(unobserved.first(), Some((2, "f(2): returned Err(no such page)")));
-        unobserved.observe(&[task(2)]);
-        assert_eq!(unobserved.first().unwrap().0, 1, "a call that needed it has said so");
+        assert_eq!(unobserved.count_and_first(), Some((2, "f(2): returned Err(no such page)")));
+        unobserved.mark_observed(&[task(2)]);
+        assert_eq!(unobserved.count_and_first().unwrap().0, 1, "a call that needed it has said so");
     }
 }

@@ -72,7 +72,7 @@ pub(crate) fn find_cached_results(keys: Vec<CacheKey>, on: Option<&Cluster>) -> 
         return Ok(Vec::new());
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-    match cluster.session().ask_cache(CacheRequest::Find(keys), LEADER_TIMEOUT)? {
+    match cluster.session().query_cache(CacheRequest::Find(keys), LEADER_TIMEOUT)? {
         CacheResponse::Found(found) => Ok(found),
         CacheResponse::Functions { .. }
         | CacheResponse::Evicted(_)

@@ -94,7 +94,7 @@ impl CacheSettings {
             }
             (None, Version::Source) | (_, Version::Program) => {
                 let name = entry.name().ok()?;
-                format!("{}+{:x}", program::own_id()?, name.offset)
+                format!("{}+{:x}", program::own_build_id()?, name.offset)
             }
         };
         let function = match task {

@@ -44,7 +44,7 @@ fn only_requested_parts_of_a_file_are_transferred() {
     let content = content(10 * MIB + 3);
     fs::write(&path, &content).unwrap();
     let holdings = holdings(&client);
-    let offered = holdings.add_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
+    let offered = holdings.offer_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
     let range = 3 * MIB as u64 + 1..5 * MIB as u64;
     let begun = std::time::Instant::now();
     worker.fetch_range(offered.blob(), content.len(), range.clone()).unwrap();

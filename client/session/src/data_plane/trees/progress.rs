@@ -8,7 +8,7 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use crate::notice::notice;
 
 /// Transfers up to this size are too quick to be worth reporting.
-const SILENT_BYTES_MAX: u64 = 32 << 20;
+const PROGRESS_THRESHOLD_BYTES: u64 = 32 << 20;
 
 /// Tracks the first worker that lacks more than [`SILENT_BYTES_MAX`]. Workers share chunks with
 /// each other, so one stands for all.
@@ -18,20 +18,20 @@ pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
 impl Progress {
     pub(super) fn update(&mut self, name: &str, worker: WorkerId, missing_bytes: u64) {
         match &self.0 {
-            None if missing_bytes > SILENT_BYTES_MAX => {
+            None if missing_bytes > PROGRESS_THRESHOLD_BYTES => {
                 self.0 = Some((worker, start_bar(name, missing_bytes)));
             }
             Some((followed, bar)) if *followed == worker && !bar.is_finished() => {
                 bar.set_position(bar.length().unwrap_or(0).saturating_sub(missing_bytes));
                 if missing_bytes == 0 {
-                    self.end();
+                    self.finish();
                 }
             }
             None | Some(_) => {}
         }
     }
 
-    pub(super) fn end(&self) {
+    pub(super) fn finish(&self) {
         for (_, bar) in &self.0 {
             bar.finish_and_clear();
         }

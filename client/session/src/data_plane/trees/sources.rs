@@ -14,25 +14,25 @@ use allhands_store::tree::scan::{Scan, of_libraries, scan};
 use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 
 /// The maximum number of registered trees. Each version of the listed files counts as one.
-const SOURCES_MAX: usize = 256;
+const REGISTERED_TREES_MAX: usize = 256;
 
 /// The maximum number of output subdirectories that are created for tasks in advance. Tasks must
 /// create any others.
 const OUTPUT_DIRECTORIES_MAX: usize = 1000;
 
 /// The most recently used is last.
-static SOURCES: Mutex<VecDeque<Arc<Source>>> = Mutex::new(VecDeque::new());
+static SOURCES: Mutex<VecDeque<Arc<TreeSource>>> = Mutex::new(VecDeque::new());
 
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct TreeSource {
     pub(super) id: TreeId,
     selection: Selection,
     scan: OnceLock<Result<Scan, String>>,
 }
 
-impl Source {
+impl TreeSource {
     /// The tree's name in messages to the user.
-    pub(super) fn name(&self) -> &'static str {
+    pub(super) fn display_name(&self) -> &'static str {
         match self.selection.library_path {
             Some(_) => "the Python environment",
             None if self.is_user_files() => "the files",
@@ -61,19 +61,19 @@ impl Source {
 pub fn environment(selection: Selection) -> io::Result<String> {
     let id = TreeId(random::bytes()?);
     let stamp = stamp::of_tree(id, &selection);
-    add(Source { id, selection, scan: OnceLock::new() });
+    register_source(TreeSource { id, selection, scan: OnceLock::new() });
     Ok(stamp)
 }
 
 /// Registers the shared libraries of a Rust program, as they are at its first call. Returns their
 /// stamp, or `None` if there are none.
-pub(super) fn libraries() -> Result<Option<String>, Error> {
+pub(super) fn register_libraries() -> Result<Option<String>, Error> {
     static STAMP: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
-        let paths = crate::libraries::own();
+        let paths = crate::libraries::non_system();
         let scan = (!paths.is_empty()).then(|| of_libraries(paths)).transpose();
         Ok(scan.map_err(|error| error.to_string())?.map(|scan| {
             let selection = scan.listing.selection.clone();
-            stamp::of_tree(add_scanned(scan), &selection)
+            stamp::of_tree(register_scanned(scan), &selection)
         }))
     });
     STAMP.clone().map_err(Error::files)
@@ -86,7 +86,7 @@ pub(super) fn libraries() -> Result<Option<String>, Error> {
 /// One of them cannot be read.
 pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
     let named = || {
-        let mut selection = select(paths)?;
+        let mut selection = selection_for_paths(paths)?;
         let outputs = outputs.iter().map(path::absolute).collect::<io::Result<Vec<_>>>()?;
         // A worker that sees these directories needs no copy. Any other worker gets the symbolic
         // links in their paths.
@@ -96,13 +96,13 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
         selection
             .roots
             .extend(subdirectories(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
-        Ok(stamp::of_tree(add_scanned(scan(&selection)?), &stamped))
+        Ok(stamp::of_tree(register_scanned(scan(&selection)?), &stamped))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))
 }
 
 /// The files and directories that this process has named for its tasks.
-pub(crate) fn named_files() -> BTreeSet<PathBuf> {
+pub(crate) fn listed_user_files() -> BTreeSet<PathBuf> {
     let all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     let roots = all.iter().filter(|it| it.is_user_files()).flat_map(|it| &it.selection.roots);
     roots.filter(|(_, kind)| *kind == Kind::Own).map(|(path, _)| path.into()).collect()
@@ -154,27 +154,27 @@ pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
 /// # Errors
 /// One of them cannot be read.
 pub fn digest_files(paths: &[PathBuf]) -> Result<[u8; 16], Error> {
-    let digest = select(paths).and_then(|selection| contents::digest_of(&scan(&selection)?));
+    let digest = selection_for_paths(paths).and_then(|selection| contents::digest_of(&scan(&selection)?));
     digest.map_err(|error| Error::files(error.to_string()))
 }
 
-fn select(paths: &[PathBuf]) -> io::Result<Selection> {
+fn selection_for_paths(paths: &[PathBuf]) -> io::Result<Selection> {
     let here = std::env::current_dir().ok().map(|here| Ok((here.into(), Kind::Empty)));
     let roots = paths.iter().map(|path| Ok((path::absolute(path)?.into(), Kind::Own)));
     Ok(Selection { roots: roots.chain(here).collect::<io::Result<_>>()?, library_path: None })
 }
 
-fn add_scanned(scan: Scan) -> TreeId {
+fn register_scanned(scan: Scan) -> TreeId {
     let id = TreeId(digest(&scan.listing));
     let selection = scan.listing.selection.clone();
-    add(Source { id, selection, scan: Ok(scan).into() });
+    register_source(TreeSource { id, selection, scan: Ok(scan).into() });
     id
 }
 
-fn add(source: Source) {
+fn register_source(source: TreeSource) {
     let mut all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|other| other.id != source.id);
-    if all.len() == SOURCES_MAX {
+    if all.len() == REGISTERED_TREES_MAX {
         // Evict user files first: an environment is registered only once, and is needed until the
         // program ends.
         let oldest = all.iter().position(|other| other.is_user_files());
@@ -183,7 +183,7 @@ fn add(source: Source) {
     all.push_back(Arc::new(source));
 }
 
-pub(super) fn get(tree: TreeId) -> Option<Arc<Source>> {
+pub(super) fn get(tree: TreeId) -> Option<Arc<TreeSource>> {
     let all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     all.iter().find(|source| source.id == tree).cloned()
 }

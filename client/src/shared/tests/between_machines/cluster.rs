@@ -260,7 +260,7 @@ impl TestCluster {
         let identity = identity(&self.authority, Role::Client, "client");
         let source = ClusterLocation::Remote {
             identity,
-            places: self.places.clone(),
+            addresses: self.places.clone(),
             job: JobSpec::ORDINARY,
         };
         let running =

@@ -34,7 +34,7 @@ fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
         known_holder: None,
         is_recomputable: false
     }));
-    let maker = Producer { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task: 3 };
+    let maker = Producer { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task_index: 3 };
     let mapping =
         Mapping::remote(Box::new(RemoteArray::new(blob, maker, None, Arc::clone(data_plane))));
     Shared::new(mapping, 0, &[blob.bytes]).unwrap()
