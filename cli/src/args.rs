@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId};
-use allhands_common::net::authority::{AUTHORITY_DAYS, IDENTITY_DAYS};
+use allhands_common::net::authority::{AUTHORITY_VALID_DAYS, IDENTITY_VALID_DAYS};
 use allhands_common::net::host_port::{self, CLUSTER_VARIABLE};
 use allhands_common::net::join::JoinToken;
 use allhands_server::Durability;
@@ -211,7 +211,7 @@ pub(crate) struct InitArgs {
     #[arg(long, value_name = "ROLE:NAME|issuer", conflicts_with_all = ["coordinators", "at", "workers"])]
     pub(crate) add: Vec<String>,
     /// How many days the identities are valid
-    #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = validity_days_parser())]
+    #[arg(long, value_name = "N", default_value_t = IDENTITY_VALID_DAYS, value_parser = validity_days_parser())]
     pub(crate) days: u32,
     /// Print JSON
     #[arg(long)]
@@ -592,7 +592,7 @@ fn parse_addresses(text: &str) -> Result<String, String> {
 
 /// Parses a validity in days. An identity must not outlive its certificate authority.
 fn validity_days_parser() -> RangedU64ValueParser<u32> {
-    RangedU64ValueParser::new().range(1..=u64::from(AUTHORITY_DAYS))
+    RangedU64ValueParser::new().range(1..=u64::from(AUTHORITY_VALID_DAYS))
 }
 
 /// Rejects an empty value, such as an empty environment variable.

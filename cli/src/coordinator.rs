@@ -207,10 +207,10 @@ fn own_address(config: &Config) -> &str {
 /// than the log.
 async fn check_members_match_log(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let members = coordinator.members().await?;
-    let member_ids: BTreeSet<_> = members.all.iter().map(|one| one.coordinator).collect();
+    let member_ids: BTreeSet<_> = members.coordinators.iter().map(|one| one.coordinator).collect();
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
-        member_ids == given || members.since.1 > INITIAL_MEMBERS_INDEX,
+        member_ids == given || members.log_position.1 > INITIAL_MEMBERS_INDEX,
         "--members has the ids [{}], but the cluster stored in {} has the ids [{}]: \
          --members cannot change an existing cluster; use `allhands member` for that",
         IdList(&given),
@@ -270,7 +270,7 @@ async fn announce_leader(config: &Config, coordinator: &Running) -> anyhow::Resu
 async fn count_reachable(config: &Config, coordinator: &Running) -> anyhow::Result<(usize, usize)> {
     let any = SocketAddr::new(config.listen.ip(), 0);
     let endpoint = Endpoint::bind(config.identity.clone(), any)?;
-    let members = coordinator.members().await?.all;
+    let members = coordinator.members().await?.coordinators;
     let others = members.iter().filter(|one| one.coordinator != config.id).map(|one| {
         let given = config.members.iter().find(|(id, _)| *id == one.coordinator);
         let place =

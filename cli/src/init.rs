@@ -197,7 +197,7 @@ impl<'a> Issuer<'a> {
         self.authority.create_intermediate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
             let path = entry?.path();
-            if Identity::load(&path).is_ok_and(|one| one.own().role == Role::Coordinator) {
+            if Identity::load(&path).is_ok_and(|one| one.subject().role == Role::Coordinator) {
                 self.install_intermediate(&path)?;
             }
         }
@@ -206,7 +206,7 @@ impl<'a> Issuer<'a> {
 
     /// Copies the issuer's files, if the cluster has them, into a coordinator's directory.
     fn install_intermediate(&self, coordinator: &Path) -> anyhow::Result<()> {
-        for file in issuing::FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
+        for file in issuing::ISSUER_FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
             let to = coordinator.join(file.file_name().unwrap_or_default());
             if !to.exists() {
@@ -219,7 +219,7 @@ impl<'a> Issuer<'a> {
 
     /// Issues the missing identities, and the issuer if that is missing.
     pub(crate) fn issue_missing(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
-        if !issuing::FILES.iter().any(|name| self.dir.join(name).exists()) {
+        if !issuing::ISSUER_FILES.iter().any(|name| self.dir.join(name).exists()) {
             self.create_intermediate()?;
         }
         for (role, name) in names {
@@ -233,7 +233,7 @@ impl<'a> Issuer<'a> {
 
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 fn validity_from_now(days: u32) -> Validity {
-    Validity::days(SystemTime::now(), days)
+    Validity::for_days(SystemTime::now(), days)
 }
 
 impl InitReport {

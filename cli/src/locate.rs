@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use allhands_common::net::access::Role;
 use allhands_common::net::host_port::{
     ADDRESSES_FILE, ADMIN_IDENTITY, IDENTITY_VARIABLE, cache_directory, client_identity_path,
-    command_of, parse, resolve,
+    parse_exec_command, parse, resolve,
 };
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::Gateway;
@@ -45,7 +45,7 @@ impl QueryArgs {
         } else {
             let text = cluster.to_string_lossy();
             ensure!(
-                !text.contains('/') || command_of(&text).is_some(),
+                !text.contains('/') || parse_exec_command(&text).is_some(),
                 "--cluster {text} is neither a directory nor HOST:PORT,HOST:PORT,…"
             );
             text.into_owned()
@@ -58,7 +58,7 @@ impl QueryArgs {
         )?;
         let identity = Identity::load(&identity_dir)
             .context("cannot load the identity (certificate and key)")?;
-        let own = identity.own();
+        let own = identity.subject();
         ensure!(
             [Role::Admin, role].contains(&own.role),
             "{} is the identity of {own}, and only an admin may run this command: give the \
@@ -101,7 +101,7 @@ fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
         std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
     let beside_named = || {
         let identity_dir = named.as_ref()?.canonicalize().ok()?;
-        let is_admin = Identity::load(&identity_dir).ok()?.own().role == Role::Admin;
+        let is_admin = Identity::load(&identity_dir).ok()?.subject().role == Role::Admin;
         admin_in(identity_dir.parent()?).filter(|_| !is_admin)
     };
     let admin = directory.and_then(admin_in).or_else(beside_named);

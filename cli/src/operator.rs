@@ -163,7 +163,7 @@ impl AdminClient {
     }
 
     pub(crate) fn cluster_id(&self) -> ClusterId {
-        self.endpoint.identity().own().cluster
+        self.endpoint.identity().subject().cluster
     }
 
     /// Returns the leader's response. A refusal or an unknown subject becomes an error.
@@ -175,7 +175,7 @@ impl AdminClient {
         let response = self.request_with_retries(start, request).await;
         // The time spent logging in to a gateway does not count towards the timeout.
         if matches!(response, Err(AdminError::NoLeader { .. }))
-            && let Some((opened, _)) = self.endpoint.tunnel().await
+            && let Some((opened, _)) = self.endpoint.wait_for_tunnel().await
             && opened > start
         {
             return self.request_with_retries(opened, request).await;
@@ -202,7 +202,7 @@ impl AdminClient {
 
     /// The gateway in use, if the coordinators are unreachable over UDP.
     pub(crate) async fn gateway(&self) -> Option<Gateway> {
-        self.endpoint.gateway().await
+        self.endpoint.gateway_in_use().await
     }
 
     async fn request_with_retries(
@@ -228,7 +228,7 @@ impl AdminClient {
                 timeout_at(deadline, pending.join_next()).await
             {
                 match response {
-                    Ok(AdminResponse::Unknown(what)) => return Err(AdminError::NotFound { what }),
+                    Ok(AdminResponse::NotFound(what)) => return Err(AdminError::NotFound { what }),
                     Ok(AdminResponse::Refused(why)) => return Err(AdminError::Refused { why }),
                     Ok(response) => return Ok(response),
                     Err(error) => {
@@ -261,7 +261,7 @@ impl AdminClient {
     async fn discover_members(&self, follower: HostPort, places: &mut Vec<HostPort>) {
         let asked = send_to_coordinator(self.endpoint.clone(), follower, AdminRequest::Members).await;
         let Ok(AdminResponse::Members(members)) = asked else { return };
-        for one in members.all {
+        for one in members.coordinators {
             if places.iter().all(|place| place.name() != one.address) {
                 places.extend(HostPort::new(&one.address));
             }
@@ -327,7 +327,7 @@ async fn send_to_coordinator(
     address: HostPort,
     request: AdminRequest,
 ) -> Result<AdminResponse, CoordinatorError> {
-    let dialler = Dialler { endpoint, address, purpose: Purpose::Admin, build: BUILD_VERSION };
+    let dialler = Dialler { endpoint, address, purpose: Purpose::Admin, build_version: BUILD_VERSION };
     let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
     let request = request.for_protocol(link.version());
     let (mut sender, mut receiver) = link.split();

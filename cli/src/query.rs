@@ -140,8 +140,8 @@ pub(crate) fn show_job(command: &JobArgs) -> anyhow::Result<()> {
 
 /// The log lines and progress of a job's tasks.
 async fn fetch_logs_and_progress(source: &JobSource<'_>, job: JobId) -> Result<NotesView, AdminError> {
-    match source.request(&AdminRequest::Notes(job)).await? {
-        AdminResponse::Notes(notes) => Ok(notes),
+    match source.request(&AdminRequest::LogsAndProgress(job)).await? {
+        AdminResponse::LogsAndProgress(notes) => Ok(notes),
         _ => Err(AdminError::Unexpected),
     }
 }
@@ -154,13 +154,13 @@ async fn fetch_record(source: &JobSource<'_>, job: JobId) -> Result<Record, Admi
 async fn fetch_record_pages(source: &JobSource<'_>, job: JobId) -> Result<Vec<Page>, AdminError> {
     let mut pages = Vec::new();
     let mut next = Some(0);
-    while let Some(from) = next {
-        let AdminResponse::Record(page) =
-            source.request(&AdminRequest::Record { job, from }).await?
+    while let Some(cursor) = next {
+        let AdminResponse::AttemptRecord(page) =
+            source.request(&AdminRequest::AttemptRecord { job, cursor }).await?
         else {
             return Err(AdminError::Unexpected);
         };
-        next = page.next;
+        next = page.next_page;
         pages.push(*page);
     }
     Ok(pages)

@@ -81,7 +81,7 @@ pub(crate) fn run(command: &WorkerArgs) -> anyhow::Result<()> {
     let identity_dir = join::ensure_worker_identity(command, mode, &host_name())?;
     let identity =
         Identity::load(&identity_dir).context("cannot load the identity (certificate and key)")?;
-    let own = identity.own();
+    let own = identity.subject();
     ensure!(
         own.role == Role::Worker,
         "{} is the identity of {own}, not of a worker: `allhands init DIR --add worker:NAME` issues one",

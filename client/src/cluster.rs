@@ -280,7 +280,7 @@ fn parse_cluster_variables(
             ));
         }
         let is_list = !value.contains('/') && value.split(',').all(|place| place.contains(':'));
-        if !is_list && host_port::command_of(value).is_none() {
+        if !is_list && host_port::parse_exec_command(value).is_none() {
             let expected = "neither a directory nor a list of HOST:PORT: run `allhands up`, or \
                          unset the variable to run on this machine";
             return Err(wrong(format!("{value} is {expected}")));

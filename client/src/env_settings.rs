@@ -7,7 +7,7 @@ use std::path::{self, PathBuf};
 use std::sync::LazyLock;
 
 use allhands_common::options::BatchOptions;
-use allhands_common::options::environment::REMOVALS;
+use allhands_common::options::environment::DIRECTORY_REMOVAL_COUNT;
 use allhands_os::hex;
 use allhands_session::data_plane::trees;
 
@@ -101,11 +101,11 @@ pub(crate) fn add_files_and_outputs(
     options: &mut BatchOptions,
 ) -> crate::Result<()> {
     if !outputs.is_empty() {
-        options.outputs = Some(hex::encode_paths(&trees::resolved(outputs)?));
-        options.env.push((REMOVALS.into(), allhands_calls::outputs::removals().to_string()));
+        options.output_paths_hex = Some(hex::encode_paths(&trees::resolved(outputs)?));
+        options.env.push((DIRECTORY_REMOVAL_COUNT.into(), allhands_calls::outputs::removals().to_string()));
     }
     if !files.is_empty() || !outputs.is_empty() {
-        options.trees.files.stamp = Some(trees::files(files, outputs)?);
+        options.trees.files.id_and_fingerprints = Some(trees::files(files, outputs)?);
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ pub enum BatchEnd {
     /// Every task has ended.
     Complete {
         /// The failure of the tasks that have no outcome.
-        rest: Option<Failed>,
+        remaining_tasks_error: Option<Failed>,
     },
     /// The cluster has rejected the batch.
     Refused(String),
@@ -27,14 +27,14 @@ pub enum BatchEnd {
     Leaderless {
         waited: Duration,
         /// Whether a coordinator could be reached.
-        reached: bool,
+        coordinator_reached: bool,
         /// Why coordinators stopped, if they reported it.
         fatal_error: Option<String>,
     },
     /// The embedded cluster has stopped, for this reason.
-    Lost(String),
+    EmbeddedClusterStopped(String),
     /// The session has ended.
     Closed,
     /// A task made the call and cannot wait for it, for this reason.
-    InTask(String),
+    TaskCannotWait(String),
 }

@@ -69,7 +69,7 @@ impl Manifest {
     ///
     /// # Errors
     /// The blob is too long.
-    pub fn of(bytes: &[u8]) -> Result<Self, ManifestError> {
+    pub fn from_data(bytes: &[u8]) -> Result<Self, ManifestError> {
         let chunks = bytes.chunks(CHUNK_BYTES as usize).map(ChunkId::of).collect();
         Self::new(bytes.len() as u64, chunks)
     }
@@ -95,14 +95,14 @@ impl Manifest {
     }
 
     /// The byte range of chunk `index`; `None` beyond the blob's end.
-    pub fn range_of(&self, index: u32) -> Option<Range<u64>> {
+    pub fn chunk_byte_range(&self, index: u32) -> Option<Range<u64>> {
         let start = u64::from(index) * u64::from(CHUNK_BYTES);
         (start < self.bytes).then(|| start..self.bytes.min(start + u64::from(CHUNK_BYTES)))
     }
 
     /// The chunks that hold a byte range, clamped to the blob's length.
-    pub fn chunks_of(&self, bytes: Range<u64>) -> Range<u32> {
-        chunks_of(bytes.start.min(self.bytes)..bytes.end.min(self.bytes))
+    pub fn chunks_covering(&self, bytes: Range<u64>) -> Range<u32> {
+        chunks_covering(bytes.start.min(self.bytes)..bytes.end.min(self.bytes))
     }
 }
 
@@ -180,10 +180,10 @@ pub struct BlobRef {
 
 impl BlobRef {
     /// The encoded length: the id, then the blob's length in little-endian.
-    pub const LEN: usize = 40;
+    pub const ENCODED_LEN: usize = 40;
 
-    pub fn to_bytes(self) -> [u8; Self::LEN] {
-        let mut bytes = [0; Self::LEN];
+    pub fn to_bytes(self) -> [u8; Self::ENCODED_LEN] {
+        let mut bytes = [0; Self::ENCODED_LEN];
         bytes[..32].copy_from_slice(&self.id.0);
         bytes[32..].copy_from_slice(&self.bytes.to_le_bytes());
         bytes
@@ -201,7 +201,7 @@ impl BlobRef {
 }
 
 /// The chunks that hold a byte range, which must be within the blob.
-pub fn chunks_of(range: Range<u64>) -> Range<u32> {
+pub fn chunks_covering(range: Range<u64>) -> Range<u32> {
     if range.is_empty() {
         return 0..0;
     }
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn blob_id_depends_on_length_and_chunks() {
         let zeros = alloc::vec![0; CHUNK as usize + 1];
-        let manifest = Manifest::of(&zeros).unwrap();
+        let manifest = Manifest::from_data(&zeros).unwrap();
         assert_eq!(manifest.chunks(), [ChunkId::of(&zeros[1..]), ChunkId::of(&[0])]);
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 blob");
         hasher.update(&(CHUNK + 1).to_le_bytes());
@@ -230,13 +230,13 @@ mod tests {
 
     #[test]
     fn blob_ids_are_stable() {
-        let id = |bytes: &[u8]| Manifest::of(bytes).unwrap().id().to_string();
+        let id = |bytes: &[u8]| Manifest::from_data(bytes).unwrap().id().to_string();
         assert_eq!(id(b""), "8e0403b9a334302cc355400718e2e2e5c6b4168b29a8085456595ae762a6c486");
         assert_eq!(
             id(b"allhands"),
             "88829f6b135f3cff2e2d87a020291dc4dc287aacec21de40717bd2f9eeb2f75a"
         );
-        assert_eq!(id(b"allhands").parse(), Ok(Manifest::of(b"allhands").unwrap().id()));
+        assert_eq!(id(b"allhands").parse(), Ok(Manifest::from_data(b"allhands").unwrap().id()));
     }
 
     #[test]
@@ -265,13 +265,13 @@ mod tests {
 
     #[test]
     fn blob_manifest_converts_between_byte_ranges_and_chunk_indices() {
-        let manifest = Manifest::of(&alloc::vec![0; 2 * CHUNK as usize + 7]).unwrap();
-        assert_eq!(manifest.range_of(2), Some(2 * CHUNK..2 * CHUNK + 7));
-        assert_eq!(manifest.range_of(3), None);
-        assert_eq!(manifest.chunks_of(0..1), 0..1);
-        assert_eq!(manifest.chunks_of(CHUNK - 1..CHUNK + 1), 0..2);
-        assert_eq!(manifest.chunks_of(CHUNK..CHUNK), 0..0);
-        assert_eq!(manifest.chunks_of(2 * CHUNK..u64::MAX), 2..3);
-        assert_eq!(manifest.chunks_of(9 * CHUNK..10 * CHUNK), 0..0);
+        let manifest = Manifest::from_data(&alloc::vec![0; 2 * CHUNK as usize + 7]).unwrap();
+        assert_eq!(manifest.chunk_byte_range(2), Some(2 * CHUNK..2 * CHUNK + 7));
+        assert_eq!(manifest.chunk_byte_range(3), None);
+        assert_eq!(manifest.chunks_covering(0..1), 0..1);
+        assert_eq!(manifest.chunks_covering(CHUNK - 1..CHUNK + 1), 0..2);
+        assert_eq!(manifest.chunks_covering(CHUNK..CHUNK), 0..0);
+        assert_eq!(manifest.chunks_covering(2 * CHUNK..u64::MAX), 2..3);
+        assert_eq!(manifest.chunks_covering(9 * CHUNK..10 * CHUNK), 0..0);
     }
 }

@@ -12,14 +12,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Bytes that travel outside the codec. Encodes as its length alone.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Bulk {
-    announced: u32,
+    declared_len: u32,
     /// The bytes; empty between decoding and [`attach`].
     pub bytes: Bytes,
 }
 
 impl From<Bytes> for Bulk {
     fn from(bytes: Bytes) -> Self {
-        Self { announced: 0, bytes }
+        Self { declared_len: 0, bytes }
     }
 }
 
@@ -32,14 +32,14 @@ impl Serialize for Bulk {
 
 impl<'de> Deserialize<'de> for Bulk {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self { announced: u32::deserialize(deserializer)?, bytes: Bytes::new() })
+        Ok(Self { declared_len: u32::deserialize(deserializer)?, bytes: Bytes::new() })
     }
 }
 
 impl Bulk {
     /// The length announced in the decoded message.
-    pub const fn announced(&self) -> usize {
-        self.announced as usize
+    pub const fn declared_len(&self) -> usize {
+        self.declared_len as usize
     }
 }
 
@@ -83,7 +83,7 @@ pub fn attach<T: HasBulk>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMi
     let mut announced = 0usize;
     let carried = bulk.len();
     message.each_bulk(&mut |field| {
-        let length = field.announced as usize;
+        let length = field.declared_len as usize;
         announced = announced.saturating_add(length);
         if length <= bulk.len() {
             field.bytes = bulk.split_to(length);
@@ -99,9 +99,9 @@ pub fn attach<T: HasBulk>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMi
 ///
 /// # Errors
 /// The lengths differ.
-pub fn check<T: HasBulk>(message: &mut T, carried: usize) -> Result<(), BulkMismatch> {
+pub fn check_length<T: HasBulk>(message: &mut T, carried: usize) -> Result<(), BulkMismatch> {
     let mut announced = 0usize;
-    message.each_bulk(&mut |field| announced = announced.saturating_add(field.announced as usize));
+    message.each_bulk(&mut |field| announced = announced.saturating_add(field.declared_len as usize));
     if announced == carried { Ok(()) } else { Err(BulkMismatch { announced, carried }) }
 }
 
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!((got.0.bytes, got.2.bytes), (sent.0.bytes, sent.2.bytes));
         let mut short: Two = codec::decode(&head).unwrap();
         assert!(attach(&mut short, bulk.slice(1..)).is_err());
-        assert!(check(&mut short, 5).is_ok());
-        assert!(check(&mut short, 4).is_err());
+        assert!(check_length(&mut short, 5).is_ok());
+        assert!(check_length(&mut short, 4).is_err());
     }
 }

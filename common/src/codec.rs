@@ -52,14 +52,14 @@ const fn config<const LIMIT: usize>() -> bincode::config::Configuration<
 /// # Errors
 /// When a `Serialize` of `T` fails.
 pub fn encode<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-    struct Append<'a>(&'a mut Vec<u8>);
-    impl Writer for Append<'_> {
+    struct VecWriter<'a>(&'a mut Vec<u8>);
+    impl Writer for VecWriter<'_> {
         fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
             self.0.extend_from_slice(bytes);
             Ok(())
         }
     }
-    write(value, Append(out))
+    encode_into(value, VecWriter(out))
 }
 
 /// The length of the encoding of `value`.
@@ -68,10 +68,10 @@ pub fn encode<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), EncodeEr
 /// As [`encode`].
 pub fn encoded_bytes<T: Serialize>(value: &T) -> Result<usize, EncodeError> {
     let mut counter = SizeWriter::default();
-    write(value, &mut counter).map(|()| counter.bytes_written)
+    encode_into(value, &mut counter).map(|()| counter.bytes_written)
 }
 
-fn write<T: Serialize>(value: &T, writer: impl Writer) -> Result<(), EncodeError> {
+fn encode_into<T: Serialize>(value: &T, writer: impl Writer) -> Result<(), EncodeError> {
     bincode::serde::encode_into_writer(value, writer, config::<DECODE_BYTES_MAX>()).map_err(
         |error| EncodeError { what: core::any::type_name::<T>(), reason: error.to_string() },
     )
@@ -82,14 +82,14 @@ fn write<T: Serialize>(value: &T, writer: impl Writer) -> Result<(), EncodeError
 /// # Errors
 /// When the bytes are not a `T`, need more than [`DECODE_BYTES_MAX`], or have trailing bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    decode_within::<T, DECODE_BYTES_MAX>(bytes)
+    decode_with_limit::<T, DECODE_BYTES_MAX>(bytes)
 }
 
 /// As [`decode`], for a value at the start of `bytes`. Also returns the rest.
 ///
 /// # Errors
 /// When the bytes do not begin with a `T`, or need more than [`DECODE_BYTES_MAX`].
-pub fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
+pub fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), DecodeError> {
     let (value, consumed) =
         bincode::serde::decode_from_slice(bytes, config::<DECODE_BYTES_MAX>()).map_err(
             |error| DecodeError { what: core::any::type_name::<T>(), reason: error.to_string() },
@@ -102,10 +102,10 @@ pub fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), Dec
 /// # Errors
 /// As [`decode`], with [`SNAPSHOT_BYTES_MAX`].
 pub fn decode_snapshot<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    decode_within::<T, SNAPSHOT_BYTES_MAX>(bytes)
+    decode_with_limit::<T, SNAPSHOT_BYTES_MAX>(bytes)
 }
 
-fn decode_within<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, DecodeError> {
+fn decode_with_limit<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, DecodeError> {
     let what = core::any::type_name::<T>();
     let (value, consumed) = bincode::serde::decode_from_slice(bytes, config::<LIMIT>())
         .map_err(|error| DecodeError { what, reason: error.to_string() })?;

@@ -14,14 +14,14 @@ use crate::id::{BatchId, TaskId};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dependency {
     /// The referring task's index in its batch.
-    pub index: u32,
-    pub on: TaskId,
-    pub need: DependencyKind,
+    pub dependent_index: u32,
+    pub target: TaskId,
+    pub kind: DependencyKind,
 }
 
 impl Dependency {
     /// An upper bound of its encoded size.
-    pub const BYTES: usize = 5 + Awaited::BYTES;
+    pub const ENCODED_BYTES_MAX: usize = 5 + Awaited::ENCODED_BYTES_MAX;
 }
 
 /// The kind of a [`Dependency`].
@@ -32,18 +32,18 @@ pub enum DependencyKind {
     /// [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
     Value,
     /// Like `Value`, but an `Err` returned by the function counts as a value.
-    Returned,
+    ValueOrErr,
     /// The task starts after the other has ended in any way.
-    End,
+    Completion,
     /// The task starts without waiting, and may ask for the outcome while it runs.
     Handle,
 }
 
 impl DependencyKind {
     /// Whether the task must wait for the other before it starts.
-    pub const fn waits(self) -> bool {
+    pub const fn delays_start(self) -> bool {
         match self {
-            Self::Value | Self::Returned | Self::End => true,
+            Self::Value | Self::ValueOrErr | Self::Completion => true,
             Self::Handle => false,
         }
     }
@@ -51,8 +51,8 @@ impl DependencyKind {
     /// Whether the outcome must be sent with the task.
     pub const fn takes_value(self) -> bool {
         match self {
-            Self::Value | Self::Returned => true,
-            Self::End | Self::Handle => false,
+            Self::Value | Self::ValueOrErr => true,
+            Self::Completion | Self::Handle => false,
         }
     }
 }
@@ -67,7 +67,7 @@ pub struct EarlierTries {
     pub round: u32,
     /// Its earlier calls that ended without a value, sorted by id. These are submitted as new
     /// batches.
-    pub failed: Vec<BatchId>,
+    pub failed_calls: Vec<BatchId>,
 }
 
 /// A request for an outcome.
@@ -80,7 +80,7 @@ pub struct Awaited {
 
 impl Awaited {
     /// An upper bound of its encoded size.
-    pub const BYTES: usize = 16 + 5 + 1;
+    pub const ENCODED_BYTES_MAX: usize = 16 + 5 + 1;
 
     /// Requests the `number`-th outcome segment of a batch, from 0. A segment has the outcomes of
     /// tasks that ended together. A task that has called many others as one batch reads their
@@ -100,7 +100,7 @@ pub struct OutcomeReply {
     pub awaited: Awaited,
     /// The index in the batch of the first row's task. If the requested segment will never exist,
     /// this is beyond all tasks, and the row is the error of the tasks without an outcome.
-    pub first: u32,
+    pub first_task_index: u32,
     /// One task's outcome, or a whole outcome segment. For an unknown or forgotten task, it holds
     /// an error that says so.
     pub outcome: Bulk,
@@ -114,12 +114,12 @@ pub enum StandIn {
     Blob(BlobRef),
     /// The argument is built from outcomes, which are sent with the task
     /// ([`DependencyKind::Value`]).
-    Outcomes(Filling),
+    Outcomes(ArgumentRecipe),
 }
 
 /// How an argument is built from outcomes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Filling {
+pub struct ArgumentRecipe {
     /// The program's function that builds it. It gets one string per outcome: a codec byte, then
     /// the outcome's bytes.
     pub builder: FunctionName,
@@ -139,7 +139,7 @@ const BLOB_TAG: u8 = 0;
 const OUTCOMES_TAG: u8 = 1;
 /// The size of an encoded [`Filling`] before its task ids: the tag, the function, and
 /// `is_passthrough`.
-const FILLING_HEAD_BYTES: usize = 1 + 2 + 8 + 1;
+const RECIPE_HEADER_BYTES: usize = 1 + 2 + 8 + 1;
 
 impl TaskId {
     /// The segment number, if this id denotes an outcome segment and not a task.
@@ -176,15 +176,15 @@ impl StandIn {
     pub fn to_bytes(&self) -> Vec<u8> {
         match self {
             Self::Blob(blob) => [&[BLOB_TAG][..], &blob.to_bytes()].concat(),
-            Self::Outcomes(filling) => {
-                let FunctionName { module, offset } = filling.builder;
+            Self::Outcomes(recipe) => {
+                let FunctionName { module, offset } = recipe.builder;
                 let mut bytes =
-                    Vec::with_capacity(FILLING_HEAD_BYTES + filling.tasks.len() * TASK_ID_BYTES);
+                    Vec::with_capacity(RECIPE_HEADER_BYTES + recipe.tasks.len() * TASK_ID_BYTES);
                 bytes.push(OUTCOMES_TAG);
                 bytes.extend_from_slice(&module.to_le_bytes());
                 bytes.extend_from_slice(&offset.to_le_bytes());
-                bytes.push(filling.is_passthrough.into());
-                for task in &filling.tasks {
+                bytes.push(recipe.is_passthrough.into());
+                for task in &recipe.tasks {
                     bytes.extend_from_slice(&task.to_bytes());
                 }
                 bytes
@@ -203,7 +203,7 @@ impl StandIn {
         let (plain, tasks) = rest.split_first()?;
         let (tasks, over) = tasks.as_chunks::<TASK_ID_BYTES>();
         over.is_empty().then(|| {
-            Self::Outcomes(Filling {
+            Self::Outcomes(ArgumentRecipe {
                 builder: FunctionName {
                     module: u16::from_le_bytes(*module),
                     offset: u64::from_le_bytes(*offset),
@@ -229,8 +229,8 @@ mod tests {
     #[test]
     fn argument_that_refers_to_task_results_encodes_to_golden_bytes() {
         let builder = FunctionName { module: 0, offset: 0x0102 };
-        let filling = Filling { builder, is_passthrough: true, tasks: [task(7)].into() };
-        let bytes = StandIn::Outcomes(filling).to_bytes();
+        let recipe = ArgumentRecipe { builder, is_passthrough: true, tasks: [task(7)].into() };
+        let bytes = StandIn::Outcomes(recipe).to_bytes();
         assert_eq!(bytes[..12], [1, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 1]);
         assert_eq!((&bytes[12..28], &bytes[28..]), (&[7; 16][..], &[0, 7, 0, 0][..]));
     }
@@ -242,9 +242,9 @@ mod tests {
         ) {
             let builder = FunctionName { module: 0, offset };
             let tasks = of.into_iter().map(task).collect();
-            let filling = StandIn::Outcomes(Filling { builder, is_passthrough, tasks });
+            let recipe = StandIn::Outcomes(ArgumentRecipe { builder, is_passthrough, tasks });
             let blob = StandIn::Blob(BlobRef { id: BlobId([9; 32]), bytes: offset });
-            for stand_in in [filling, blob] {
+            for stand_in in [recipe, blob] {
                 let bytes = stand_in.to_bytes();
                 prop_assert_eq!(StandIn::from_bytes(&bytes[..bytes.len() - 1]), None);
                 prop_assert_eq!(StandIn::from_bytes(&bytes), Some(stand_in));

@@ -12,33 +12,33 @@ use crate::wire::note::{NOTES_MAX, Note};
 
 /// The size limit for a job's first findings, and separately for its latest. The first ones show
 /// what all tasks lack, and the latest may not have reached the program yet.
-const BYTES_MAX: usize = 64 << 10;
+const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// The findings of one job, which are kept so that they can be sent again.
 #[derive(Debug, Default)]
 pub struct Findings {
-    first: Vec<Note>,
-    first_bytes: usize,
+    earliest: Vec<Note>,
+    earliest_bytes: usize,
     latest: VecDeque<Note>,
     latest_bytes: usize,
 }
 
 impl Findings {
-    pub fn keep(&mut self, note: Note) {
-        if self.first_bytes < BYTES_MAX {
-            self.first_bytes += note.bytes();
-            return self.first.push(note);
+    pub fn push(&mut self, note: Note) {
+        if self.earliest_bytes < RETAINED_BYTES_MAX {
+            self.earliest_bytes += note.bytes();
+            return self.earliest.push(note);
         }
         self.latest_bytes += note.bytes();
         self.latest.push_back(note);
-        while let Some(oldest) = self.latest.pop_front_if(|_| self.latest_bytes > BYTES_MAX) {
+        while let Some(oldest) = self.latest.pop_front_if(|_| self.latest_bytes > RETAINED_BYTES_MAX) {
             self.latest_bytes -= oldest.bytes();
         }
     }
 
     /// All findings in order, split into lists that each fit into a message.
-    pub fn messages(&self) -> impl Iterator<Item = Vec<Note>> {
+    pub fn split_for_messages(&self) -> impl Iterator<Item = Vec<Note>> {
         let (older, newer) = self.latest.as_slices();
-        [&self.first, older, newer].into_iter().flat_map(|all| all.chunks(NOTES_MAX)).map(Vec::from)
+        [&self.earliest, older, newer].into_iter().flat_map(|all| all.chunks(NOTES_MAX)).map(Vec::from)
     }
 }

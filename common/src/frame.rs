@@ -53,7 +53,7 @@ pub const INSPECT_VERSION: u16 = 19;
 
 /// The first protocol of the log in which values may be [resident](crate::resident). A stored log
 /// may be older until its leader raises it.
-pub const RESIDENT_VERSION: u16 = 18;
+pub const RESIDENT_VALUES_VERSION: u16 = 18;
 
 /// The oldest supported protocol: that of the last release.
 pub const OLDEST_VERSION: u16 = 18;
@@ -63,9 +63,9 @@ pub const OLDEST_VERSION: u16 = 18;
 pub fn newest_version() -> u16 {
     #[cfg(all(debug_assertions, feature = "net"))]
     {
-        static CLAIMED: std::sync::LazyLock<Option<u16>> =
+        static VERSION_OVERRIDE: std::sync::LazyLock<Option<u16>> =
             std::sync::LazyLock::new(|| std::env::var("ALLHANDS_TEST_PROTOCOL").ok()?.parse().ok());
-        if let Some(claimed) = *CLAIMED {
+        if let Some(claimed) = *VERSION_OVERRIDE {
             return claimed;
         }
     }
@@ -98,7 +98,7 @@ const WORKER_HEAD_BYTES_MAX: u32 = 16 << 20;
 const CLIENT_HEAD_BYTES_MAX: u32 = 6 << 20;
 
 /// Head cap while the peer's purpose is not yet known.
-const GREETING_BYTES_MAX: u32 = 16 << 10;
+const HANDSHAKE_BYTES_MAX: u32 = 16 << 10;
 
 /// The type of a frame's message. There is one kind for each direction of each link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -174,7 +174,7 @@ impl Kind {
             | Self::JoinRequest
             | Self::JoinReply
             | Self::RenewalRequest
-            | Self::RenewalReply => GREETING_BYTES_MAX,
+            | Self::RenewalReply => HANDSHAKE_BYTES_MAX,
             Self::ClientToCoordinator | Self::CoordinatorToClient => CLIENT_HEAD_BYTES_MAX,
             Self::WorkerToCoordinator | Self::CoordinatorToWorker => WORKER_HEAD_BYTES_MAX,
             Self::PeerRequest
@@ -234,9 +234,9 @@ impl Header {
             version: newest_version(),
             kind,
             head_bytes: check_length(head_bytes as u64, kind.head_bytes_max())
-                .map_err(|max| FrameError::HeadTooLong { kind, bytes: head_bytes as u64, max })?,
+                .map_err(|max| FrameError::HeadTooLarge { kind, bytes: head_bytes as u64, max })?,
             bulk_bytes: check_length(bulk_bytes as u64, kind.bulk_bytes_max())
-                .map_err(|max| FrameError::BulkTooLong { kind, bytes: bulk_bytes as u64, max })?,
+                .map_err(|max| FrameError::BulkTooLarge { kind, bytes: bulk_bytes as u64, max })?,
         })
     }
 
@@ -292,7 +292,7 @@ impl Header {
     }
 
     /// Refuses a header of another kind than the link carries.
-    pub fn expect(self, kind: Kind) -> Result<Self, FrameError> {
+    pub fn expect_kind(self, kind: Kind) -> Result<Self, FrameError> {
         if self.kind == kind {
             Ok(self)
         } else {
@@ -323,9 +323,9 @@ pub enum FrameError {
     #[error("received a frame of kind {got:?} on a connection that expects {expected:?}")]
     UnexpectedKind { expected: Kind, got: Kind },
     #[error("the head of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
-    HeadTooLong { kind: Kind, bytes: u64, max: u32 },
+    HeadTooLarge { kind: Kind, bytes: u64, max: u32 },
     #[error("the payload of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
-    BulkTooLong { kind: Kind, bytes: u64, max: u32 },
+    BulkTooLarge { kind: Kind, bytes: u64, max: u32 },
 }
 
 impl FrameError {

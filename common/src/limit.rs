@@ -37,10 +37,10 @@ pub const LINK_WAIT_BYTES_MIN: usize = 64 << 10;
 pub const LINK_TIMEOUT_MS: u64 = 500;
 
 /// The limit on one session's submitted but uncommitted bytes. The leader holds them in memory.
-pub const SUBMIT_BYTES_MAX: usize = 16 << 20;
+pub const UNCOMMITTED_SUBMIT_BYTES_MAX: usize = 16 << 20;
 
 /// Outcome bytes that are delivered to a client and not yet acknowledged, per batch.
-pub const DELIVER_BYTES_MAX: usize = 16 << 20;
+pub const UNACKED_OUTCOME_BYTES_MAX: usize = 16 << 20;
 
 /// Outcome bytes of a batch that its client has not read; above it no new range is dispatched.
 pub const UNREAD_BYTES_MAX: u64 = 256 << 20;
@@ -63,18 +63,18 @@ pub const HEARTBEAT_MS: u64 = 250;
 
 /// The run time that a range aims at on a small cluster, in milliseconds: enough to amortise its
 /// overhead.
-pub const RANGE_MS: u64 = 50;
+pub const RANGE_TARGET_MS: u64 = 50;
 
 /// The target run time of a range on a cluster of `slots` slots. It grows so that the leader
 /// handles some 400 ranges a second. It is capped at half a second, because a more urgent task may
 /// have to wait for the end of a range.
 #[must_use]
-pub fn range_ms(slots: u32) -> u64 {
-    (u64::from(slots) * 5 / 2).clamp(RANGE_MS, 500)
+pub fn range_target_ms(slots: u32) -> u64 {
+    (u64::from(slots) * 5 / 2).clamp(RANGE_TARGET_MS, 500)
 }
 
 /// How many attempts of a range may be lost with their workers before its tasks fail as lost.
-pub const SYSTEM_RETRIES: u8 = 3;
+pub const WORKER_LOSSES_MAX: u8 = 3;
 
 /// How many executors a task may crash before it is failed.
 pub const EXECUTOR_DEATHS_MAX: u8 = 3;
@@ -103,15 +103,15 @@ pub const HOLDERS_LISTED_MAX: usize = 8;
 
 /// The maximum number of blobs that one worker may request at a time. It requests further ones
 /// later.
-pub const WORKER_WANTS_MAX: usize = 1024;
+pub const WORKER_BLOB_REQUESTS_MAX: usize = 1024;
 
 /// The maximum number of blobs that one session may request at a time, which is sixteen times the
 /// number that it fetches at once.
-pub const SESSION_WANTS_MAX: usize = 1024;
+pub const SESSION_BLOB_REQUESTS_MAX: usize = 1024;
 
 /// The maximum number of batches that a worker lists in one message, such as its registration. Each
 /// takes 16 bytes.
-pub const WORKER_RESULTS_MAX: usize = 8192;
+pub const WORKER_RESULT_BATCHES_MAX: usize = 8192;
 
 /// The maximum number of blobs that are pinned on workers for one session's handles. They take
 /// about 6 MiB at the leader.
@@ -147,7 +147,7 @@ pub const DRAIN_TRANSFER_TIMEOUT_MS: u64 = 30_000;
 
 /// How long a worker waits for a holder to appear, if a blob has none. An offer, or a registration
 /// with a new leader, takes less than a second to arrive.
-pub const BLOB_TIMEOUT_MS: u64 = 5_000;
+pub const BLOB_HOLDER_TIMEOUT_MS: u64 = 5_000;
 
 /// The maximum number of references from one segment's tasks to other tasks. Each takes 25 bytes in
 /// a log command.
@@ -158,23 +158,23 @@ pub const DEPENDENCIES_MAX: usize = 1 << 16;
 pub const READ_BATCHES_MAX: usize = 16;
 
 /// The maximum number of outcomes that one client awaits at a time. Each takes 21 bytes.
-pub const AWAITED_MAX: usize = 1 << 16;
+pub const AWAITED_OUTCOMES_MAX: usize = 1 << 16;
 
 /// The maximum number of outcomes that a task lists when it blocks. It is small because each
 /// inventory of the worker repeats the list. Further outcomes are requested with `Watch`.
-pub const BLOCKED_ON_MAX: usize = 64;
+pub const BLOCKED_ON_OUTCOMES_MAX: usize = 64;
 
 /// The maximum number of outcomes in one `Watch` message. They take 84 KiB.
-pub const WATCHED_MAX: usize = 1 << 12;
+pub const WATCHED_OUTCOMES_MAX: usize = 1 << 12;
 
 /// Longest chain of forwarded executions. A longer one counts as endless.
-pub const FORWARDS_MAX: usize = 1 << 20;
+pub const FORWARD_CHAIN_MAX: usize = 1 << 20;
 
 const _: () = assert!(SEGMENT_BYTES_TARGET < SEGMENT_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX < ENTRY_BYTES_MAX);
 
 /// The maximum number of task ranges that one executor holds. Its cell has a slot for each.
-pub const PIECES_MAX: usize = 32;
+pub const EXECUTOR_RANGES_MAX: usize = 32;
 
 /// The maximum number of task ranges that an executor with a wide cell holds.
-pub const WIDE_PIECES_MAX: usize = 4096;
+pub const WIDE_EXECUTOR_RANGES_MAX: usize = 4096;

@@ -52,6 +52,6 @@ mod transport;
 pub mod tunnel;
 
 /// Returns `advice` if the error is of this `kind`, and otherwise an empty string.
-fn hint(error: &std::io::Error, kind: std::io::ErrorKind, advice: &'static str) -> &'static str {
+fn advice_if_kind(error: &std::io::Error, kind: std::io::ErrorKind, advice: &'static str) -> &'static str {
     if error.kind() == kind { advice } else { "" }
 }

@@ -12,7 +12,7 @@ use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
-use crate::limit::{PIECES_MAX, WIDE_PIECES_MAX};
+use crate::limit::{EXECUTOR_RANGES_MAX, WIDE_EXECUTOR_RANGES_MAX};
 use variables::Variables;
 
 /// What a batch asks of the leader, of workers and of executors. A new option is a field here, with
@@ -31,13 +31,13 @@ pub struct BatchOptions {
     /// See [`BatchSpec::cache_step`](crate::policy::BatchSpec::cache_step).
     pub cache_step: Option<CacheStep>,
     /// Whether its executors can have a wide cell, for many threads.
-    pub has_many_threads: bool,
+    pub supports_many_threads: bool,
     pub trees: Trees,
     /// Whether a task that takes far longer than its peers starts again on an idle worker.
     pub speculates: bool,
     /// The files and directories that come back from its tasks: a list of absolute paths, in
     /// hexadecimal.
-    pub outputs: Option<String>,
+    pub output_paths_hex: Option<String>,
 }
 
 impl BatchOptions {
@@ -50,9 +50,9 @@ impl BatchOptions {
 
     /// The maximum number of task ranges that an executor with this many threads holds. Calls that
     /// arrive one by one are a range each, and may all have to run at once.
-    pub const fn pieces_max(&self, threads: u32) -> usize {
-        let is_wide = self.has_many_threads && threads as usize > PIECES_MAX;
-        if is_wide { WIDE_PIECES_MAX } else { PIECES_MAX }
+    pub const fn executor_ranges_max(&self, threads: u32) -> usize {
+        let is_wide = self.supports_many_threads && threads as usize > EXECUTOR_RANGES_MAX;
+        if is_wide { WIDE_EXECUTOR_RANGES_MAX } else { EXECUTOR_RANGES_MAX }
     }
 }
 
@@ -72,9 +72,9 @@ pub struct Trees {
 pub struct Tree {
     /// The tree's id, and fingerprints by which a worker checks whether it sees the same files.
     /// `None` if the batch has no such tree.
-    pub stamp: Option<String>,
+    pub id_and_fingerprints: Option<String>,
     /// The blob with the tree's listing, for a job that runs on without its program.
-    pub listing: Option<BlobRef>,
+    pub listing_blob: Option<BlobRef>,
 }
 
 /// Which tasks may share an executor process. This matters because an interpreter's globals belong

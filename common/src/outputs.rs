@@ -31,12 +31,12 @@ pub struct Entry {
     /// The absolute path on the program's machine.
     pub path: Vec<u8>,
     /// `None` for a directory.
-    pub file: Option<Contents>,
+    pub file: Option<OutputFileInfo>,
 }
 
 /// Describes the contents of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contents {
+pub struct OutputFileInfo {
     pub bytes: u64,
     pub digest: [u8; 16],
     pub is_executable: bool,
@@ -45,28 +45,28 @@ pub struct Contents {
 impl<'a> Outputs<'a> {
     /// The outputs of one row of an outcome segment, if it has any.
     pub fn of_row(segment: &'a Segment, row: u32) -> Option<Self> {
-        match ResultRefs::split(segment.names(row)?).ok()?.1.split_first()? {
+        match ResultRefs::decode_with_outputs(segment.result_refs(row)?).ok()?.1.split_first()? {
             (0, archive) => Some(Self::Inline(archive)),
             (_, reference) => BlobRef::from_bytes(reference).map(Self::Stored),
         }
     }
 
     /// The outputs of all rows, each with its row number.
-    pub fn all(segment: &'a Segment) -> impl Iterator<Item = (u32, Self)> {
-        let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
+    pub fn of_all_rows(segment: &'a Segment) -> impl Iterator<Item = (u32, Self)> {
+        let rows = segment.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end);
         rows.filter_map(|row| Some((row, Self::of_row(segment, row)?)))
     }
 
     /// Appends the outputs to `names`, the encoded [`ResultRefs`] of their outcome.
-    pub fn write(self, names: &mut Vec<u8>) {
+    pub fn append_to(self, result_refs: &mut Vec<u8>) {
         match self {
             Self::Inline(archive) => {
-                names.push(0);
-                names.extend_from_slice(archive);
+                result_refs.push(0);
+                result_refs.extend_from_slice(archive);
             }
             Self::Stored(blob) => {
-                names.push(1);
-                names.extend_from_slice(&blob.to_bytes());
+                result_refs.push(1);
+                result_refs.extend_from_slice(&blob.to_bytes());
             }
         }
     }

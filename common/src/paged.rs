@@ -18,7 +18,7 @@ pub struct PagedMap<T> {
 #[derive(Debug, Clone, Default)]
 struct Page<T> {
     /// One bit per slot.
-    present: u16,
+    occupied_mask: u16,
     values: [T; PAGE_SLOTS as usize],
 }
 
@@ -31,21 +31,21 @@ impl<T: Copy + Default> PagedMap<T> {
     pub fn get(&self, key: u64) -> Option<&T> {
         let (slot, bit) = slot_and_bit(key);
         let page = self.pages.get(&(key / PAGE_SLOTS))?;
-        (page.present & bit != 0).then(|| &page.values[slot])
+        (page.occupied_mask & bit != 0).then(|| &page.values[slot])
     }
 
     pub fn get_mut(&mut self, key: u64) -> Option<&mut T> {
         let (slot, bit) = slot_and_bit(key);
         let page = self.pages.get_mut(&(key / PAGE_SLOTS))?;
-        (page.present & bit != 0).then(|| &mut page.values[slot])
+        (page.occupied_mask & bit != 0).then(|| &mut page.values[slot])
     }
 
     /// Sets the value of `key`, and returns the previous one.
     pub fn insert(&mut self, key: u64, value: T) -> Option<T> {
         let (slot, bit) = slot_and_bit(key);
         let page = self.pages.entry(key / PAGE_SLOTS).or_default();
-        let before = (page.present & bit != 0).then_some(page.values[slot]);
-        page.present |= bit;
+        let before = (page.occupied_mask & bit != 0).then_some(page.values[slot]);
+        page.occupied_mask |= bit;
         page.values[slot] = value;
         before
     }
@@ -54,12 +54,12 @@ impl<T: Copy + Default> PagedMap<T> {
     pub fn remove(&mut self, key: u64) -> Option<T> {
         let (slot, bit) = slot_and_bit(key);
         let page = self.pages.get_mut(&(key / PAGE_SLOTS))?;
-        if page.present & bit == 0 {
+        if page.occupied_mask & bit == 0 {
             return None;
         }
-        page.present &= !bit;
+        page.occupied_mask &= !bit;
         let value = page.values[slot];
-        if page.present == 0 {
+        if page.occupied_mask == 0 {
             self.pages.remove(&(key / PAGE_SLOTS));
         }
         Some(value)
@@ -68,7 +68,7 @@ impl<T: Copy + Default> PagedMap<T> {
     /// All entries, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> + '_ {
         self.pages.iter().flat_map(|(number, page)| {
-            let there = (0..PAGE_SLOTS).filter(|slot| page.present >> slot & 1 != 0);
+            let there = (0..PAGE_SLOTS).filter(|slot| page.occupied_mask >> slot & 1 != 0);
             there.map(move |slot| (number * PAGE_SLOTS + slot, &page.values[slot as usize]))
         })
     }
@@ -100,7 +100,7 @@ mod tests {
                 prop_assert_eq!(paged.get_mut(key), map.get_mut(&key));
             }
             prop_assert!(paged.iter().eq(map.iter().map(|(key, value)| (*key, value))));
-            prop_assert!(paged.pages.values().all(|page| page.present != 0));
+            prop_assert!(paged.pages.values().all(|page| page.occupied_mask != 0));
         }
     }
 }

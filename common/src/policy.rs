@@ -12,7 +12,7 @@ use crate::options::{BatchOptions, CacheStep, Isolation};
 use crate::resources::Resources;
 
 /// Longest name of a group. Equals the displayed length of a batch's name.
-pub const GROUP_BYTES_MAX: usize = 128;
+pub const GROUP_NAME_BYTES_MAX: usize = 128;
 
 /// How the tasks of a batch are to be run. Times are milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct Policy {
     /// Makes the task recurring: the program's function that turns a result into the final one, or
     /// says that there is none yet. In that case the task runs another *round* after its delay,
     /// without limit. Rounds do not count as retries.
-    pub recurs: Option<FunctionName>,
+    pub repeat_until: Option<FunctionName>,
     /// A label for display, and for cancelling tasks together. At most [`GROUP_BYTES_MAX`].
     pub group: Option<String>,
     /// Whether a task continues when the task that called it is cancelled or runs out of time.
@@ -63,9 +63,9 @@ pub struct Policy {
     /// Cancel the rest once this many tasks ended without a value; `None` = never.
     pub fail_after: Option<u32>,
     /// Whether a function's own `Err` counts for `fail_after`.
-    pub errors_count: bool,
+    pub err_is_failure: bool,
     /// Whether the leader records the tasks' attempts and times.
-    pub record: bool,
+    pub records_attempts: bool,
 }
 
 impl Default for Policy {
@@ -74,7 +74,7 @@ impl Default for Policy {
             retries: 0,
             backoff: Backoff::default(),
             retry_when: None,
-            recurs: None,
+            repeat_until: None,
             group: None,
             detached: false,
             equal_calls: None,
@@ -91,19 +91,19 @@ impl Default for Policy {
             n_jobs: -1,
             batch_size: None,
             fail_after: None,
-            errors_count: false,
-            record: true,
+            err_is_failure: false,
+            records_attempts: true,
         }
     }
 }
 
 /// The pause between rounds of a recurring task that has no delay. It prevents a busy loop.
-const ROUND_WAIT_MS: u64 = 100;
+const DEFAULT_ROUND_DELAY_MS: u64 = 100;
 
 impl Policy {
     /// How long a task waits for its next round, in milliseconds.
     pub fn round_wait_ms(&self) -> u64 {
-        self.delay_ms.unwrap_or(ROUND_WAIT_MS)
+        self.delay_ms.unwrap_or(DEFAULT_ROUND_DELAY_MS)
     }
 
     /// Whether segments may travel over direct links, in a batch whose outcomes the cluster does
@@ -202,10 +202,10 @@ pub struct BatchSpec {
 impl BatchSpec {
     /// Gives each task a process to itself if the batch has outputs. Otherwise nobody could tell
     /// which task has written a file.
-    pub const fn isolate_outputs(&mut self) {
-        if self.options.outputs.is_some() {
+    pub const fn isolate_tasks_if_outputs(&mut self) {
+        if self.options.output_paths_hex.is_some() {
             self.options.isolation = Some(Isolation::Task);
-            self.options.has_many_threads = false;
+            self.options.supports_many_threads = false;
             self.policy.prefer = Prefer::Processes;
         }
     }
@@ -237,9 +237,9 @@ pub struct Function {
     /// Display name.
     pub label: String,
     /// The name of its return type, for other programs that read its results.
-    pub returns: String,
+    pub return_type_name: String,
     /// A hash of that type's structure; 0 if no other program reads the results.
-    pub shape: u64,
+    pub return_type_hash: u64,
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ impl RangeSet {
     }
 
     /// The set of one range.
-    pub fn of(range: TaskRange) -> Self {
+    pub fn from_range(range: TaskRange) -> Self {
         let mut set = Self::new();
         set.insert(range);
         set
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn adjacent_ranges_merge() {
-        let mut set = RangeSet::of(TaskRange::new(0, 5));
+        let mut set = RangeSet::from_range(TaskRange::new(0, 5));
         set.insert(TaskRange::new(5, 9));
         assert_eq!(set.iter().count(), 1);
         assert_eq!(set.take_front(4), Some(TaskRange::new(0, 4)));

@@ -36,14 +36,14 @@ pub struct Replica {
 
 /// The content of a [`RESIDENT`] outcome, which says where the value is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Resident {
+pub struct ResidentRef {
     pub id: ValueId,
-    pub bytes: u32,
+    pub value_bytes: u32,
     /// The worker that has made the value, then the one with the copy.
     pub replicas: [Replica; 2],
 }
 
-impl Resident {
+impl ResidentRef {
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut string = Vec::new();
         // Encoding plain numbers cannot fail.
@@ -57,11 +57,11 @@ impl Resident {
     }
 
     /// The resident values among the outcomes of a segment.
-    pub fn all_in(outcomes: &Bytes) -> Vec<Self> {
+    pub fn all_in_segment(outcomes: &Bytes) -> Vec<Self> {
         let Ok(segment) = Segment::parse(outcomes.clone()) else { return Vec::new() };
-        let runs = segment.runs().filter(|(tag, _)| *tag == RESIDENT);
+        let runs = segment.tag_ranges().filter(|(tag, _)| *tag == RESIDENT);
         let rows = runs.flat_map(|(_, rows)| rows.start..rows.end);
-        rows.filter_map(|row| Self::from_outcome(RESIDENT, segment.value(row)?.1)).collect()
+        rows.filter_map(|row| Self::from_outcome(RESIDENT, segment.tag_and_value(row)?.1)).collect()
     }
 
     /// The error message for a value that no worker has any more.
@@ -79,13 +79,13 @@ impl Resident {
 /// Copies `outcomes`, with each resident value in place of its reference. One that `find` lacks
 /// becomes an error.
 pub fn inline_values(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>) -> Bytes {
-    rewrite(outcomes, |_, tag, string| {
-        let resident = Resident::from_outcome(tag, string)?;
-        Some(find(&resident.id).map_or_else(|| (ERROR, failure(&resident)), |value| (DONE, value)))
+    rewrite_outcomes(outcomes, |_, tag, string| {
+        let resident = ResidentRef::from_outcome(tag, string)?;
+        Some(find(&resident.id).map_or_else(|| (ERROR, encode_lost_error(&resident)), |value| (DONE, value)))
     })
 }
 
-fn failure(lost: &Resident) -> Bytes {
+fn encode_lost_error(lost: &ResidentRef) -> Bytes {
     let cause = Cause::ResultLost { message: lost.lost_message() };
     let mut string = Vec::new();
     // Encoding strings and numbers cannot fail.
@@ -95,17 +95,17 @@ fn failure(lost: &Resident) -> Bytes {
 
 /// Copies `outcomes`, with the tag and the string that `replace(row, tag, string)` returns for a
 /// row. Damaged ones stay as they are.
-pub fn rewrite(
+pub fn rewrite_outcomes(
     outcomes: &Bytes,
     replace: impl Fn(u32, u16, &[u8]) -> Option<(u16, Bytes)>,
 ) -> Bytes {
     let rewritten = || {
         let segment = Segment::parse(outcomes.clone()).ok()?;
         let mut builder = SegmentBuilder::new(segment.codec());
-        for row in 0..segment.tasks() {
+        for row in 0..segment.task_count() {
             let mut strings = [&[][..]; ARITY_MAX];
             let (tag, arity) = segment.row(row, &mut strings)?;
-            match (replace(row, tag, strings[0]), segment.tasks()) {
+            match (replace(row, tag, strings[0]), segment.task_count()) {
                 // The usual case needs one copy at most.
                 (None, 1) => return None,
                 (Some((tag, string)), 1) => {

@@ -25,9 +25,9 @@ pub struct ResultRefs {
     /// whose blobs may be anywhere.
     pub worker: Option<WorkerId>,
     /// Each distinct blob or file, and whether the task's worker has stored it as a result.
-    pub contents: Vec<(Content, bool)>,
+    pub referenced_data: Vec<(Content, bool)>,
     /// Whether the task has called other tasks. Running it again would repeat those calls.
-    pub has_called: bool,
+    pub has_called_tasks: bool,
 }
 
 impl ResultRefs {
@@ -35,33 +35,33 @@ impl ResultRefs {
     ///
     /// # Errors
     /// It was damaged, or comes from another release.
-    pub fn read(string: &[u8]) -> Result<Self, DecodeError> {
-        Self::split(string).map(|(refs, _)| refs)
+    pub fn decode(string: &[u8]) -> Result<Self, DecodeError> {
+        Self::decode_with_outputs(string).map(|(refs, _)| refs)
     }
 
     /// As [`Self::read`]. Also returns the encoded [outputs](crate::outputs::Outputs), or nothing.
     ///
     /// # Errors
     /// As [`Self::read`].
-    pub fn split(string: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
-        codec::decode_first(string)
+    pub fn decode_with_outputs(string: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
+        codec::decode_prefix(string)
     }
 }
 
 /// The blobs that an outcome depends on: those that it has handles on, and its own if it is stored.
 /// Returns `None` for an outcome without a value, and for one that refers to a file used in place
 /// and so cannot outlive its program.
-pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
+pub fn required_blobs(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     let (value, refs) = match (tag, strings) {
         (DONE, [_]) => return Some(Vec::new()),
-        (DONE | STORED, [value, refs]) => (*value, ResultRefs::read(refs).ok()?),
+        (DONE | STORED, [value, refs]) => (*value, ResultRefs::decode(refs).ok()?),
         _ => return None,
     };
     let large = match tag {
         STORED => Some(BlobRef::from_bytes(value)?),
         _ => None,
     };
-    let named = refs.contents.iter().map(|(content, _)| match content {
+    let named = refs.referenced_data.iter().map(|(content, _)| match content {
         Content::Blob { id, bytes } => Some(BlobRef { id: *id, bytes: *bytes }),
         Content::File(_) => None,
     });
@@ -73,10 +73,10 @@ pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
 
 /// Everything that an outcome refers to, with or without a value, and its own blob if it is stored.
 /// Damaged parts are skipped.
-pub fn contents_of(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
+pub fn referenced_contents(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
     let [value, refs] = strings else { return Vec::new() };
     let large = if tag == STORED { BlobRef::from_bytes(value) } else { None };
-    let named = ResultRefs::read(refs).map(|refs| refs.contents).unwrap_or_default();
+    let named = ResultRefs::decode(refs).map(|refs| refs.referenced_data).unwrap_or_default();
     named.into_iter().map(|(content, _)| content).chain(large.map(BlobRef::content)).collect()
 }
 
@@ -92,7 +92,7 @@ mod tests {
     fn refs(many: usize) -> ResultRefs {
         let blob = Content::Blob { id: BlobId([7; 32]), bytes: u64::MAX };
         let worker = Some(WorkerId(u64::MAX));
-        ResultRefs { worker, contents: vec![(blob, true); many], has_called: false }
+        ResultRefs { worker, referenced_data: vec![(blob, true); many], has_called_tasks: false }
     }
 
     #[test]
@@ -100,8 +100,8 @@ mod tests {
         let mut string = Vec::new();
         codec::encode(&refs(RESULT_REFS_MAX), &mut string).unwrap();
         assert!(string.len() + (1 << 20) < SEGMENT_BYTES_MAX, "{}", string.len());
-        assert_eq!(ResultRefs::read(&string), Ok(refs(RESULT_REFS_MAX)));
-        assert!(ResultRefs::read(&string[..string.len() - 1]).is_err());
+        assert_eq!(ResultRefs::decode(&string), Ok(refs(RESULT_REFS_MAX)));
+        assert!(ResultRefs::decode(&string[..string.len() - 1]).is_err());
     }
 
     #[test]
@@ -112,41 +112,41 @@ mod tests {
         builder.push(DONE, [&b"plain"[..]].into_iter());
         builder.push(DONE, [&b"value"[..], &string].into_iter());
         let segment = Segment::parse(builder.finish()).unwrap();
-        assert_eq!(segment.value(1), Some((DONE, &b"value"[..])));
-        let naming: Vec<_> = segment.ranges_with_names().collect();
+        assert_eq!(segment.tag_and_value(1), Some((DONE, &b"value"[..])));
+        let naming: Vec<_> = segment.ranges_with_result_refs().collect();
         assert_eq!(naming, [crate::range::TaskRange::new(1, 2)]);
-        assert_eq!((segment.names(0), segment.names(1)), (None, Some(string.as_slice())));
+        assert_eq!((segment.result_refs(0), segment.result_refs(1)), (None, Some(string.as_slice())));
         let one = Segment::parse(segment.slice(naming[0]).unwrap()).unwrap();
-        assert_eq!(one.names(0), Some(string.as_slice()));
+        assert_eq!(one.result_refs(0), Some(string.as_slice()));
     }
 
     #[test]
     fn blob_list_of_a_result_includes_its_arrays_and_its_value_if_stored_as_a_blob() {
         let blob = |n| BlobRef { id: BlobId([n; 32]), bytes: n.into() };
         let string = |contents: Vec<Content>| {
-            let contents = contents.into_iter().map(|content| (content, true)).collect();
+            let referenced_data = contents.into_iter().map(|content| (content, true)).collect();
             let mut string = Vec::new();
-            let refs = ResultRefs { worker: None, contents, has_called: false };
+            let refs = ResultRefs { worker: None, referenced_data, has_called_tasks: false };
             codec::encode(&refs, &mut string).unwrap();
             string
         };
         let arrays = string(vec![blob(2).content(), blob(1).content()]);
-        assert_eq!(blobs_of(DONE, &[b"value"]), Some(vec![]));
-        assert_eq!(blobs_of(DONE, &[b"value", &arrays]), Some(vec![blob(1), blob(2)]));
+        assert_eq!(required_blobs(DONE, &[b"value"]), Some(vec![]));
+        assert_eq!(required_blobs(DONE, &[b"value", &arrays]), Some(vec![blob(1), blob(2)]));
         let large = blob(3).to_bytes();
-        assert_eq!(blobs_of(STORED, &[&large, &arrays]), Some(vec![blob(1), blob(2), blob(3)]));
+        assert_eq!(required_blobs(STORED, &[&large, &arrays]), Some(vec![blob(1), blob(2), blob(3)]));
         assert_eq!(
-            blobs_of(STORED, &[&large, &string(vec![blob(3).content()])]),
+            required_blobs(STORED, &[&large, &string(vec![blob(3).content()])]),
             Some(vec![blob(3)])
         );
         let contents = [blob(2), blob(1), blob(3)].map(BlobRef::content);
-        assert_eq!(contents_of(STORED, &[&large, &arrays]), contents);
-        assert_eq!(contents_of(crate::segment::FAILED, &[b"error", &arrays]), contents[..2]);
-        assert_eq!(contents_of(DONE, &[b"value"]), []);
-        assert_eq!(blobs_of(crate::segment::FAILED, &[b"error"]), None);
-        assert_eq!(blobs_of(STORED, &[b"short", &arrays]), None);
+        assert_eq!(referenced_contents(STORED, &[&large, &arrays]), contents);
+        assert_eq!(referenced_contents(crate::segment::FAILED, &[b"error", &arrays]), contents[..2]);
+        assert_eq!(referenced_contents(DONE, &[b"value"]), []);
+        assert_eq!(required_blobs(crate::segment::FAILED, &[b"error"]), None);
+        assert_eq!(required_blobs(STORED, &[b"short", &arrays]), None);
         let file =
             crate::blob::FileRef { device: 1, inode: 1, bytes: 1, modified_ns: 1, changed_ns: 1 };
-        assert_eq!(blobs_of(DONE, &[b"value", &string(vec![Content::File(file)])]), None);
+        assert_eq!(required_blobs(DONE, &[b"value", &string(vec![Content::File(file)])]), None);
     }
 }

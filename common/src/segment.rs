@@ -29,7 +29,7 @@ pub use self::tag::{
 };
 use crate::range::TaskRange;
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 12;
 const RUN_HEADER_BYTES: usize = 12;
 /// Most strings of one task: eight arguments, and the key of a cached result.
@@ -40,9 +40,9 @@ pub const ARITY_MAX: usize = 9;
 #[repr(u8)]
 enum Layout {
     /// Each string's end is in a column.
-    Ends = 0,
+    VariableLength = 0,
     /// The strings of all tasks have the same lengths.
-    Fixed = 1,
+    FixedLength = 1,
     /// The strings of all tasks are the same.
     Repeated = 2,
 }
@@ -50,8 +50,8 @@ enum Layout {
 impl Layout {
     const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
-            0 => Some(Self::Ends),
-            1 => Some(Self::Fixed),
+            0 => Some(Self::VariableLength),
+            1 => Some(Self::FixedLength),
             2 => Some(Self::Repeated),
             _ => None,
         }
@@ -71,51 +71,51 @@ pub enum SegmentError {
     },
     /// Bytes follow the segment's end.
     #[error("task arguments or results are damaged ({0} unexpected bytes at the end)")]
-    Trailing(usize),
+    TrailingBytes(usize),
     /// Another version's segment.
     #[error(
         "task arguments or results are damaged, or come from a newer allhands (format version {0}, \
          expected 1)"
     )]
-    Version(u8),
+    UnknownVersion(u8),
     /// Fields that contradict each other.
     #[error("task arguments or results are damaged (invalid {0})")]
-    Field(&'static str),
+    InvalidField(&'static str),
 }
 
 /// Collects tasks into a segment, in order.
 #[derive(Debug, Clone)]
 pub struct SegmentBuilder {
     codec: u8,
-    tasks: u32,
-    runs: u32,
+    task_count: u32,
+    finished_run_count: u32,
     /// Finished runs.
     finished_runs: Vec<u8>,
-    current_run: Run,
+    current_run: RunBuilder,
 }
 
 /// The run that is being written.
 #[derive(Debug, Clone, Default)]
-struct Run {
+struct RunBuilder {
     tag: u16,
     arity: u8,
-    tasks: u32,
+    task_count: u32,
     /// The string lengths shared by all tasks so far; `None` once two differ.
-    lengths: Option<[u32; ARITY_MAX]>,
+    common_lengths: Option<[u32; ARITY_MAX]>,
     /// Ends of the strings, once lengths differ.
-    ends: Vec<u32>,
+    end_offsets: Vec<u32>,
     payload: Vec<u8>,
 }
 
 impl SegmentBuilder {
     /// An empty segment whose user values are in `codec`.
     pub fn new(codec: u8) -> Self {
-        Self { codec, tasks: 0, runs: 0, finished_runs: Vec::new(), current_run: Run::default() }
+        Self { codec, task_count: 0, finished_run_count: 0, finished_runs: Vec::new(), current_run: RunBuilder::default() }
     }
 
     /// Tasks so far.
-    pub const fn tasks(&self) -> u32 {
-        self.tasks
+    pub const fn task_count(&self) -> u32 {
+        self.task_count
     }
 
     /// The codec that was passed to [`Self::new`].
@@ -124,8 +124,8 @@ impl SegmentBuilder {
     }
 
     /// The approximate size so far.
-    pub fn bytes(&self) -> usize {
-        self.finished_runs.len() + self.current_run.payload.len() + 4 * self.current_run.ends.len()
+    pub fn estimated_bytes(&self) -> usize {
+        self.finished_runs.len() + self.current_run.payload.len() + 4 * self.current_run.end_offsets.len()
     }
 
     /// Appends a task whose strings are `strings`; at most [`ARITY_MAX`].
@@ -152,17 +152,17 @@ impl SegmentBuilder {
 
     /// The segment; the builder is empty afterwards.
     pub fn finish(&mut self) -> Bytes {
-        let runs = self.runs + u32::from(self.current_run.tasks > 0);
+        let runs = self.finished_run_count + u32::from(self.current_run.task_count > 0);
         let mut bytes =
-            Vec::with_capacity(HEADER_BYTES + self.finished_runs.len() + self.current_run.bytes());
-        bytes.extend_from_slice(&[VERSION, self.codec, 0, 0]);
-        bytes.extend_from_slice(&self.tasks.to_le_bytes());
+            Vec::with_capacity(HEADER_BYTES + self.finished_runs.len() + self.current_run.encoded_bytes());
+        bytes.extend_from_slice(&[FORMAT_VERSION, self.codec, 0, 0]);
+        bytes.extend_from_slice(&self.task_count.to_le_bytes());
         bytes.extend_from_slice(&runs.to_le_bytes());
         bytes.append(&mut self.finished_runs);
         // Most segments have one run, which is thus copied once.
-        self.current_run.move_to(&mut bytes);
-        self.tasks = 0;
-        self.runs = 0;
+        self.current_run.drain_into(&mut bytes);
+        self.task_count = 0;
+        self.finished_run_count = 0;
         bytes.into()
     }
 
@@ -173,7 +173,7 @@ impl SegmentBuilder {
         let payload: usize = strings.iter().map(|string| string.len()).sum();
         let head = HEADER_BYTES + RUN_HEADER_BYTES + 4 * strings.len();
         let mut bytes = Vec::with_capacity(head + payload);
-        bytes.extend_from_slice(&[VERSION, codec, 0, 0]);
+        bytes.extend_from_slice(&[FORMAT_VERSION, codec, 0, 0]);
         bytes.extend_from_slice(&tasks.to_le_bytes());
         bytes.extend_from_slice(&u32::from(tasks > 0).to_le_bytes());
         if tasks > 0 {
@@ -194,11 +194,11 @@ impl SegmentBuilder {
     fn begin_task(&mut self, tag: u16, arity: usize) -> usize {
         debug_assert!(arity <= ARITY_MAX);
         let run = &self.current_run;
-        if run.tasks > 0 && (run.tag != tag || usize::from(run.arity) != arity) {
-            self.current_run.move_to(&mut self.finished_runs);
-            self.runs += 1;
+        if run.task_count > 0 && (run.tag != tag || usize::from(run.arity) != arity) {
+            self.current_run.drain_into(&mut self.finished_runs);
+            self.finished_run_count += 1;
         }
-        if self.current_run.tasks == 0 {
+        if self.current_run.task_count == 0 {
             self.current_run.tag = tag;
             self.current_run.arity = arity as u8;
         }
@@ -207,60 +207,60 @@ impl SegmentBuilder {
 
     #[inline]
     fn finish_task(&mut self, arity: usize, lengths: &[u32; ARITY_MAX], start: usize) {
-        self.tasks += 1;
+        self.task_count += 1;
         let run = &mut self.current_run;
-        run.tasks += 1;
-        if run.tasks == 1 {
-            run.lengths = Some(*lengths);
+        run.task_count += 1;
+        if run.task_count == 1 {
+            run.common_lengths = Some(*lengths);
             return;
         }
         // Compare one by one: there are usually only one or two, and comparing the arrays costs a
         // function call.
-        let mut shared = run.lengths.iter().flatten().zip(lengths).take(arity);
-        if run.lengths.is_some() && shared.all(|(shared, length)| shared == length) {
+        let mut shared = run.common_lengths.iter().flatten().zip(lengths).take(arity);
+        if run.common_lengths.is_some() && shared.all(|(shared, length)| shared == length) {
             return;
         }
-        if let Some(shared) = run.lengths.take() {
+        if let Some(shared) = run.common_lengths.take() {
             let mut end = 0;
-            for _ in 1..run.tasks {
+            for _ in 1..run.task_count {
                 for length in &shared[..arity] {
                     end += length;
-                    run.ends.push(end);
+                    run.end_offsets.push(end);
                 }
             }
         }
         let mut end = saturating_u32(start);
         for length in &lengths[..arity] {
             end += length;
-            run.ends.push(end);
+            run.end_offsets.push(end);
         }
     }
 }
 
-impl Run {
-    fn column(&self) -> &[u32] {
-        self.lengths.as_ref().map_or(&self.ends, |lengths| &lengths[..usize::from(self.arity)])
+impl RunBuilder {
+    fn length_column(&self) -> &[u32] {
+        self.common_lengths.as_ref().map_or(&self.end_offsets, |lengths| &lengths[..usize::from(self.arity)])
     }
 
     /// The encoded length of the run.
-    fn bytes(&self) -> usize {
-        RUN_HEADER_BYTES + size_of_val(self.column()) + self.payload.len()
+    fn encoded_bytes(&self) -> usize {
+        RUN_HEADER_BYTES + size_of_val(self.length_column()) + self.payload.len()
     }
 
     /// Writes the run, if it has tasks, and empties it.
-    fn move_to(&mut self, out: &mut Vec<u8>) {
-        if self.tasks == 0 {
+    fn drain_into(&mut self, out: &mut Vec<u8>) {
+        if self.task_count == 0 {
             return;
         }
-        let layout = if self.lengths.is_some() { Layout::Fixed } else { Layout::Ends };
-        write_run_header(out, self.tag, self.arity, layout, self.tasks, self.payload.len());
-        for number in self.column() {
+        let layout = if self.common_lengths.is_some() { Layout::FixedLength } else { Layout::VariableLength };
+        write_run_header(out, self.tag, self.arity, layout, self.task_count, self.payload.len());
+        for number in self.length_column() {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.append(&mut self.payload);
-        self.ends.clear();
-        self.tasks = 0;
-        self.lengths = None;
+        self.end_offsets.clear();
+        self.task_count = 0;
+        self.common_lengths = None;
     }
 }
 
@@ -288,8 +288,8 @@ fn write_run_header(
 pub struct Segment {
     bytes: Bytes,
     codec: u8,
-    tasks: u32,
-    runs: Vec<RunLocation>,
+    task_count: u32,
+    run_locations: Vec<RunLocation>,
 }
 
 /// The position of a run within a segment's bytes.
@@ -301,7 +301,7 @@ struct RunLocation {
     tasks: TaskRange,
     column_offset: usize,
     payload_offset: usize,
-    end: usize,
+    end_offset: usize,
 }
 
 impl Segment {
@@ -312,16 +312,16 @@ impl Segment {
     pub fn parse(bytes: Bytes) -> Result<Self, SegmentError> {
         let truncated = |part| SegmentError::Truncated { bytes: bytes.len(), part };
         let header = bytes.get(..HEADER_BYTES).ok_or_else(|| truncated("header"))?;
-        if header[0] != VERSION {
-            return Err(SegmentError::Version(header[0]));
+        if header[0] != FORMAT_VERSION {
+            return Err(SegmentError::UnknownVersion(header[0]));
         }
         let codec = header[1];
-        let tasks = u32_at(header, 4);
+        let task_count = u32_at(header, 4);
         let count = u32_at(header, 8);
-        if count > tasks {
-            return Err(SegmentError::Field("number of row groups"));
+        if count > task_count {
+            return Err(SegmentError::InvalidField("number of row groups"));
         }
-        let mut runs = Vec::with_capacity((count as usize).min(bytes.len() / RUN_HEADER_BYTES));
+        let mut run_locations = Vec::with_capacity((count as usize).min(bytes.len() / RUN_HEADER_BYTES));
         let mut at = HEADER_BYTES;
         let mut first = 0u32;
         for _ in 0..count {
@@ -329,17 +329,17 @@ impl Segment {
                 bytes.get(at..at + RUN_HEADER_BYTES).ok_or_else(|| truncated("run header"))?;
             let arity = usize::from(header[2]);
             let length = u32_at(header, 4);
-            let wrong = SegmentError::Field("run header");
+            let wrong = SegmentError::InvalidField("run header");
             let layout = Layout::from_byte(header[3]).ok_or(wrong)?;
             if arity > ARITY_MAX || length == 0 {
                 return Err(wrong);
             }
-            let rows = if layout == Layout::Ends { length as usize } else { 1 };
+            let rows = if layout == Layout::VariableLength { length as usize } else { 1 };
             let column_offset = at + RUN_HEADER_BYTES;
             let payload_offset = column_offset + 4 * arity * rows;
-            let end = payload_offset + u32_at(header, 8) as usize;
-            let last = first.checked_add(length).ok_or(SegmentError::Field("task count"))?;
-            if end > bytes.len() {
+            let end_offset = payload_offset + u32_at(header, 8) as usize;
+            let last = first.checked_add(length).ok_or(SegmentError::InvalidField("task count"))?;
+            if end_offset > bytes.len() {
                 return Err(truncated("payload"));
             }
             let run = RunLocation {
@@ -349,30 +349,30 @@ impl Segment {
                 tasks: TaskRange::new(first, last),
                 column_offset,
                 payload_offset,
-                end,
+                end_offset,
             };
-            let payload_bytes = (end - payload_offset) as u64;
+            let payload_bytes = (end_offset - payload_offset) as u64;
             let fits = match layout {
-                Layout::Ends => true,
-                Layout::Fixed => {
+                Layout::VariableLength => true,
+                Layout::FixedLength => {
                     run.row_bytes(&bytes).checked_mul(length.into()) == Some(payload_bytes)
                 }
                 Layout::Repeated => run.row_bytes(&bytes) == payload_bytes,
             };
             if !fits {
-                return Err(SegmentError::Field("payload length"));
+                return Err(SegmentError::InvalidField("payload length"));
             }
-            runs.push(run);
-            at = end;
+            run_locations.push(run);
+            at = end_offset;
             first = last;
         }
-        if first != tasks {
-            return Err(SegmentError::Field("task count"));
+        if first != task_count {
+            return Err(SegmentError::InvalidField("task count"));
         }
         if at != bytes.len() {
-            return Err(SegmentError::Trailing(bytes.len() - at));
+            return Err(SegmentError::TrailingBytes(bytes.len() - at));
         }
-        Ok(Self { bytes, codec, tasks, runs })
+        Ok(Self { bytes, codec, task_count, run_locations })
     }
 
     /// How user values are encoded.
@@ -381,8 +381,8 @@ impl Segment {
     }
 
     /// How many tasks.
-    pub const fn tasks(&self) -> u32 {
-        self.tasks
+    pub const fn task_count(&self) -> u32 {
+        self.task_count
     }
 
     /// The bytes that were parsed.
@@ -391,22 +391,22 @@ impl Segment {
     }
 
     /// Tag and tasks (counted from the segment's first) of each run.
-    pub fn runs(&self) -> impl Iterator<Item = (u16, TaskRange)> + '_ {
-        self.runs.iter().map(|run| (run.tag, run.tasks))
+    pub fn tag_ranges(&self) -> impl Iterator<Item = (u16, TaskRange)> + '_ {
+        self.run_locations.iter().map(|run| (run.tag, run.tasks))
     }
 
     /// Writes the strings of task `index` to `strings`, as many as fit, and returns the task's tag
     /// and number of strings. Returns `None` if there is no such task or its column is corrupt.
     #[inline]
     pub fn row<'a>(&'a self, index: u32, strings: &mut [&'a [u8]]) -> Option<(u16, usize)> {
-        let at = match self.runs.as_slice() {
+        let at = match self.run_locations.as_slice() {
             [only] if only.tasks.contains(index) => 0,
             runs => runs.partition_point(|run| run.tasks.end <= index),
         };
-        let run = self.runs.get(at)?;
+        let run = self.run_locations.get(at)?;
         let row = (index - run.tasks.start) as usize;
-        let payload = &self.bytes[run.payload_offset..run.end];
-        if run.layout != Layout::Ends {
+        let payload = &self.bytes[run.payload_offset..run.end_offset];
+        if run.layout != Layout::VariableLength {
             let first = if run.layout == Layout::Repeated { 0 } else { row };
             let mut start = first * run.row_bytes(&self.bytes) as usize;
             for (position, string) in strings.iter_mut().take(run.arity).enumerate() {
@@ -427,7 +427,7 @@ impl Segment {
     }
 
     /// The tag and the string of the `index`-th task of a segment of outcomes.
-    pub fn value(&self, index: u32) -> Option<(u16, &[u8])> {
+    pub fn tag_and_value(&self, index: u32) -> Option<(u16, &[u8])> {
         let mut strings = [&[][..]; 2];
         match self.row(index, &mut strings)? {
             (tag, 1..=3) => Some((tag, strings[0])),
@@ -437,12 +437,12 @@ impl Segment {
 
     /// The tasks of an outcome segment that have [`ResultRefs`](crate::names::ResultRefs) as a
     /// second string.
-    pub fn ranges_with_names(&self) -> impl Iterator<Item = TaskRange> + '_ {
-        self.runs.iter().filter(|run| run.arity == 2).map(|run| run.tasks)
+    pub fn ranges_with_result_refs(&self) -> impl Iterator<Item = TaskRange> + '_ {
+        self.run_locations.iter().filter(|run| run.arity == 2).map(|run| run.tasks)
     }
 
     /// The second string of the `index`-th task of a segment of outcomes, if it has one.
-    pub fn names(&self, index: u32) -> Option<&[u8]> {
+    pub fn result_refs(&self, index: u32) -> Option<&[u8]> {
         let mut strings = [&[][..]; 2];
         match self.row(index, &mut strings)? {
             (_, 2) => Some(strings[1]),
@@ -453,7 +453,7 @@ impl Segment {
     /// The third string of an outcome: the call in the first line, then the error that the function
     /// returned, or the stack of a task that has timed out. An outcome has one if it has no value,
     /// and other tasks may depend on it or the history records it.
-    pub fn description(&self, index: u32) -> Option<&str> {
+    pub fn failure_description(&self, index: u32) -> Option<&str> {
         let mut strings = [&[][..]; 3];
         match self.row(index, &mut strings)? {
             (_, 3) => str::from_utf8(strings[2]).ok(),
@@ -467,20 +467,20 @@ impl Segment {
     /// # Errors
     /// When the range is not within the segment, or a column is corrupt.
     pub fn slice(&self, range: TaskRange) -> Result<Bytes, SegmentError> {
-        let whole = TaskRange::new(0, self.tasks);
+        let whole = TaskRange::new(0, self.task_count);
         if range == whole {
             return Ok(self.bytes.clone());
         }
         if range.is_empty() || !whole.covers(range) {
-            return Err(SegmentError::Field("slice"));
+            return Err(SegmentError::InvalidField("slice"));
         }
         let mut out = Vec::new();
-        out.extend_from_slice(&[VERSION, self.codec, 0, 0]);
+        out.extend_from_slice(&[FORMAT_VERSION, self.codec, 0, 0]);
         out.extend_from_slice(&range.len().to_le_bytes());
         out.extend_from_slice(&0u32.to_le_bytes());
         let mut count = 0u32;
-        let from = self.runs.partition_point(|run| run.tasks.end <= range.start);
-        for run in self.runs[from..].iter().take_while(|run| run.tasks.start < range.end) {
+        let from = self.run_locations.partition_point(|run| run.tasks.end <= range.start);
+        for run in self.run_locations[from..].iter().take_while(|run| run.tasks.start < range.end) {
             self.slice_run(run, run.tasks.intersection(range), &mut out)?;
             count += 1;
         }
@@ -498,7 +498,7 @@ impl Segment {
             if segment.codec != builder.codec() || stub::Stub::from_segment(&segment).is_some() {
                 return None;
             }
-            for index in 0..segment.tasks {
+            for index in 0..segment.task_count {
                 let mut strings = [&[][..]; ARITY_MAX];
                 let (tag, arity) = segment.row(index, &mut strings)?;
                 builder.push(tag, strings[..arity].iter().copied());
@@ -513,15 +513,15 @@ impl Segment {
         part: TaskRange,
         out: &mut Vec<u8>,
     ) -> Result<(), SegmentError> {
-        let wrong = SegmentError::Field("table of end offsets");
+        let wrong = SegmentError::InvalidField("table of end offsets");
         let from = (part.start - run.tasks.start) as usize;
         let to = (part.end - run.tasks.start) as usize;
-        let payload = &self.bytes[run.payload_offset..run.end];
-        if run.layout != Layout::Ends {
+        let payload = &self.bytes[run.payload_offset..run.end_offset];
+        if run.layout != Layout::VariableLength {
             let row = run.row_bytes(&self.bytes) as usize;
             let strings = match run.layout {
                 Layout::Repeated => payload,
-                Layout::Fixed | Layout::Ends => payload.get(from * row..to * row).ok_or(wrong)?,
+                Layout::FixedLength | Layout::VariableLength => payload.get(from * row..to * row).ok_or(wrong)?,
             };
             write_run_header(out, run.tag, run.arity as u8, run.layout, part.len(), strings.len());
             out.extend_from_slice(
@@ -579,7 +579,7 @@ mod tests {
     }
 
     fn read(segment: &Segment) -> Vec<(u16, Vec<Vec<u8>>)> {
-        (0..segment.tasks())
+        (0..segment.task_count())
             .map(|index| {
                 let mut strings = [&[][..]; ARITY_MAX];
                 let (tag, arity) = segment.row(index, &mut strings).unwrap();
@@ -597,8 +597,8 @@ mod tests {
         let bytes = builder.finish();
         assert_eq!(bytes.len(), HEADER_BYTES + RUN_HEADER_BYTES + 4 + 8000);
         let segment = Segment::parse(bytes).unwrap();
-        assert_eq!(segment.value(999), Some((DONE, &999u64.to_le_bytes()[..])));
-        assert_eq!(segment.value(1000), None);
+        assert_eq!(segment.tag_and_value(999), Some((DONE, &999u64.to_le_bytes()[..])));
+        assert_eq!(segment.tag_and_value(1000), None);
     }
 
     #[test]
@@ -658,9 +658,9 @@ mod tests {
             bytes.truncate(length.index(bytes.len()) + 1);
             if let Ok(segment) = Segment::parse(bytes.into()) {
                 let mut strings = [&[][..]; ARITY_MAX];
-                for index in 0..segment.tasks().min(100) {
+                for index in 0..segment.task_count().min(100) {
                     let _ = segment.row(index, &mut strings);
-                    let _ = segment.slice(TaskRange::new(index, segment.tasks()));
+                    let _ = segment.slice(TaskRange::new(index, segment.task_count()));
                 }
             }
         }

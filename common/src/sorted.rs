@@ -85,7 +85,7 @@ impl<K, V> SortedMap<K, V> {
             self.len += chunk.len();
         }
         let entries_max = self.chunk_entries_max();
-        self.chunks.dedup_by(|next, chunk| merge(chunk, next, entries_max));
+        self.chunks.dedup_by(|next, chunk| try_merge_chunks(chunk, next, entries_max));
     }
 
     /// The chunk size grows with the number of chunks, so that shifting the list of chunks stays as
@@ -126,7 +126,7 @@ impl<K, V> SortedMap<K, V> {
         let entries_max = self.chunk_entries_max();
         for first in [chunk, chunk.saturating_sub(1)] {
             if let [chunk, next, ..] = &mut self.chunks[first..]
-                && merge(chunk, next, entries_max)
+                && try_merge_chunks(chunk, next, entries_max)
             {
                 self.chunks.remove(first + 1);
                 break;
@@ -138,7 +138,7 @@ impl<K, V> SortedMap<K, V> {
 
 /// Moves the entries of `next` to `chunk` if one is empty or both are sparse. Returns whether it
 /// did.
-fn merge<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, entries_max: usize) -> bool {
+fn try_merge_chunks<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, entries_max: usize) -> bool {
     let merges = chunk.is_empty() || next.is_empty() || chunk.len() + next.len() <= entries_max / 2;
     if merges {
         chunk.append(next);

@@ -41,7 +41,7 @@ pub struct ClusterTime(pub u64);
 
 impl ClusterTime {
     /// `ms` milliseconds later.
-    pub const fn after(self, ms: u64) -> Self {
+    pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 }

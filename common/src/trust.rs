@@ -18,7 +18,7 @@ pub const TOKENS_MAX: usize = 1024;
 pub const IDENTITIES_MAX: usize = 1 << 16;
 
 /// Most revoked names. Each worker receives all of them in one message of about 2 MiB.
-pub const REVOKED_MAX: usize = 1 << 14;
+pub const REVOKED_NAMES_MAX: usize = 1 << 14;
 
 /// Most identities in one answer to an operator: half a message.
 pub const IDENTITIES_SHOWN_MAX: usize = 4096;
@@ -73,12 +73,12 @@ pub enum TrustChange {
         id: TokenId,
         token: Token,
         /// When it was created.
-        at: UnixSeconds,
+        created_at: UnixSeconds,
     },
     /// Invalidates a token.
     RemoveToken { id: TokenId },
     /// Issues an identity for a token.
-    Issue { id: TokenId, name: String, issued: IssuedIdentity, at: UnixSeconds },
+    Issue { id: TokenId, name: String, issued: IssuedIdentity, issued_at: UnixSeconds },
     /// Revokes all certificates of this name, whichever authority issued them.
     Revoke { name: String },
 }
@@ -125,7 +125,7 @@ pub enum TrustError {
     )]
     BadName { name: String },
     #[error("the cluster has {count} {what}, which is the limit{}", if what.starts_with("revoked") { "" } else { "; revoke some" })]
-    Full { count: u32, what: String },
+    LimitReached { count: u32, what: String },
 }
 
 /// Longest name: it becomes a directory and part of a URI; 63 bytes is what a host name's label may

@@ -107,7 +107,7 @@ fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) ->
     };
     let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };
     let others =
-        members.all.iter().filter(|one| one.is_voter && one.coordinator != here.coordinator);
+        members.coordinators.iter().filter(|one| one.is_voter && one.coordinator != here.coordinator);
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
     let wait = Step::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
@@ -167,7 +167,7 @@ impl AdmissionTask {
         while self.directory.log_status() != LogStatus::Complete || self.node.is_new().await? {
             let statuses = self.request_statuses(&others).await;
             let members = self.request_members(&statuses).await;
-            for one in members.iter().flat_map(|members| &members.all) {
+            for one in members.iter().flat_map(|members| &members.coordinators) {
                 if one.coordinator.0 != own && others.insert(one.coordinator.0) {
                     self.peers.learn_address(one.coordinator.0, &one.address);
                 }
@@ -227,7 +227,7 @@ impl AdmissionTask {
             old.max_by_key(|(_, one)| (one.leader_last_index.is_some(), one.term))?;
         let members = self.peers.members(knows_most).await;
         // That coordinator may not know yet what is committed.
-        members.filter(|members| !members.all.is_empty())
+        members.filter(|members| !members.coordinators.is_empty())
     }
 
     /// Waits until the entries up to `to` are applied. Returns `false` if a new leader comes first,
@@ -270,9 +270,9 @@ mod tests {
             address: String::new(),
             is_voter: word.ends_with('*'),
         };
-        let all: Vec<Member> = members.split_whitespace().map(member).collect();
-        let members = Members { since: <_>::default(), all };
-        next_step(3, &statuses, Some(&members).filter(|members| !members.all.is_empty()))
+        let coordinators: Vec<Member> = members.split_whitespace().map(member).collect();
+        let members = Members { log_position: <_>::default(), coordinators };
+        next_step(3, &statuses, Some(&members).filter(|members| !members.coordinators.is_empty()))
     }
 
     #[test]

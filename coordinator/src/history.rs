@@ -41,7 +41,7 @@ pub(crate) async fn replicate(history: History, node: Node, peers: Arc<QuicPeers
     loop {
         sleep(POLL_INTERVAL).await;
         let members = node.members().borrow().clone();
-        let others = members.all.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
+        let others = members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
         for other in others {
             copy(&history, &peers, other).await;
         }

@@ -10,9 +10,9 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{
     AcceptError, AcceptedConnection, Endpoint, PendingConnection,
 };
-use allhands_common::net::handshake::{AdmitError, IncomingLink, Refusal, accept_link};
+use allhands_common::net::handshake::{AcceptLinkError, IncomingLink, Refusal, accept_link};
 use allhands_common::net::issuing::IntermediateAuthority;
-use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
+use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, JoinerConnection};
 use allhands_common::net::link::Link;
 use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::net::renewal;
@@ -123,7 +123,7 @@ impl Acceptor {
         {
             return;
         }
-        let arrived = arriving.handshake().await;
+        let arrived = arriving.establish_or_join().await;
         drop(turn);
         match arrived {
             Ok(AcceptedConnection::Peer(connection)) => self.serve_connection(connection).await,
@@ -135,7 +135,7 @@ impl Acceptor {
     }
 
     /// Answers a request to trade a token for a certificate.
-    async fn serve_joiner(self, joiner: Joiner) {
+    async fn serve_joiner(self, joiner: JoinerConnection) {
         let respond = async |request: JoinRequest| {
             let leads_no_more = JoinReply::Refused(JoinRefusal::NotLeader { leader: None });
             let reply = self.server.join(request).await.unwrap_or(leads_no_more);
@@ -164,13 +164,13 @@ impl Acceptor {
         }
     }
 
-    async fn serve_program(self, applicant: IncomingLink, owner: String) -> Result<(), AdmitError> {
+    async fn serve_program(self, applicant: IncomingLink, owner: String) -> Result<(), AcceptLinkError> {
         let Ok(_permit) = self.programs.try_acquire() else {
             let refusal = Refusal::TooManyPrograms { limit: self.programs_max };
             self.log_refusal(&applicant.refuse(refusal).await);
             return Ok(());
         };
-        self.server.clone().serve_client(owner, applicant.welcome(BUILD).await?.into()).await;
+        self.server.clone().serve_client(owner, applicant.accept(BUILD).await?.into()).await;
         Ok(())
     }
 
@@ -178,14 +178,14 @@ impl Acceptor {
         let peer = applicant.connection().peer().clone();
         let served = match applicant.hello().purpose {
             Purpose::Client => self.serve_program(applicant, peer.name).await,
-            Purpose::Worker => match applicant.welcome(BUILD).await {
+            Purpose::Worker => match applicant.accept(BUILD).await {
                 Ok(link) => {
                     self.server.serve_worker(&peer.name, link.into()).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Admin => match applicant.welcome(BUILD).await {
+            Purpose::Admin => match applicant.accept(BUILD).await {
                 Ok(link) => {
                     let requester = if peer.role == Role::Admin {
                         Requester::Operator
@@ -197,16 +197,16 @@ impl Acceptor {
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Peer => match applicant.welcome::<PeerResponseFrame, PeerFrame>(BUILD).await {
+            Purpose::Peer => match applicant.accept::<PeerResponseFrame, PeerFrame>(BUILD).await {
                 Ok(link) => {
                     self.peer_service.serve(link, &peer.name).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Renewal => match applicant.welcome(BUILD).await {
+            Purpose::Renewal => match applicant.accept(BUILD).await {
                 Ok(link) => {
-                    let own = &self.changer.identity.own().name;
+                    let own = &self.changer.identity.subject().name;
                     renewal::serve(link, &peer, own, self.issuing.as_deref()).await;
                     Ok(())
                 }

@@ -311,7 +311,7 @@ impl MembershipChanger {
         }
         if let Some(gone) = change.remove {
             let revoke =
-                AdminRequest::Trust(trust::TrustChange::Revoke { name: certificate_name(gone) });
+                AdminRequest::ChangeTrust(trust::TrustChange::Revoke { name: certificate_name(gone) });
             match self.server.request(Requester::Operator(operator.to_owned()), revoke).await {
                 Some(AdminResponse::Done(_)) => {}
                 Some(response @ AdminResponse::Refused(_)) => return Ok(response),

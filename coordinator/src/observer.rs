@@ -8,7 +8,7 @@ use allhands_common::id::{CoordinatorId, JobId, TaskId};
 use allhands_common::wire::admin::{
     AdminRequest, AdminResponse, BatchPrefix, JOBS_SHOWN_MAX, NodeStatusView,
 };
-use allhands_common::wire::history::{Excerpt, Summary};
+use allhands_common::wire::history::{HistoryPage, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
 use allhands_server::{Requester, ServerHandle};
@@ -160,23 +160,23 @@ impl Observer {
     ) -> Option<AdminResponse> {
         Some(match request {
             AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.own_view().await),
-            AdminRequest::Dashboard { login } => {
-                let link = self.url.get().and_then(|url| match login {
+            AdminRequest::Dashboard { include_login } => {
+                let link = self.url.get().and_then(|url| match include_login {
                     true => Some(format!(
                         "{url}/login/{}",
                         self.tickets.issue(requester, TICKET_LIFETIME)?
                     )),
                     false => Some(url.clone()),
                 });
-                AdminResponse::Dashboard { coordinator: self.id(), link }
+                AdminResponse::Dashboard { coordinator: self.id(), url: link }
             }
             // The leader's history is the newest.
             AdminRequest::FinishedJobs if self.raft_status().is_leader => {
                 let is_seen = move |job: &Summary| requester.may_access(&job.owner);
                 AdminResponse::Summaries(self.history.finished_jobs(JOBS_SHOWN_MAX, is_seen).await)
             }
-            AdminRequest::History { job, from } if self.raft_status().is_leader => {
-                AdminResponse::History(Box::new(self.excerpt(requester, job, from).await?))
+            AdminRequest::History { job, cursor } if self.raft_status().is_leader => {
+                AdminResponse::History(Box::new(self.excerpt(requester, job, cursor).await?))
             }
             AdminRequest::Batches(prefix) => self.batches(requester, prefix).await?,
             request => self.server.request(requester, request).await?,
@@ -200,7 +200,7 @@ impl Observer {
 
     /// A page of a job's history. For a job that `requester` may not see it is empty, as for one
     /// that does not exist.
-    async fn excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<Excerpt> {
+    async fn excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<HistoryPage> {
         // The history learns a job's owner only when the job ends. The live job is checked first,
         // so that a job that ends meanwhile is found in the history.
         let is_seen_live = match requester {
@@ -219,7 +219,7 @@ impl Observer {
         Some(if is_seen {
             excerpt
         } else {
-            Excerpt { summary: None, details: Vec::new(), next: None }
+            HistoryPage { summary: None, details: Vec::new(), next_page: None }
         })
     }
 
@@ -230,9 +230,9 @@ impl Observer {
         task: TaskId,
     ) -> Option<AdminResponse> {
         let response = self.respond(requester.clone(), AdminRequest::Explain(task)).await?;
-        let AdminResponse::Unknown(_) = response else { return Some(response) };
+        let AdminResponse::NotFound(_) = response else { return Some(response) };
         let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(response) };
-        let live = self.ask(AdminRequest::LiveJob(job)).await?.into_live();
+        let live = self.ask(AdminRequest::LiveJob(job)).await?.into_live_job();
         let stored = self.history.locate_job(job).await;
         let explain = move || {
             stored.run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task)

@@ -87,7 +87,7 @@ impl PeerService {
                     PeerResponseFrame::HistoryTail(Bytes::from(tail).into())
                 }
                 // Logins are only for those who have shown their certificate to this coordinator.
-                PeerFrame::Admin { request: AdminRequest::Dashboard { login: true }, .. } => return,
+                PeerFrame::Admin { request: AdminRequest::Dashboard { include_login: true }, .. } => return,
                 PeerFrame::Admin { name, request } => {
                     match self.observer.respond(Requester::Operator(name), request).await {
                         Some(response) => PeerResponseFrame::Admin(response.attach_reports()),

@@ -208,7 +208,7 @@ impl QuicPeers {
     pub(crate) async fn follow_members(&self, mut members: watch::Receiver<Members>) {
         loop {
             let current = members.borrow_and_update().clone();
-            for one in &current.all {
+            for one in &current.coordinators {
                 self.learn_address(one.coordinator.0, &one.address);
             }
             if members.changed().await.is_err() {

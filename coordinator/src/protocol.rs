@@ -22,7 +22,7 @@ pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, serve
             continue;
         }
         let members = node.members().borrow().clone();
-        let others = members.all.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
+        let others = members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
         // `None` is the minimum: a coordinator that was never reached may run an older release.
         let common =
             others.map(|id| peers.protocol(id)).chain([Some(newest_version())]).min().flatten();

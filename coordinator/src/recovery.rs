@@ -90,7 +90,7 @@ impl Survivor {
         identity_dir: &Path,
         identity: &Identity,
     ) -> Result<Self, RecoveryError> {
-        let own = identity.own();
+        let own = identity.subject();
         let name = own.name.clone();
         let Some(id) = parse_certificate_name(&name) else {
             return Err(RecoveryError::Identity { name });
@@ -132,7 +132,7 @@ impl Survivor {
 
     /// The addresses of the other coordinators.
     pub fn others(&self) -> BTreeMap<CoordinatorId, String> {
-        let all = members_of(&self.membership).all.into_iter();
+        let all = members_of(&self.membership).coordinators.into_iter();
         all.filter(|one| one.coordinator != self.id)
             .map(|one| (one.coordinator, one.address))
             .collect()

@@ -124,7 +124,7 @@ pub struct Coordinator {
 /// # Errors
 /// When its address, directory or identity are not what they should be.
 pub async fn run(config: Config) -> Result<Coordinator, RunError> {
-    let own = config.identity.own().clone();
+    let own = config.identity.subject().clone();
     let expected = certificate_name(config.id);
     if own.name != expected {
         return Err(RunError::Identity { name: own.name, expected });
@@ -330,7 +330,7 @@ impl Coordinator {
     /// Waits until it stops on a failure, and tells all connected peers why.
     pub async fn stopped(&self) -> RunError {
         let error = RunError::Stopped { source: self.node.stopped().await, dir: self.dir.clone() };
-        self.endpoint.fail(&chain(&error)).await;
+        self.endpoint.close_with_fatal_error(&chain(&error)).await;
         error
     }
 

@@ -127,18 +127,18 @@ fn write<T: Serialize>(value: &T) -> Vec<u8> {
 /// Segments of arguments and outcomes.
 pub fn segments(bytes: &[u8]) {
     let Ok(segment) = Segment::parse(Bytes::copy_from_slice(bytes)) else { return };
-    let tasks = segment.tasks();
-    assert_eq!(segment.runs().map(|(_, range)| range.len()).sum::<u32>(), tasks);
+    let tasks = segment.task_count();
+    assert_eq!(segment.tag_ranges().map(|(_, range)| range.len()).sum::<u32>(), tasks);
     for task in (0..tasks).take(100).chain(tasks.checked_sub(1)) {
         let mut strings = [&[][..]; ARITY_MAX];
         // Columns are validated only on use, because headers alone are cheap to check.
-        _ = (segment.value(task), segment.names(task), segment.description(task));
+        _ = (segment.tag_and_value(task), segment.result_refs(task), segment.failure_description(task));
         if segment.row(task, &mut strings).is_some() {
             let one = segment.slice(TaskRange::new(task, task + 1));
-            assert_eq!(one.and_then(Segment::parse).map(|one| one.tasks()), Ok(1));
+            assert_eq!(one.and_then(Segment::parse).map(|one| one.task_count()), Ok(1));
         }
     }
-    segment.ranges_with_names().for_each(drop);
+    segment.ranges_with_result_refs().for_each(drop);
 }
 
 /// The lists of the chunks of blobs.
@@ -146,7 +146,7 @@ pub fn manifests(bytes: &[u8]) {
     let Ok(manifest) = codec::decode::<Manifest>(bytes) else { return };
     // Who gets one checks it so.
     let Ok(manifest) = Manifest::new(manifest.bytes(), manifest.chunks().to_vec()) else { return };
-    let chunks = manifest.chunks_of(0..u64::MAX).filter_map(|index| manifest.range_of(index));
+    let chunks = manifest.chunks_covering(0..u64::MAX).filter_map(|index| manifest.chunk_byte_range(index));
     assert_eq!(chunks.map(|range| range.end - range.start).sum::<u64>(), manifest.bytes());
 }
 

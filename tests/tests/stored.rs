@@ -100,8 +100,8 @@ async fn stored_programs_run_as_they_should() {
     let function = Function {
         name: call.entry.name().unwrap(),
         label: "look".into(),
-        returns: "u64".into(),
-        shape: 0,
+        return_type_name: "u64".into(),
+        return_type_hash: 0,
     };
     let spec = BatchSpec {
         name: "look".into(),
@@ -141,7 +141,7 @@ async fn stored_programs_run_as_they_should() {
     let (_, event) = events.recv().await.unwrap();
     let ExecutorEvent::Outcomes { segment, .. } = event else { panic!("{event:?}") };
     let segment = Segment::parse(segment).unwrap();
-    let (tag, bytes) = segment.value(0).unwrap();
+    let (tag, bytes) = segment.tag_and_value(0).unwrap();
     let user = user.map_or_else(|| rustix::process::getuid().as_raw(), |(user, _)| user);
     let starts_low = root && !allhands_os::priority::can_lower_other_users();
     let niceness = (niceness() + if starts_low { 10 } else { 0 }).min(19);

@@ -10,7 +10,7 @@ use allhands_common::chain::chain;
 use allhands_common::id::WorkerId;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::dial::{self, Event};
-use allhands_common::net::endpoint::{Endpoint, HANDSHAKE_DEADLINE};
+use allhands_common::net::endpoint::{Endpoint, HANDSHAKE_TIMEOUT};
 use allhands_common::net::handshake::{IncomingLink, open_link};
 use allhands_common::net::link::Link;
 use allhands_common::role::Role;
@@ -240,7 +240,7 @@ impl Dialler {
 
 async fn serve(applicant: IncomingLink, number: u64, events: mpsc::Sender<LinkEvent>) {
     let peer = applicant.connection().peer().clone();
-    let Ok(link) = applicant.welcome(BUILD).await else { return };
+    let Ok(link) = applicant.accept(BUILD).await else { return };
     if peer.role == Role::Worker {
         return forward(link, &events, |event| LinkEvent::Peer(PeerLink(number), event)).await;
     }
@@ -256,7 +256,7 @@ async fn serve(applicant: IncomingLink, number: u64, events: mpsc::Sender<LinkEv
         let ClientToWorker::Job(job) = receiver.recv_message().await.ok()?? else { return None };
         Some(JobClient { job, owner })
     };
-    let Ok(Some(client)) = timeout(HANDSHAKE_DEADLINE, named).await else {
+    let Ok(Some(client)) = timeout(HANDSHAKE_TIMEOUT, named).await else {
         return tracing::debug!(
             "a client program connected directly, but did not identify its job"
         );

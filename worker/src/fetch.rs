@@ -30,7 +30,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use allhands_common::blob::{BlobId, BlobRef, chunks_of};
+use allhands_common::blob::{BlobId, BlobRef, chunks_covering};
 use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
@@ -105,7 +105,7 @@ pub struct DataPlane {
 pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
     let TransferConfig { endpoint, mut addresses, store, programs, scratch } = bulk;
     addresses.truncate(ADDRESSES_MAX);
-    let place = blake3::hash(endpoint.identity().own().name.as_bytes());
+    let place = blake3::hash(endpoint.identity().subject().name.as_bytes());
     let seed = place.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     let config = Config { seed, ..Config::default() };
     let options = Options { addresses: addresses.clone(), config };
@@ -115,7 +115,7 @@ pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
     let (to_leader, messages) = mpsc::channel(MESSAGES_MAX);
     let requests = HolderRequests::new(to_leader.clone());
     let reporter = BlobReporter::default();
-    let cluster = endpoint.identity().own().cluster;
+    let cluster = endpoint.identity().subject().cluster;
     let neighbours = scratch.and_then(|scratch| {
         Neighbours::start(cluster, &scratch, store.clone(), Arc::new(store.clone()))
             .inspect_err(|error| {
@@ -197,7 +197,7 @@ impl Fetcher {
     async fn is_in_store(&self, fetch: &Fetch) -> bool {
         let store = self.store.clone();
         let blob = fetch.blob;
-        let chunks = chunks_of(fetch.bytes.clone().unwrap_or(0..fetch.length));
+        let chunks = chunks_covering(fetch.bytes.clone().unwrap_or(0..fetch.length));
         let here = tokio::task::spawn_blocking(move || {
             let Some(blob) = store.get_part(&blob) else { return false };
             chunks.is_empty()
@@ -260,12 +260,12 @@ impl DataPlane {
         self.fetcher.traffic().sent_bytes
     }
 
-    /// The store's part of a registration. The caller fills in `results`.
+    /// The store's part of a registration. The caller fills in `result_batches`.
     pub(crate) fn store_info(&self) -> StoreInfo {
         let addresses = self.addresses.clone();
         let blobs = self.fetcher.reporter.register();
         // The coordinator knows the name, by the certificate.
-        StoreInfo { node: String::new(), addresses, blobs, results: Vec::new() }
+        StoreInfo { node_name: String::new(), addresses, blobs, result_batches: Vec::new() }
     }
 
     /// Messages for a leader that has accepted the registration: changes of the store since then,
@@ -348,7 +348,7 @@ async fn repair(fetcher: Fetcher, blob: BlobId, chunk: u32) {
         store.get_part(&blob).map(|blob| Arc::clone(blob.manifest()))
     });
     let Ok(Some(manifest)) = manifest.await else { return };
-    let Some(range) = manifest.range_of(chunk) else { return };
+    let Some(range) = manifest.chunk_byte_range(chunk) else { return };
     if let Err(error) = fetcher.fetch(blob, manifest.bytes(), range).await {
         let error = chain(&error);
         tracing::warn!(%blob, chunk, error, "cannot refetch a damaged chunk");

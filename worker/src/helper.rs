@@ -14,8 +14,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use allhands_common::options::environment::VIEW;
-use allhands_common::options::variables::{LIBRARIES_TREE, libraries_variable};
+use allhands_common::options::environment::MOUNT_SETUP_DIRECTORY;
+use allhands_common::options::variables::{LIBRARIES_TREE, tree_libraries_variable};
 use allhands_os::view;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getppid, set_parent_process_death_signal, setrlimit,
@@ -43,7 +43,7 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
 #[expect(clippy::print_stderr, reason = "the worker reads its last words there")]
 pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
     let mut args = args.into_iter().peekable();
-    let error = match std::env::var_os(VIEW).map(|directory| view::enter(directory.as_ref())) {
+    let error = match std::env::var_os(MOUNT_SETUP_DIRECTORY).map(|directory| view::enter(directory.as_ref())) {
         Some(Err(error)) => error.to_string(),
         Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
         Some(Ok(())) | None => become_program(args),
@@ -71,7 +71,7 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
         return format!("cannot disable core dumps: {error}");
     }
     let mut command = Command::new(&program);
-    let ours = std::env::var_os(libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
+    let ours = std::env::var_os(tree_libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
     if let Some(mut directories) = ours {
         if let Some(theirs) = std::env::var_os("LD_LIBRARY_PATH") {
             directories.push(":");
@@ -79,6 +79,6 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
         }
         command.env("LD_LIBRARY_PATH", directories);
     }
-    let error = command.arg0(name).env_remove(VIEW).exec();
+    let error = command.arg0(name).env_remove(MOUNT_SETUP_DIRECTORY).exec();
     format!("cannot execute {}: {error}", program.to_string_lossy())
 }

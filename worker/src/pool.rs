@@ -45,7 +45,7 @@ use allhands_agent::{ExecutorEvent, ExecutorSample, Load, Share, Spawn};
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
-use allhands_common::limit::PIECES_MAX;
+use allhands_common::limit::EXECUTOR_RANGES_MAX;
 
 use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
@@ -64,8 +64,8 @@ use temporary::JobDirectories;
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
-    PIECES_MAX <= allhands_os::cell::SLOTS
-        && allhands_common::limit::WIDE_PIECES_MAX <= allhands_os::cell::WIDE_SLOTS,
+    EXECUTOR_RANGES_MAX <= allhands_os::cell::SLOTS
+        && allhands_common::limit::WIDE_EXECUTOR_RANGES_MAX <= allhands_os::cell::WIDE_SLOTS,
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 

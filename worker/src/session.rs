@@ -175,7 +175,7 @@ impl Session {
         event: Event<FromWorker, ToWorker>,
     ) -> Option<SessionEvent> {
         // A late event of a removed link.
-        if self.remotes.as_ref().is_some_and(|remotes| !remotes.roster.has(peer.0)) {
+        if self.remotes.as_ref().is_some_and(|remotes| !remotes.roster.is_active(peer.0)) {
             return None;
         }
         let change = match event {
@@ -198,7 +198,7 @@ impl Session {
                 } else {
                     self.refusals.insert(peer, chain(&down));
                 }
-                let links = self.remotes.as_ref().map_or(1, |remotes| remotes.roster.count());
+                let links = self.remotes.as_ref().map_or(1, |remotes| remotes.roster.active_count());
                 if self.refusals.len() == links {
                     return Some(SessionEvent::Refused(self.refusals.values().cloned().collect()));
                 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
-use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULTS_MAX};
+use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULT_BATCHES_MAX};
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::{DiskFault, Measurement, PathMode};
 use allhands_common::wire::resident::ToReader;
@@ -517,8 +517,8 @@ impl Shell {
         if let FromWorker::Register(registration) = &mut message
             && let Some(data_plane) = &self.data_plane
         {
-            let results = self.pool.batches().into_iter().take(WORKER_RESULTS_MAX).collect();
-            *registration.store_info = StoreInfo { results, ..data_plane.store_info() };
+            let result_batches = self.pool.batches().into_iter().take(WORKER_RESULT_BATCHES_MAX).collect();
+            *registration.store_info = StoreInfo { result_batches, ..data_plane.store_info() };
         }
         self.session.send(message);
     }
@@ -593,14 +593,14 @@ impl Shell {
                 }
                 None
             }
-            SessionEvent::Received(ToWorker::Drain { now }) => {
-                tracing::info!(now, "draining (taking no new tasks), as an operator has asked");
-                self.is_dismissed |= now;
+            SessionEvent::Received(ToWorker::Drain { immediately }) => {
+                tracing::info!(now = immediately, "draining (taking no new tasks), as an operator has asked");
+                self.is_dismissed |= immediately;
                 Some(self.drain())
             }
-            SessionEvent::Received(ToWorker::BlobWanted { by }) => {
+            SessionEvent::Received(ToWorker::BlobWanted { requester }) => {
                 if let Some(data_plane) = &self.data_plane {
-                    data_plane.dial(by);
+                    data_plane.dial(requester);
                 }
                 None
             }
@@ -639,7 +639,7 @@ impl Shell {
                     // Report the batches again, because the registration may not have had room for
                     // all.
                     ToWorker::Reader(ToReader::Allow) => {
-                        for some in self.pool.batches().chunks(WORKER_RESULTS_MAX) {
+                        for some in self.pool.batches().chunks(WORKER_RESULT_BATCHES_MAX) {
                             self.session.send(FromWorker::HoldsResults(some.to_vec()));
                         }
                     }

@@ -25,11 +25,11 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::options;
 use allhands_common::options::environment::{
-    DIRECTORY, DIRECTORY_HEX, DIRECTORY_STAMP, LIBRARY_PATH,
+    WORKING_DIRECTORY, WORKING_DIRECTORY_HEX, DIRECTORY_FINGERPRINT, LIBRARY_PATH,
 };
 use allhands_common::options::variables::{
-    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, copy_variable, error_variable, libraries_variable,
-    root_variable,
+    FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, tree_copy_variable, tree_error_variable, tree_libraries_variable,
+    tree_root_variable,
 };
 use allhands_common::wire::measurement::PathMode;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
@@ -187,8 +187,8 @@ impl Trees {
             (files, FILES_TREE, "files"),
             (libraries, LIBRARIES_TREE, "shared libraries"),
         ];
-        for (options::Tree { stamp, listing }, variable, what) in all {
-            let Some(stamp) = stamp else { continue };
+        for (options::Tree { id_and_fingerprints, listing_blob }, variable, what) in all {
+            let Some(stamp) = id_and_fingerprints else { continue };
             let tree = stamp::tree_id(&stamp).unwrap_or_default();
             let is_laid_out = variable == FILES_TREE || self.paths == PathMode::Same;
             let style = match provided.directory {
@@ -197,9 +197,9 @@ impl Trees {
             };
             // With outputs, an equal local copy will not do: what tasks write there would not reach
             // the program.
-            let may_be_equal = variable != FILES_TREE || spawn.options.outputs.is_none();
+            let may_be_equal = variable != FILES_TREE || spawn.options.output_paths_hex.is_none();
             let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
-            let find = self.locate(spawn, listing, stamp, style, may_be_equal);
+            let find = self.locate(spawn, listing_blob, stamp, style, may_be_equal);
             let place = self.locate_once(&lease, (spawn.first_job, tree), find).await;
             provided._leases.push(lease);
             let program = &spawn.program.name;
@@ -208,12 +208,12 @@ impl Trees {
                 |cause| format!("cannot bring the {what} of {program} to worker {worker}: {cause}");
             match place {
                 Ok(place) => {
-                    let in_place = spawn.options.variable(LIBRARY_PATH).unwrap_or_default().into();
+                    let in_place = spawn.options.env_value(LIBRARY_PATH).unwrap_or_default().into();
                     spawn.options.env.extend(variables(variable, place.as_ref(), in_place));
                     provided.copies.extend(place.map(|copied| (variable, copied)));
                 }
                 Err(TreeError::Unusable(cause)) if variable != FILES_TREE => {
-                    spawn.options.env.push((error_variable(variable), say(cause)));
+                    spawn.options.env.push((tree_error_variable(variable), say(cause)));
                 }
                 Err(TreeError::SendFailed(cause)) => {
                     return Err(Cause::Unlent { message: say(cause) });
@@ -225,10 +225,10 @@ impl Trees {
     }
 
     async fn directory(&self, spawn: &Spawn) -> Option<ProgramDirectory> {
-        let variable = |name| spawn.options.variable(name);
-        let in_hex = || hex::decode_paths(variable(DIRECTORY_HEX)?).pop();
-        let path = variable(DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
-        let stamp = variable(DIRECTORY_STAMP)?.to_owned();
+        let variable = |name| spawn.options.env_value(name);
+        let in_hex = || hex::decode_paths(variable(WORKING_DIRECTORY_HEX)?).pop();
+        let path = variable(WORKING_DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
+        let stamp = variable(DIRECTORY_FINGERPRINT)?.to_owned();
         let user = self.users.of(&spawn.owner).ok()?;
         let check = move || ProgramDirectory {
             is_shared: stamp::is_path_shared(&stamp, &path, user),
@@ -365,9 +365,9 @@ fn variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(Strin
         }
     };
     [
-        (root_variable(tree), root),
-        (copy_variable(tree), copy),
-        (libraries_variable(tree), libraries),
+        (tree_root_variable(tree), root),
+        (tree_copy_variable(tree), copy),
+        (tree_libraries_variable(tree), libraries),
     ]
 }
 

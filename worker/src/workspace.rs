@@ -26,10 +26,10 @@ use std::path::{Path, PathBuf};
 
 use allhands_agent::Spawn;
 use allhands_common::options::environment::{
-    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_DIRECTORIES, RELOCATES, VIEW, WORKSPACE,
-    WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
+    SUBPROCESS_LIBRARY_PATH, SHADOWED_PACKAGES, MODULE_DIRECTORIES, RELOCATION_REASON, MOUNT_SETUP_DIRECTORY, WORKSPACE,
+    COPIED_FILES_LIST, WORKER_FILES_LIST, PRIVATE_DIRECTORIES_LIST, WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::{FILES_TREE, Variables, root_variable};
+use allhands_common::options::variables::{FILES_TREE, Variables, tree_root_variable};
 use allhands_common::wire::measurement::PathMode;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
@@ -87,16 +87,16 @@ impl Workspace {
         let plan = Plan {
             private: directory
                 .into_iter()
-                .chain(list(spawn.options.variable(MODULE_DIRECTORIES)))
+                .chain(list(spawn.options.env_value(MODULE_DIRECTORIES)))
                 .collect(),
-            outputs: list(spawn.options.outputs.as_deref()),
+            outputs: list(spawn.options.output_paths_hex.as_deref()),
             copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
             worker_directories,
             user,
             relocates: *paths != PathMode::Same,
         };
         if let PathMode::Relocated(why) = paths {
-            workspace.variables.push((RELOCATES.into(), why.clone()));
+            workspace.variables.push((RELOCATION_REASON.into(), why.clone()));
         }
         let made = blocking(move || workspace.fill(workspace_dir, &plan).map(|()| workspace)).await;
         made.map_err(|error| {
@@ -148,20 +148,20 @@ impl Workspace {
                     Ok(to)
                 });
             let covered = covered.collect::<io::Result<Vec<_>>>()?;
-            self.set(COVERED_PACKAGES, &covered);
+            self.set(SHADOWED_PACKAGES, &covered);
             view::describe(&directory, &binds)?;
-            self.set(VIEW, std::slice::from_ref(&directory));
+            self.set(MOUNT_SETUP_DIRECTORY, std::slice::from_ref(&directory));
         }
         if !private.is_empty() {
-            write_paths(&directory.join(WORKSPACE_PRIVATE), lost_in.iter())?;
-            write_paths(&directory.join(WORKSPACE_FOREIGN), foreign.iter())?;
-            write_paths(&directory.join(WORKSPACE_COPIES), requirements.copies())?;
+            write_paths(&directory.join(PRIVATE_DIRECTORIES_LIST), lost_in.iter())?;
+            write_paths(&directory.join(WORKER_FILES_LIST), foreign.iter())?;
+            write_paths(&directory.join(COPIED_FILES_LIST), requirements.copies())?;
             self.set(WORKSPACE, std::slice::from_ref(&directory));
-            self.set(&root_variable(FILES_TREE), relocates.then_some(root).as_slice());
+            self.set(&tree_root_variable(FILES_TREE), relocates.then_some(root).as_slice());
         }
         if copies.iter().any(|copied| !copied.listing.libraries.is_empty()) {
             let libraries = command_libraries(copies, &directory.join("libraries"))?;
-            self.set(COMMAND_LIBRARIES, &libraries);
+            self.set(SUBPROCESS_LIBRARY_PATH, &libraries);
         }
         // Grant the tasks' user access only now, so that root cannot have followed a link that this
         // user has planted.

@@ -74,7 +74,7 @@ fn run(words: &[String]) -> anyhow::Result<()> {
 
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 fn issue(authority: &Authority, name: &str) -> anyhow::Result<IdentityFiles> {
-    let validity = Validity::days(SystemTime::now(), 1);
+    let validity = Validity::for_days(SystemTime::now(), 1);
     Ok(authority.issue(Role::Worker, name, validity, PathBuf::from(name))?)
 }
 

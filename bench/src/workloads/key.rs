@@ -103,7 +103,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             print("allhands", run, calls, rep, with)?;
         }
         let begun = Instant::now();
-        _ = black_box(Manifest::of(black_box(&plain_bytes))?);
+        _ = black_box(Manifest::from_data(black_box(&plain_bytes))?);
         print("blake3", "vec", 1, rep, begun.elapsed())?;
     }
     Ok(())

@@ -25,7 +25,7 @@ const THREADS_MAX: usize = 4;
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let bytes = arguments.mib.unwrap_or(MIB) << 20;
     let content = content(bytes, 0);
-    let id = Manifest::of(&content)?.id();
+    let id = Manifest::from_data(&content)?.id();
     let directory = tempfile::tempdir()?;
     let store = Store::open(&directory.path().join("store"), ClusterId([1; 16]), u64::MAX / 2)?;
     for rep in 0..arguments.repeats {

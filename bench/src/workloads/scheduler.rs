@@ -107,14 +107,14 @@ fn respond_to_all(leader: &mut Leader<Given>) -> anyhow::Result<u64> {
             ranges += 1;
             let tasks = u64::from(run.range.len());
             let segment = leader.segments.of(run.range.len()).into();
-            let how = RangeEnd::Ran {
+            let end = RangeEnd::Ran {
                 segment,
                 run_us: (tasks * TASK_NS).div_ceil(1000),
                 dependencies: Vec::new(),
             };
             let Run { attempt, batch, range, .. } = run;
-            let ended = vec![RangeReport { attempt, batch, range, how }];
-            let message = FromWorker::Report { processed: 0, ended };
+            let ended = vec![RangeReport { attempt, batch, range, end }];
+            let message = FromWorker::Report { last_processed_orders: 0, ranges: ended };
             leader.step(Event::Worker { worker, message });
             if leader.commands.len() >= COMMANDS_PER_ENTRY {
                 leader.commit();

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use allhands_common::net::authority::IDENTITY_DAYS;
+use allhands_common::net::authority::IDENTITY_VALID_DAYS;
 use allhands_common::trust::is_valid_name;
 use clap::{Args, Subcommand};
 
@@ -24,7 +24,7 @@ pub(crate) enum KubernetesCommand {
         /// The directory that `allhands kubernetes init` made
         dir: PathBuf,
         /// How many days the identities are valid
-        #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = validity_days_parser())]
+        #[arg(long, value_name = "N", default_value_t = IDENTITY_VALID_DAYS, value_parser = validity_days_parser())]
         days: u32,
     },
     /// Internal: prepare a coordinator's pod
@@ -52,7 +52,7 @@ pub(crate) struct InitKubernetes {
     #[arg(long, value_name = "N", value_parser = parse_coordinator_count)]
     pub(crate) coordinators: Option<u32>,
     /// How many days the identities are valid
-    #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = validity_days_parser())]
+    #[arg(long, value_name = "N", default_value_t = IDENTITY_VALID_DAYS, value_parser = validity_days_parser())]
     pub(crate) days: u32,
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands_common::id::TokenId;
-use allhands_common::net::authority::{AUTHORITY_DAYS, IDENTITY_DAYS};
+use allhands_common::net::authority::{AUTHORITY_VALID_DAYS, IDENTITY_VALID_DAYS};
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
 use allhands_common::trust::{JOINABLE_ROLES, is_valid_name};
@@ -42,8 +42,8 @@ pub(crate) struct CreateToken {
     pub(crate) uses: u32,
     /// How many days the identities issued with this token are valid
     #[arg(
-        long, value_name = "N", default_value_t = IDENTITY_DAYS,
-        value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_DAYS))
+        long, value_name = "N", default_value_t = IDENTITY_VALID_DAYS,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_VALID_DAYS))
     )]
     pub(crate) days: u32,
     #[command(flatten)]

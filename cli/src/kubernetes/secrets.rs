@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 use allhands_common::net::access::Role;
 use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY};
 use allhands_common::net::identity::Identity;
-use allhands_common::net::issuing::TOKEN_FILE;
+use allhands_common::net::issuing::TOKEN_ID_FILE;
 use allhands_common::net::join::JoinToken;
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context as _, ensure};
@@ -208,7 +208,7 @@ impl Release {
         ];
         for (role, name) in init::initial_identities(self.coordinators, 0) {
             let mut files = BTreeMap::from([match role {
-                Role::Coordinator => (TOKEN_FILE.to_owned(), token.id().to_string().into()),
+                Role::Coordinator => (TOKEN_ID_FILE.to_owned(), token.id().to_string().into()),
                 _ => (ADDRESSES_FILE.to_owned(), read(&dir.join(ADDRESSES_FILE))?),
             }]);
             let directory = dir.join(&name);

@@ -32,7 +32,7 @@ pub(super) fn prepare(PreparePodArgs { secret, identity, dir, volumes }: &Prepar
     }
     directory::create(dir, PRIVATE_MODE)?;
     let record = format!("secrets/{volumes}");
-    let key = annotation_key(&own_identity.own().name);
+    let key = annotation_key(&own_identity.subject().name);
     guard_founding(dir, identity, |incarnation| {
         // Only this pod writes this key.
         if let Some(first) =

@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
+use allhands_common::net::tunnel::{Gateway, LOGIN_TIMEOUT};
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use anyhow::{Context, bail, ensure};
@@ -36,12 +36,12 @@ pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
         return serve_local_history(query.json);
     }
     let (view, route) = with_client_for_role(query, Role::Client, async |operator| {
-        let request = AdminRequest::Dashboard { login: true };
+        let request = AdminRequest::Dashboard { include_login: true };
         let first = operator.request(&request).await?;
         let all =
             operator.request_each(&request, std::iter::empty(), OTHER_COORDINATORS_TIMEOUT).await;
         let links = all.into_iter().chain([first]).filter_map(|response| match response {
-            AdminResponse::Dashboard { coordinator, link } => Some((coordinator.0, link?)),
+            AdminResponse::Dashboard { coordinator, url } => Some((coordinator.0, url?)),
             _ => None,
         });
         let view = LinksView { links: links.collect() };
@@ -57,7 +57,7 @@ pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
         let show =
             |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json);
         return match &gateway.host {
-            Some(host) => forward_over_ssh(link, host, |options| Gateway::ssh(host, options), show),
+            Some(host) => forward_over_ssh(link, host, |options| Gateway::ssh_command(host, options), show),
             None => forward_by_command(link, &gateway, show),
         };
     }
@@ -101,8 +101,8 @@ async fn forwarding_route(
     let mut gateways = Gateway::load_all(operator.identity(), drop);
     let members = operator.request(&AdminRequest::Members);
     match members.await? {
-        AdminResponse::Members(members) if members.all.len() == gateways.len() => {
-            let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();
+        AdminResponse::Members(members) if members.coordinators.len() == gateways.len() => {
+            let before = members.coordinators.iter().filter(|one| one.coordinator.0 < *id).count();
             Ok((before < gateways.len()).then(|| (*id, gateways.swap_remove(before))))
         }
         _ => bail!(
@@ -124,7 +124,7 @@ fn forward_over_ssh(
     let remote = link_address(link)?;
     let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let ports = format!("{local}:{remote}");
-    let login = format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs());
+    let login = format!("ConnectTimeout={}", LOGIN_TIMEOUT.as_secs());
     // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not
     // exit on a failed forward, and a failure of ours is detected in its output.
     let mut ssh =
@@ -168,7 +168,7 @@ fn forward_by_command(
     show(link.replacen(remote, &local.local_addr()?.to_string(), 1))?;
     loop {
         let connection = OwnedFd::from(local.accept()?.0);
-        let mut command = gateway.run(&format!("tunnel --tcp {}", output::quote(remote)));
+        let mut command = gateway.allhands_command(&format!("tunnel --tcp {}", output::quote(remote)));
         let process = command.stdin(connection.try_clone()?).stdout(connection).spawn();
         let mut process = process.with_context(|| format!("cannot start `{}`", gateway.name()))?;
         std::thread::spawn(move || process.wait());
@@ -197,7 +197,7 @@ impl Display for LinksView {
 mod tests {
     use super::*;
 
-    /// Like `ssh` if the port `OCCURRENCES` is in use, or else the one that it was asked to
+    /// Like `ssh_command` if the port `OCCURRENCES` is in use, or else the one that it was asked to
     /// forward.
     const SSH: &str = r#"
         printf 'channel_setup_fwd_listener_tcpip: cannot listen to port: %s\r\n' "${TAKEN:-$(echo "$*" | cut -d : -f 2)}" >&2

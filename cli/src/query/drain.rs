@@ -24,7 +24,7 @@ pub(crate) fn drain(DrainArgs { worker, now, query }: &DrainArgs) -> anyhow::Res
             return Err(AdminError::Unexpected.into());
         };
         let WorkerView { worker, name, .. } = find_worker(&status.workers, worker)?;
-        let request = AdminRequest::Drain { worker: *worker, now: *now };
+        let request = AdminRequest::Drain { worker: *worker, immediately: *now };
         let until = Instant::now() + DRAIN_TIMEOUT;
         loop {
             match operator.request(&request).await? {

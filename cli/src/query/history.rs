@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::history::{Counts, Details, Excerpt, Summary};
+use allhands_common::wire::history::{Counts, Details, HistoryPage, Summary};
 use allhands_common::wire::report::Exit;
 use allhands_history::formatting::duration;
 use allhands_history::progress::exit_text;
@@ -58,7 +58,7 @@ async fn fetch_details(source: &JobSource<'_>, job: JobId) -> Result<Vec<Details
     while let Some(from) = next {
         let excerpt = fetch_history_page(source, job, from).await?;
         details.extend(excerpt.details);
-        next = excerpt.next;
+        next = excerpt.next_page;
     }
     if details.iter().any(|details| details.is_truncated) {
         output::notice(format_args!(
@@ -106,8 +106,8 @@ pub(super) async fn write_trace(
     Ok(())
 }
 
-async fn fetch_history_page(source: &JobSource<'_>, job: JobId, from: u64) -> Result<Excerpt, AdminError> {
-    match source.request(&AdminRequest::History { job, from }).await? {
+async fn fetch_history_page(source: &JobSource<'_>, job: JobId, cursor: u64) -> Result<HistoryPage, AdminError> {
+    match source.request(&AdminRequest::History { job, cursor }).await? {
         AdminResponse::History(excerpt) => Ok(*excerpt),
         _ => Err(AdminError::Unexpected),
     }
@@ -189,7 +189,7 @@ impl FinishedJobView {
             took_ms: summary.duration_ms(started_ms),
             counts,
             details: None,
-            total: summary.total(),
+            total: summary.total_tasks(),
             exit: summary.report.exit.as_ref().map(|exit| match exit {
                 Exit::Succeeded => "succeeded",
                 Exit::Failed(_) => "failed",

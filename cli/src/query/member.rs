@@ -166,7 +166,7 @@ fn check_safe_to_stop(
                     && one.entries_behind.is_some_and(|entries| entries <= LAG_ENTRIES_MAX)
             })
     };
-    let voters = members.all.iter().filter(|one| one.is_voter).map(|one| one.coordinator);
+    let voters = members.coordinators.iter().filter(|one| one.is_voter).map(|one| one.coordinator);
     let voters: Vec<CoordinatorId> = voters.collect();
     let left = voters.iter().filter(|id| !coordinators.contains(id) && is_available(**id)).count();
     let all = voters.len();
@@ -236,7 +236,7 @@ mod tests {
             address: String::new(),
             is_voter: true,
         };
-        let members = Members { since: <_>::default(), all: (1..=all).map(member).collect() };
+        let members = Members { log_position: <_>::default(), coordinators: (1..=all).map(member).collect() };
         let names: Vec<String> = names.split(' ').map(str::to_owned).collect();
         check_safe_to_stop(&status, &members, &names).map_err(|error| error.to_string())
     }

@@ -29,7 +29,7 @@ pub(crate) struct Progress {
 impl Progress {
     fn new(job: &Summary, now_ms: u64) -> Self {
         let left_ms = remaining_us(job, now_ms).map(|us| us / 1000);
-        Self { state: job.state(), total_ended: job.counts.ended(), total: job.total(), left_ms }
+        Self { state: job.state(), total_ended: job.counts.ended(), total: job.total_tasks(), left_ms }
     }
 
     /// Fetches the progress of all running jobs. The result is empty if the request fails.
@@ -42,7 +42,7 @@ impl Progress {
     }
 
     pub(super) async fn fetch(source: &JobSource<'_>, job: JobId) -> Option<Self> {
-        let live = source.request(&AdminRequest::LiveJob(job)).await.ok()?.into_live()?;
+        let live = source.request(&AdminRequest::LiveJob(job)).await.ok()?.into_live_job()?;
         Some(Self::new(&live.summary, live.details.clock_offset_ms + live.now.0 / 1000))
     }
 }

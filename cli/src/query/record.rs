@@ -23,7 +23,7 @@ pub(crate) struct Record {
 
 impl Record {
     pub(super) fn from_history(mut run: Run) -> Self {
-        let ends = run.spans.iter().filter_map(|span| span.stretch.finished);
+        let ends = run.spans.iter().filter_map(|span| span.stretch.finished_at);
         run.end = ends.max().unwrap_or_default().0;
         Self { run, dropped_attempts: 0, omitted_waiting: 0, is_from_history: true }
     }
@@ -42,7 +42,7 @@ impl Record {
     pub(super) fn ordered_spans(&self) -> Vec<&Span> {
         let mut rows: Vec<_> = self.run.spans.iter().collect();
         if self.is_from_history {
-            rows.sort_by_key(|span| span.stretch.assigned.or(span.stretch.finished));
+            rows.sort_by_key(|span| span.stretch.assigned_at.or(span.stretch.finished_at));
         }
         rows
     }
@@ -118,7 +118,7 @@ struct Dependency {
 
 impl<'a> Row<'a> {
     fn new(run: &'a Run, span: &Span) -> Self {
-        let stretch @ &Stretch { batch, range, attempt, failed, rounds, run_us, .. } =
+        let stretch @ &Stretch { batch, range, attempt, failed_tasks, finished_rounds, run_us, .. } =
             &span.stretch;
         let blocked = stretch.pauses.iter().map(|pause| BlockedInterval {
             on: pause.awaited.iter().map(ToString::to_string).collect(),
@@ -127,12 +127,12 @@ impl<'a> Row<'a> {
             until_us: pause.until,
         });
         let dependencies = stretch.edges.iter().map(|edge| Dependency {
-            task: TaskId { batch, index: edge.index }.to_string(),
-            on: edge.on.to_string(),
-            need: match edge.need {
+            task: TaskId { batch, index: edge.dependent_index }.to_string(),
+            on: edge.target.to_string(),
+            need: match edge.kind {
                 DependencyKind::Value => "value",
-                DependencyKind::Returned => "returned",
-                DependencyKind::End => "end",
+                DependencyKind::ValueOrErr => "returned",
+                DependencyKind::Completion => "end",
                 DependencyKind::Handle => "handle",
             },
         });
@@ -145,15 +145,15 @@ impl<'a> Row<'a> {
             attempt: attempt.map(|(attempt, _)| attempt.to_string()),
             worker: attempt.map(|(_, worker)| run.worker_name(worker)),
             state: State::of(stretch),
-            submitted_us: stretch.submitted,
-            ready_us: stretch.ready,
-            assigned_us: stretch.assigned,
-            started_us: stretch.started,
+            submitted_us: stretch.submitted_at,
+            ready_us: stretch.ready_at,
+            assigned_us: stretch.assigned_at,
+            started_us: stretch.started_at,
             blocked: blocked.collect(),
-            finished_us: stretch.finished,
-            committed_us: stretch.committed,
-            failed,
-            rounds,
+            finished_us: stretch.finished_at,
+            committed_us: stretch.committed_at,
+            failed: failed_tasks,
+            rounds: finished_rounds,
             run_us,
             dependencies: dependencies.collect(),
             more_dependencies: stretch.omitted_edges,

@@ -6,7 +6,7 @@ use std::fmt::{self, Display};
 use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::usage::{RunningTasks, RunningView};
+use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
 use allhands_history::formatting::{duration, short_name};
 use allhands_history::running::{NO_STACK, fetch_stacks, straggler_note};
 use serde::Serialize;
@@ -51,15 +51,15 @@ impl RunningTasksView {
     }
 
     fn new(RunningTasks { tasks, is_truncated }: RunningTasks) -> Self {
-        let view = |task: RunningView| TaskView {
+        let view = |task: RunningTaskView| TaskView {
             slow: straggler_note(&task),
-            task: task.running.task.to_string(),
-            call: task.running.call,
+            task: task.sample.task.to_string(),
+            call: task.sample.call,
             worker: task.worker,
-            age_ms: task.running.age_ms,
-            cpu_percent: task.running.load.cpu_percent,
-            memory_bytes: task.running.load.memory_bytes,
-            stack: task.running.stack.map(|(_, text)| text),
+            age_ms: task.sample.age_ms,
+            cpu_percent: task.sample.load.cpu_percent,
+            memory_bytes: task.sample.load.memory_bytes,
+            stack: task.sample.stack.map(|(_, text)| text),
         };
         Self {
             running_now: tasks.into_iter().map(view).collect(),

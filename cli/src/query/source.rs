@@ -23,7 +23,7 @@ impl JobSource<'_> {
         match self {
             Self::Cluster(operator) => operator.request(request).await,
             Self::LocalHistory(programs) => match programs.ask(request.clone()).await {
-                AdminResponse::Unknown(what) => Err(AdminError::NotFound { what }),
+                AdminResponse::NotFound(what) => Err(AdminError::NotFound { what }),
                 AdminResponse::Refused(why) => Err(AdminError::Refused { why }),
                 response => Ok(response),
             },

@@ -47,8 +47,8 @@ impl Display for Timeline<'_> {
         }
         let hidden = all.len().saturating_sub(self.max_rows);
         let shown = &all[hidden..];
-        let start_us = shown.iter().map(|row| row.stretch.submitted.0).min().unwrap_or(run.end);
-        let ends = shown.iter().map(|row| row.stretch.finished.map_or(run.end, |at| at.0));
+        let start_us = shown.iter().map(|row| row.stretch.submitted_at.0).min().unwrap_or(run.end);
+        let ends = shown.iter().map(|row| row.stretch.finished_at.map_or(run.end, |at| at.0));
         let end = ends.max().unwrap_or(run.end);
         let cells: Vec<_> = shown.iter().map(|row| label_cells(run, row)).collect();
         let widths: [usize; 4] = std::array::from_fn(|column| {
@@ -93,8 +93,8 @@ fn label_cells(run: &Run, span: &Span) -> [String; 4] {
     let function = format!("{:.FUNCTION_COLUMNS_MAX$}{many}", run.function_path(span));
     let worker = stretch.attempt.map_or_else(|| "-".into(), |(_, worker)| run.worker_name(worker));
     let state = match State::of(stretch) {
-        State::Failed if range.len() > 1 => format!("{} failed", stretch.failed),
-        State::Round if range.len() > 1 => format!("{} rounds", stretch.rounds),
+        State::Failed if range.len() > 1 => format!("{} failed", stretch.failed_tasks),
+        State::Round if range.len() > 1 => format!("{} rounds", stretch.finished_rounds),
         state => state.text().to_owned(),
     };
     [task, function, worker, state].map(|cell| printable(&cell).into_owned())
@@ -137,7 +137,7 @@ impl TimeScale {
                 );
             }
         }
-        if let Some(started) = span.stretch.started.filter(|_| !bar.contains(&RUNNING_GLYPH)) {
+        if let Some(started) = span.stretch.started_at.filter(|_| !bar.contains(&RUNNING_GLYPH)) {
             bar[self.column(started.0, false).min(self.columns - 1)] = RUNNING_GLYPH;
         }
         bar.into_iter().collect()
@@ -165,31 +165,31 @@ pub(super) mod tests {
     pub(in crate::query) fn sample_record() -> Record {
         let one = TaskRange::new(0, 1);
         let by = |number| Some((AttemptId { term: Term(1), number }, WorkerId(7)));
-        let on = TaskId { batch: BatchId([0xbb; 16]), index: 4 };
+        let target = TaskId { batch: BatchId([0xbb; 16]), index: 4 };
         let parent = Stretch {
             attempt: by(0),
-            assigned: Some(Moment(1000)),
-            started: Some(Moment(2000)),
+            assigned_at: Some(Moment(1000)),
+            started_at: Some(Moment(2000)),
             pauses: vec![Pause {
                 awaited: vec![TaskId { batch: BatchId([0xcc; 16]), index: 0 }],
                 omitted: 0,
                 since: Moment(4000),
                 until: Some(Moment(8000)),
             }],
-            finished: Some(Moment(10_000)),
-            end: Some(EndReason::Ran),
+            finished_at: Some(Moment(10_000)),
+            end_reason: Some(EndReason::Ran),
             ..stretch(0xaa, one, 1000)
         };
         let range = Stretch {
             attempt: by(1),
-            assigned: Some(Moment(3000)),
-            started: Some(Moment(5000)),
-            finished: Some(Moment(6000)),
-            end: Some(EndReason::Ran),
-            failed: 2,
+            assigned_at: Some(Moment(3000)),
+            started_at: Some(Moment(5000)),
+            finished_at: Some(Moment(6000)),
+            end_reason: Some(EndReason::Ran),
+            failed_tasks: 2,
             ..stretch(0xbb, TaskRange::new(0, 8), 1000)
         };
-        let named = Dependency { index: 0, on, need: DependencyKind::Value };
+        let named = Dependency { dependent_index: 0, target, kind: DependencyKind::Value };
         let waits = Stretch { edges: vec![named], ..stretch(0xcc, one, 4000) };
         let recorded = |batch, function: &str, parent| PageBatch {
             batch: BatchId([batch; 16]),
@@ -209,7 +209,7 @@ pub(super) mod tests {
             ],
             workers: vec![(WorkerId(7), "host".into())],
             dropped_stretches: 5,
-            next: None,
+            next_page: None,
         };
         Record::from_pages(page.job, vec![page])
     }

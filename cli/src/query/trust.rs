@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use allhands_common::id::TokenId;
-use allhands_common::net::authority::IDENTITY_DAYS;
+use allhands_common::net::authority::IDENTITY_VALID_DAYS;
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
 use allhands_common::trust::{Token as TokenRecord, TrustChange, UnixSeconds};
@@ -61,7 +61,7 @@ pub(crate) async fn apply_trust_change(
     operator: &AdminClient,
     change: TrustChange,
 ) -> anyhow::Result<String> {
-    match operator.request(&AdminRequest::Trust(change)).await? {
+    match operator.request(&AdminRequest::ChangeTrust(change)).await? {
         AdminResponse::Done(done) => Ok(done),
         _ => Err(AdminError::Unexpected.into()),
     }
@@ -79,7 +79,7 @@ pub(crate) async fn add_token(
 ) -> anyhow::Result<JoinToken> {
     let secret = JoinToken::generate(operator.identity());
     let secret = secret.context("cannot get random bytes from the system")?;
-    apply_trust_change(operator, TrustChange::AddToken { id: secret.id(), token, at: unix_now() }).await?;
+    apply_trust_change(operator, TrustChange::AddToken { id: secret.id(), token, created_at: unix_now() }).await?;
     Ok(secret)
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn print_join_script(command: &JoinScriptArgs) -> anyhow::Result<()> 
     with_admin_client(query, async |operator| {
         let role = Role::Worker;
         let expires_at = expiry_after(*ttl);
-        let validity_days = IDENTITY_DAYS;
+        let validity_days = IDENTITY_VALID_DAYS;
         let token = add_token(
             operator,
             TokenRecord { role, name: None, uses: *uses, expires_at, validity_days },

@@ -48,7 +48,7 @@ pub(super) fn open(
         Some(bytes) => bytes,
         None => default_quota(&dir)?,
     };
-    let store = Store::open(&dir, identity.own().cluster, quota_bytes)
+    let store = Store::open(&dir, identity.subject().cluster, quota_bytes)
         .context("cannot use the worker's data store")?;
     tracing::info!(target: LOG_TARGET, listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
     let scratch = (!command.apart).then(|| scratch.to_owned());

@@ -86,7 +86,7 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
     }
     let places = std::fs::read_to_string(dir.join("cluster")).unwrap();
     let places = host_port::resolve(places.trim()).unwrap();
-    let store = Store::open(&own.join("blobs"), identity.own().cluster, QUOTA_BYTES).unwrap();
+    let store = Store::open(&own.join("blobs"), identity.subject().cluster, QUOTA_BYTES).unwrap();
     local::run(async move {
         let endpoint = Endpoint::bind_bulk(identity.clone(), ([127, 0, 0, 1], 0).into()).unwrap();
         let addresses = vec![endpoint.local_address().unwrap()];

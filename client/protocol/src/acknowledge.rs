@@ -4,7 +4,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use allhands_common::id::BatchId;
-use allhands_common::limit::DELIVER_BYTES_MAX;
+use allhands_common::limit::UNACKED_OUTCOME_BYTES_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 
@@ -16,7 +16,7 @@ const UNSENT_BATCHES_MAX: usize = 64;
 
 /// Acknowledgements are sent at once when they cover this many bytes. An eighth of the delivery
 /// window keeps outcomes flowing.
-const UNACKNOWLEDGED_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
+const UNACKNOWLEDGED_BYTES_MAX: usize = UNACKED_OUTCOME_BYTES_MAX / 8;
 
 /// The maximum number of batches in one message. Each adds 16 bytes and a number to the log entry.
 const BATCHES_PER_MESSAGE_MAX: usize = 1024;

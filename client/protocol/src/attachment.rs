@@ -216,7 +216,7 @@ impl Client {
             self.end_attached_batches(
                 &BatchEnd::Leaderless {
                     waited: self.now - self.leaderless_since,
-                    reached: !self.peers.is_empty(),
+                    coordinator_reached: !self.peers.is_empty(),
                     fatal_error: None,
                 },
                 out,
@@ -334,8 +334,8 @@ impl Client {
 
     /// Reports the end of a batch that is being read, once all its segments have arrived.
     pub(crate) fn end_attached_if_complete(&mut self, id: BatchId, out: &mut Vec<Action>) {
-        if let Some(rest) = self.attached_inbox(id).and_then(Inbox::take_end) {
-            out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { rest } });
+        if let Some(remaining_tasks_error) = self.attached_inbox(id).and_then(Inbox::take_end) {
+            out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { remaining_tasks_error } });
             self.advance_reading(id, out);
         }
     }

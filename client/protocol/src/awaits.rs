@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::BatchId;
-use allhands_common::limit::AWAITED_MAX;
+use allhands_common::limit::AWAITED_OUTCOMES_MAX;
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::client::FromClient;
 
@@ -65,7 +65,7 @@ impl Client {
         self.request_more_awaited(out);
     }
 
-    /// Asks for more outcomes, up to `AWAITED_MAX` at a time.
+    /// Asks for more outcomes, up to `AWAITED_OUTCOMES_MAX` at a time.
     fn request_more_awaited(&mut self, out: &mut Vec<Action>) {
         let Some(peer) = self.leader.filter(|_| !self.awaited_outcomes.to_request.is_empty()) else {
             return;
@@ -75,7 +75,7 @@ impl Client {
             // If the batch is over, all its tasks are committed, even if no confirmation came.
             own.is_none_or(|own| own.inbox.has_ended || own.outbox.committed_tasks > one.task.index)
         };
-        let room = AWAITED_MAX - self.awaited_outcomes.requested.len();
+        let room = AWAITED_OUTCOMES_MAX - self.awaited_outcomes.requested.len();
         let ask: Vec<Awaited> =
             self.awaited_outcomes.to_request.iter().filter(is_known).take(room).copied().collect();
         if ask.is_empty() {

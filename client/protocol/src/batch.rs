@@ -117,12 +117,12 @@ impl PendingSegment {
     /// The `Needs` message that precedes the segment, if any.
     pub(crate) fn needs_message(&self, batch: BatchId) -> Option<FromClient> {
         let needs = (**self.needs.as_ref()?).clone();
-        Some(FromClient::Needs { batch, first: self.first_task, needs })
+        Some(FromClient::Needs { batch, first_task: self.first_task, needs })
     }
 
     /// The bytes that it takes of the session's send credit.
     pub(crate) fn credit_bytes(&self) -> usize {
-        let runs = self.needs.as_ref().map_or(0, |needs| needs.runs.len());
+        let runs = self.needs.as_ref().map_or(0, |needs| needs.task_runs.len());
         let dependencies = self.dependencies.len() * size_of::<Dependency>();
         SEGMENT_OVERHEAD_BYTES + NEEDS_ENTRY_OVERHEAD_BYTES * runs + dependencies + self.segment.len()
     }

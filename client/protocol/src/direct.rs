@@ -93,7 +93,7 @@ struct StoredSegment {
 impl StoredSegment {
     fn parse(range: TaskRange, bytes: Bytes) -> Option<Self> {
         let segment =
-            Segment::parse(bytes).ok().filter(|segment| segment.tasks() == range.len())?;
+            Segment::parse(bytes).ok().filter(|segment| segment.task_count() == range.len())?;
         Some(Self { range, segment })
     }
 
@@ -120,7 +120,7 @@ impl DirectLinks {
         range: TaskRange,
         outcomes: Bytes,
     ) -> Option<Bytes> {
-        let stub = Stub::read(&outcomes).map(|(stub, _)| stub);
+        let stub = Stub::from_segment_bytes(&outcomes).map(|(stub, _)| stub);
         let Some(segments) = self.batches.get_mut(&batch) else {
             return stub.is_none().then_some(outcomes);
         };
@@ -135,24 +135,24 @@ impl DirectLinks {
             }
             end = first;
         }
-        let Some(Stub { origin, first, .. }) = stub else { return Some(outcomes) };
+        let Some(Stub { origin, first_task_index, .. }) = stub else { return Some(outcomes) };
         let Origin::Outcomes(attempt) = origin else { return None };
-        let stored = segments.outcomes.get(&(first, attempt))?;
+        let stored = segments.outcomes.get(&(first_task_index, attempt))?;
         let slice = stored.slice(range);
         if segments.delivered_tasks.covers(stored.range) {
             self.outcome_bytes -= stored.size_bytes();
-            segments.outcomes.remove(&(first, attempt));
+            segments.outcomes.remove(&(first_task_index, attempt));
         }
         slice
     }
 
-    pub(crate) fn serve_arguments(&self, wanted: WantArguments) -> Arguments {
-        let WantArguments { batch, range, .. } = wanted;
+    pub(crate) fn serve_arguments(&self, request: WantArguments) -> Arguments {
+        let WantArguments { batch, range, .. } = request;
         let kept = self.batches.get(&batch).map(|segments| &segments.arguments);
         let stored = kept.and_then(|kept| kept.range(..=range.start).next_back());
         let segment = stored.and_then(|(_, stored)| stored.slice(range));
-        let segment = segment.unwrap_or_else(|| stub::dropped(range.len())).into();
-        Arguments { wanted, segment }
+        let segment = segment.unwrap_or_else(|| stub::dropped_arguments(range.len())).into();
+        Arguments { request, segment }
     }
 
     /// Keeps outcomes until their stub arrives. Returns `false` if there is no room.
@@ -208,7 +208,7 @@ impl DirectLinks {
     fn keep_arguments(&mut self, batch: BatchId, pending: &mut PendingSegment) {
         let range = TaskRange::new(pending.first_task, pending.first_task + pending.task_count);
         let Some(stored) = StoredSegment::parse(range, pending.segment.clone()) else { return };
-        pending.segment = Stub::segment(Origin::ARGUMENTS, range, stored.size_bytes());
+        pending.segment = Stub::build_segment(Origin::ARGUMENTS, range, stored.size_bytes());
         self.argument_bytes += stored.size_bytes();
         self.batches.entry(batch).or_default().arguments.insert(range.start, stored);
     }
@@ -329,7 +329,7 @@ impl Client {
                         .is_some_and(|stored| direct.keep_outcomes(batch, attempt, stored)),
                     None => false,
                 };
-                ClientToWorker::Received { attempt, first: range.start, is_kept }
+                ClientToWorker::Received { attempt, first_task: range.start, is_kept }
             }
         };
         out.push(Action::SendToWorker { link, message });

@@ -13,7 +13,7 @@ use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, Task
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::range::TaskRange;
-use allhands_common::resident::{Resident, ValueId};
+use allhands_common::resident::{ResidentRef, ValueId};
 use allhands_common::wire::admin::JobSummary;
 use allhands_common::wire::client::{
     FromClient, KeepRequest, Offer, PersistRequest, Placement, ToClient,
@@ -94,7 +94,7 @@ pub enum Event {
     /// The process has dropped its last handle on this task, whose value takes `bytes` on workers.
     DropValue { task: TaskId, bytes: u64 },
     /// Fetch a resident value. It is urgent if a caller waits for it.
-    FetchValue { value: Resident, is_urgent: bool },
+    FetchValue { value: ResidentRef, is_urgent: bool },
     /// The value need not be fetched after all.
     CancelValueFetch(ValueId),
     /// The process waits for these outcomes, which the leader sends only on request.

@@ -290,7 +290,7 @@ impl Client {
                 );
             }
             Event::ReleaseBatch { batch } => self.release_batch(batch),
-            Event::FetchValue { value, is_urgent } => self.resident_values.fetcher.want(value, is_urgent),
+            Event::FetchValue { value, is_urgent } => self.resident_values.fetcher.enqueue(value, is_urgent),
             Event::CancelValueFetch(id) => self.resident_values.fetcher.remove_queued(&id),
             Event::DropValue { task, bytes } => self.drop_value(task, bytes),
             Event::AwaitOutcomes(outcomes) => self.await_outcomes(outcomes, out),
@@ -478,12 +478,12 @@ impl Client {
             // The same failure that a leader would report.
             Some(limit_ms) => {
                 let cause = Cause::DeadlinePassed { limit_ms };
-                let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-                BatchEnd::Complete { rest }
+                let remaining_tasks_error = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
+                BatchEnd::Complete { remaining_tasks_error }
             }
             None => BatchEnd::Leaderless {
                 waited: self.now - batch.opened_at.max(self.leaderless_since),
-                reached: !self.peers.is_empty(),
+                coordinator_reached: !self.peers.is_empty(),
                 fatal_error: None,
             },
         }

@@ -65,13 +65,13 @@ impl Client {
                     self.on_tasks_committed(appended, out);
                 }
             }
-            ToClient::Outcomes { batch: id, sequence, range, segment, last } => {
+            ToClient::Outcomes { batch: id, sequence, range, segment, is_last } => {
                 let Some(batch) = self.batches.get_mut(&id) else {
                     let Some(inbox) = self.attached_inbox(id) else { return };
                     inbox.receive(sequence, range, segment.bytes, |range, segment| {
                         out.push(Action::Deliver { batch: id, range, segment });
                     });
-                    if last {
+                    if is_last {
                         inbox.reported_end = Some((sequence + 1, None));
                     }
                     return self.end_attached_if_complete(id, out);
@@ -100,7 +100,7 @@ impl Client {
                         out,
                     );
                 }
-                match last {
+                match is_last {
                     true => self.on_batch_ended(id, sequence + 1, None, out),
                     false => self.end_if_complete(id, out),
                 }
@@ -137,9 +137,9 @@ impl Client {
             ToClient::Slots { slots } => self.update_slots(slots, out),
             ToClient::Notes(notes) => out.push(Action::Notes(notes)),
             ToClient::Workers(names) => out.push(Action::WorkerNames(names)),
-            ToClient::BlobWanted { blob, by } => {
+            ToClient::BlobWanted { blob, requester } => {
                 if self.offered_blobs.get(&blob).is_some_and(|offer| offer.changed_path.is_none()) {
-                    out.push(Action::BlobWanted { blob, by });
+                    out.push(Action::BlobWanted { blob, by: requester });
                 }
             }
             ToClient::CacheHits { batch, range, segment } => {
@@ -208,13 +208,13 @@ impl Client {
             return;
         };
         let received = batch.inbox.received_segments;
-        if let Some(rest) = batch.inbox.take_end() {
+        if let Some(remaining_tasks_error) = batch.inbox.take_end() {
             self.send_queue.in_flight_bytes -= batch.outbox.sent_bytes();
             self.send_queue.open_batches -= usize::from(!batch.keeps_outcomes && batch.outbox.was_sent);
             batch.outbox.uncommitted.clear();
             batch.outbox.sent_segments = 0;
             if batch.cancel_reason.is_none() {
-                out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { rest } });
+                out.push(Action::EndBatch { batch: id, end: BatchEnd::Complete { remaining_tasks_error } });
             }
         }
         let is_over = batch.inbox.has_ended;

@@ -40,7 +40,7 @@ impl ResidentValues {
     pub(crate) fn on_link_up(&mut self, link: WorkerLinkId, name: String) {
         self.links.insert(name, link);
         for worker in self.workers_on_link(link) {
-            self.fetcher.link_up(worker);
+            self.fetcher.on_link_up(worker);
         }
     }
 }
@@ -49,7 +49,7 @@ impl Client {
     pub(crate) fn on_replica_link_down(&mut self, link: WorkerLinkId) {
         let residents = &mut self.resident_values;
         for worker in residents.workers_on_link(link) {
-            residents.fetcher.link_down(self.now, worker);
+            residents.fetcher.on_link_down(self.now, worker);
         }
         residents.links.retain(|_, other| *other != link);
     }
@@ -62,11 +62,11 @@ impl Client {
             ToReader::Address(worker, Some(address)) if matches!(self.job, JobState::Open(_)) => {
                 residents.addresses.insert(worker, address.clone());
                 match residents.link_to_worker(worker) {
-                    Some(_) => residents.fetcher.link_up(worker),
+                    Some(_) => residents.fetcher.on_link_up(worker),
                     None => self.dial_worker(Some(address), out),
                 }
             }
-            ToReader::Address(worker, _) => residents.fetcher.link_down(self.now, worker),
+            ToReader::Address(worker, _) => residents.fetcher.on_link_down(self.now, worker),
             ToReader::Value(value) => self.on_value_response(None, &value, out),
         }
     }
@@ -78,7 +78,7 @@ impl Client {
         out: &mut Vec<Action>,
     ) {
         for worker in self.resident_values.workers_on_link(link) {
-            self.resident_values.fetcher.count_response(self.now, worker);
+            self.resident_values.fetcher.record_response(self.now, worker);
             self.on_value_response(Some(worker), value, out);
         }
     }
@@ -99,9 +99,9 @@ impl Client {
             Some(Action::Send { peer: self.leader?, message: FromClient::Reader(message) })
         };
         out.extend(requests.into_iter().filter_map(|request| match request {
-            FetchAction::Link(worker) => to_leader(FromReader::WantAddress(worker)),
-            FetchAction::Leader(ids) => to_leader(FromReader::Want(ids)),
-            FetchAction::Replica(worker, ids) => {
+            FetchAction::DialWorker(worker) => to_leader(FromReader::WantAddress(worker)),
+            FetchAction::RequestFromLeader(ids) => to_leader(FromReader::Want(ids)),
+            FetchAction::RequestFromReplica(worker, ids) => {
                 let message = ClientToWorker::Resident(ToReplica::Want(ids));
                 Some(Action::SendToWorker { link: self.resident_values.link_to_worker(worker)?, message })
             }
@@ -136,7 +136,7 @@ impl Client {
     /// Queues the value requests and the dropped values again for a new leader, since the previous
     /// one may not have forwarded them.
     pub(crate) fn requeue_value_messages(&mut self) {
-        self.resident_values.fetcher.leader_changed();
+        self.resident_values.fetcher.on_leader_changed();
         let dropped = self.batches.iter().filter(|(_, batch)| !batch.dropped_values.is_empty());
         self.resident_values.unreported_drops = dropped.map(|(id, batch)| (*id, batch.dropped_values.clone())).collect();
     }

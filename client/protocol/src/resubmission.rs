@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn resubmitted_tasks_get_only_the_remainder_of_their_deadline() {
         let policy = Policy { deadline_ms: Some(61_000), batch_size: Some(4), ..Policy::default() };
-        let mut unfinished = RangeSet::of(TaskRange::new(0, 10));
+        let mut unfinished = RangeSet::from_range(TaskRange::new(0, 10));
         unfinished.remove(TaskRange::new(4, 8));
         let planned = Resubmission::plan(&policy, AGE, &unfinished, Some(10)).unwrap();
         assert!(planned.iter().all(|again| again.policy.deadline_ms == Some(1000)));
@@ -68,7 +68,7 @@ mod tests {
     fn client_resubmits_a_non_idempotent_task_only_if_it_cannot_have_started() {
         let policy = Policy { idempotent: false, ..Policy::default() };
         assert_eq!(
-            Resubmission::plan(&policy, AGE, &RangeSet::of(TaskRange::new(3, 4)), None),
+            Resubmission::plan(&policy, AGE, &RangeSet::from_range(TaskRange::new(3, 4)), None),
             None
         );
         assert_eq!(Resubmission::plan(&policy, AGE, &RangeSet::new(), Some(4)).unwrap().len(), 1);

@@ -7,7 +7,7 @@ use core::time::Duration;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, JobId};
-use allhands_common::limit::{SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
+use allhands_common::limit::{SEGMENT_BYTES_MAX, UNCOMMITTED_SUBMIT_BYTES_MAX};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::FromClient;
 use bytes::Bytes;
@@ -119,8 +119,8 @@ impl Client {
     fn has_unsent_dependencies(&self, batch: &Batch) -> bool {
         let unsent = batch.outbox.uncommitted.iter().skip(batch.outbox.sent_segments);
         let is_unsent = |dependency: &Dependency| {
-            let named = self.batches.get(&dependency.on.batch);
-            named.is_some_and(|named| !named.outbox.has_sent(dependency.on.index))
+            let named = self.batches.get(&dependency.target.batch);
+            named.is_some_and(|named| !named.outbox.has_sent(dependency.target.index))
         };
         !batch.keeps_outcomes && unsent.flat_map(|pending| &pending.dependencies).any(is_unsent)
     }
@@ -154,7 +154,7 @@ impl Client {
         // Even a cancelled batch is opened: an earlier message about it may still be on its way to
         // this leader.
         let has_room = |sent: usize, pending: &PendingSegment| {
-            sent == 0 || sent + pending.credit_bytes() <= SUBMIT_BYTES_MAX
+            sent == 0 || sent + pending.credit_bytes() <= UNCOMMITTED_SUBMIT_BYTES_MAX
         };
         if outbox.open_state == SendState::Due {
             let first = outbox.uncommitted.get(outbox.sent_segments);
@@ -189,7 +189,7 @@ impl Client {
             send(FromClient::OpenBatch {
                 batch: id,
                 sequence: *sequence,
-                call: *first_sequence,
+                call_sequence: *first_sequence,
                 job,
                 spec: spec.clone(),
                 context: context.clone().into(),
@@ -221,7 +221,7 @@ impl Client {
             }
             send(FromClient::Append {
                 batch: id,
-                first: pending.first_task,
+                first_task: pending.first_task,
                 tasks: pending.task_count,
                 segment: pending.segment.clone().into(),
                 dependencies: pending.dependencies.clone(),

@@ -17,7 +17,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::execution::Dependency;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::frame::Message;
-use allhands_common::limit::{BLOB_UPDATES_MAX, SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
+use allhands_common::limit::{BLOB_UPDATES_MAX, SEGMENT_BYTES_MAX, UNCOMMITTED_SUBMIT_BYTES_MAX};
 use allhands_common::policy::Policy;
 use allhands_common::program::{Platform, ProgramId};
 use allhands_common::range::TaskRange;
@@ -146,7 +146,7 @@ fn sent_messages(actions: &[Action]) -> Vec<&FromClient> {
 
 fn outcomes(batch: BatchId, sequence: u32, range: TaskRange) -> ToClient {
     let segment = Bytes::from_static(b"out").into();
-    ToClient::Outcomes { batch, sequence, range, segment, last: false }
+    ToClient::Outcomes { batch, sequence, range, segment, is_last: false }
 }
 
 fn appended(batch: BatchId, tasks: u32, sealed: bool) -> ToClient {
@@ -177,7 +177,7 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
 
     let node = Node { role: Role::Worker, name: "w".into() };
     let by = Holder { node, addresses: Vec::new() };
-    let wanted = |number| ToClient::BlobWanted { blob: blob(number), by: by.clone() };
+    let wanted = |number| ToClient::BlobWanted { blob: blob(number), requester: by.clone() };
     let actions = bench.hear(wanted(2));
     assert_eq!(actions, [Action::BlobWanted { blob: blob(2), by: by.clone() }]);
     assert_eq!(bench.hear(wanted(1)), [], "it is withdrawn");
@@ -258,7 +258,7 @@ fn outcomes_are_delivered_once_and_in_order() {
     assert_eq!(bench.hear(outcomes(batch, 0, range(0))), [deliver(0), deliver(1)]);
     assert_eq!(bench.hear(outcomes(batch, 0, range(0))), []);
     assert_eq!(bench.hear(outcomes(batch, 1, range(1))), []);
-    let end = Action::EndBatch { batch, end: BatchEnd::Complete { rest: None } };
+    let end = Action::EndBatch { batch, end: BatchEnd::Complete { remaining_tasks_error: None } };
     assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, remaining_failure: None }), [end]);
     assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, remaining_failure: None }), []);
 }
@@ -268,13 +268,13 @@ fn client_reports_the_end_of_a_batch_only_after_delivering_its_results() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let cause = Cause::DeadlinePassed { limit_ms: 1 };
-    let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
+    let remaining_tasks_error = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
     assert_eq!(
-        bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: rest.clone() }),
+        bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: remaining_tasks_error.clone() }),
         []
     );
     let actions = bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
-    assert_eq!(actions[1], Action::EndBatch { batch, end: BatchEnd::Complete { rest } });
+    assert_eq!(actions[1], Action::EndBatch { batch, end: BatchEnd::Complete { remaining_tasks_error } });
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn client_resends_only_the_tasks_that_a_new_leader_lacks() {
     let actions = bench.step(Event::Received { peer: Peer(1), message });
     assert!(matches!(
         sent_messages(&actions)[..],
-        [FromClient::Append { first: 4, tasks: 2, .. }, FromClient::Seal { tasks: 6, .. }]
+        [FromClient::Append { first_task: 4, tasks: 2, .. }, FromClient::Seal { tasks: 6, .. }]
     ));
     // What the deposed one still says of the view it had is no news.
     let late = ToClient::Attached { term: Term(1), batches: Vec::new(), slots: 2 };
@@ -321,7 +321,7 @@ fn client_stops_sending_tasks_while_too_many_bytes_are_uncommitted() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
-    let big = Bytes::from(vec![0; SUBMIT_BYTES_MAX / 2 - 1024]);
+    let big = Bytes::from(vec![0; UNCOMMITTED_SUBMIT_BYTES_MAX / 2 - 1024]);
     let mut sent = 0;
     for _ in 0..4 {
         sent += sent_messages(&bench.step(Event::Append {
@@ -335,7 +335,7 @@ fn client_stops_sending_tasks_while_too_many_bytes_are_uncommitted() {
     }
     assert_eq!(sent, 2);
     let actions = bench.hear(appended(batch, 1, false));
-    assert!(matches!(sent_messages(&actions)[..], [FromClient::Append { first: 2, .. }]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Append { first_task: 2, .. }]));
 }
 
 #[test]
@@ -366,7 +366,7 @@ fn client_sends_a_new_batch_and_its_tasks_separately_if_together_they_are_too_la
             [FromClient::OpenBatch { tasks: 1, sealed: true, .. }] => assert_eq!(tasks_with_it, 1),
             [
                 FromClient::OpenBatch { tasks: 0, sealed: false, .. },
-                FromClient::Append { first: 0, tasks: 1, .. },
+                FromClient::Append { first_task: 0, tasks: 1, .. },
                 FromClient::Seal { tasks: 1, .. },
             ] => assert_eq!(tasks_with_it, 0),
             _ => panic!("{} messages", actions.len()),
@@ -416,7 +416,7 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_000_000)));
     assert_eq!(bench.pass(Duration::from_secs(29)), []);
     let end =
-        BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
+        BatchEnd::Leaderless { waited: Duration::from_secs(30), coordinator_reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(1)), [Action::EndBatch { batch, end }]);
     assert_eq!(bench.core.next_deadline(), None);
 
@@ -446,8 +446,8 @@ fn client_ends_a_batch_at_its_deadline_even_if_no_leader_is_reachable() {
     assert_eq!(bench.core.next_deadline(), Some(Instant(1_500_000)));
     assert_eq!(bench.pass(Duration::from_millis(999)), []);
     let cause = Cause::DeadlinePassed { limit_ms: 1500 };
-    let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-    let end = Action::EndBatch { batch, end: BatchEnd::Complete { rest } };
+    let remaining_tasks_error = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
+    let end = Action::EndBatch { batch, end: BatchEnd::Complete { remaining_tasks_error } };
     assert_eq!(bench.pass(Duration::from_millis(1)), [end]);
     // Who has set none waits on.
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_500_000)));
@@ -480,7 +480,7 @@ fn client_times_out_waiting_for_a_leader_even_if_the_batch_has_a_later_deadline(
     bench.step(Event::OpenBatch { batch, sequence, first_sequence: sequence, spec, context, keeps_outcomes: false });
     bench.step(Event::LinkDown { peer: LEADER });
     let end =
-        BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
+        BatchEnd::Leaderless { waited: Duration::from_secs(30), coordinator_reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(30)), [Action::EndBatch { batch, end }]);
 }
 

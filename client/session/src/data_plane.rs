@@ -90,7 +90,7 @@ impl DataPlane {
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.identity.own().cluster
+        self.identity.subject().cluster
     }
 
     /// The blobs that this process holds for the cluster. The first call starts the data plane.
@@ -168,7 +168,7 @@ impl TransferThreads {
             .name("allhands-data".into())
             .spawn(move || {
                 let node = async move {
-                    let cluster = identity.own().cluster;
+                    let cluster = identity.subject().cluster;
                     match Endpoint::bind_bulk_to_dial(identity, &places) {
                         Ok(endpoint) => {
                             _ = begun.send(Ok(()));

@@ -150,12 +150,12 @@ impl<T: Clone> DeliveryQueue<T> {
         let (range, segment) = waiting.find_map(|waiting| waiting.match_entry(number))?;
         let mut rows = large_result_rows(segment).filter(|(_, result)| result.id == *blob);
         let (row, _) = rows.next()?;
-        let names = segment.names(row).and_then(|names| ResultRefs::read(names).ok())?;
+        let names = segment.result_refs(row).and_then(|names| ResultRefs::decode(names).ok())?;
         let task = TaskId { batch, index: range.start + row };
         // The task's output files are already written, and a recomputed value might not match them.
         let has_files = Outputs::of_row(segment, row).is_some();
         let alone = needed.waiters.len() == 1 && rows.next().is_none() && !has_files;
-        (!names.has_called).then_some((task, alone))
+        (!names.has_called_tasks).then_some((task, alone))
     }
 
     /// Replaces the outcome of the only task that produced `blob` by `outcome`, a segment of one

@@ -241,7 +241,7 @@ impl JobTable {
 }
 
 fn outcome_at_row(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled {
-    match segment.value(row) {
+    match segment.tag_and_value(row) {
         Some((tag, string)) => {
             let codec = segment.codec();
             let bytes = copy_or_share(segment, string);
@@ -325,7 +325,7 @@ impl Session {
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
         self.update_job_table(|table| {
             let read = |tasks| BatchReader {
-                missing_tasks: RangeSet::of(TaskRange::new(0, tasks)),
+                missing_tasks: RangeSet::from_range(TaskRange::new(0, tasks)),
                 consumed_segments: 0,
             };
             let batches: Vec<_> = batches.map(|(id, tasks)| (id, read(tasks))).collect();

@@ -107,7 +107,7 @@ impl Lineage {
             Some(StandIn::Blob(_)) | None => Vec::new(),
         };
         // The task has already run, so it accepted each dependency as a value, even an `Err`.
-        let dependency = |on| Dependency { index: 0, on, need: DependencyKind::Returned };
+        let dependency = |target| Dependency { dependent_index: 0, target, kind: DependencyKind::ValueOrErr };
         (0..arity).filter(stands_in).flat_map(outcomes).map(dependency).collect()
     }
 }

@@ -89,9 +89,9 @@ impl Links {
     /// flushes its queue. An unconnected one is abandoned.
     async fn maintain_link(self: Rc<Self>, peer: Peer, address: HostPort) {
         let endpoint = self.endpoint.clone();
-        let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build: BUILD_VERSION };
+        let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build_version: BUILD_VERSION };
         let is_connected = Cell::new(false);
-        let keeping = dialler.maintain(|event| {
+        let keeping = dialler.keep_connected(|event| {
             let duplicate = match &event {
                 Event::Up { coordinator, .. } => {
                     is_connected.set(true);
@@ -136,7 +136,7 @@ impl Links {
             self.stop_link(number);
         }
         // The receiver is gone once the session has ended.
-        _ = self.events.send(LinkEvent::CoordinatorCount(self.roster.borrow().count()));
+        _ = self.events.send(LinkEvent::CoordinatorCount(self.roster.borrow().active_count()));
     }
 
     fn stop_link(&self, number: usize) {

@@ -100,7 +100,7 @@ fn write_output_files(
 ) -> Result<Segment, String> {
     let is_archive = |array: &mut Arc<Mapping>| {
         let is_it = |(_, outputs)| matches!(outputs, Outputs::Stored(it) if it.content() == array.content());
-        Outputs::all(&outcomes).any(is_it)
+        Outputs::of_all_rows(&outcomes).any(is_it)
     };
     let archives: Vec<_> = arrays.extract_if(.., is_archive).collect();
     let find = |blob: BlobRef| {

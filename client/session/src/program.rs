@@ -68,7 +68,7 @@ impl Executable {
             bytes.extend(appendix);
             file = memory_file(&bytes)?;
         }
-        let manifest = Manifest::of(&bytes).map_err(io::Error::other)?;
+        let manifest = Manifest::from_data(&bytes).map_err(io::Error::other)?;
         let program = describe_program(id_of(&manifest), manifest.bytes(), glibc);
         Ok(Self { file, manifest: Some(manifest), program })
     }

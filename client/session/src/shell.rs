@@ -378,7 +378,7 @@ impl Shell {
                 self.set_link_error(peer, Some(why));
                 self.events.push(Event::LinkDown { peer });
             }
-            LinkEvent::EmbeddedClusterEnded { cause } => self.end_reason = Some(BatchEnd::Lost(cause)),
+            LinkEvent::EmbeddedClusterEnded { cause } => self.end_reason = Some(BatchEnd::EmbeddedClusterStopped(cause)),
             LinkEvent::CoordinatorCount(coordinators) => {
                 self.session.state().coordinator_count = coordinators;
             }
@@ -422,9 +422,9 @@ impl Shell {
                         None => self.session.on_submits_committed(batch, tasks),
                     }
                 }
-                Action::EndBatch { batch, end: BatchEnd::Leaderless { waited, reached, .. } } => {
+                Action::EndBatch { batch, end: BatchEnd::Leaderless { waited, coordinator_reached, .. } } => {
                     let fatal_error = self.session.fatal_error();
-                    self.end_after_deliveries(batch, BatchEnd::Leaderless { waited, reached, fatal_error });
+                    self.end_after_deliveries(batch, BatchEnd::Leaderless { waited, coordinator_reached, fatal_error });
                 }
                 // `SessionReplaced` follows, and its handler resubmits or ends the batch.
                 Action::EndBatch { batch, end: BatchEnd::Expired }

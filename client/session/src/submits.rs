@@ -28,7 +28,7 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobId;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
-use allhands_common::limit::SUBMIT_BYTES_MAX;
+use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
 use allhands_common::outputs::Outputs;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
@@ -168,7 +168,7 @@ impl SubmittedCalls {
 
     fn notify_if_room(&self, table: MutexGuard<'_, SubmitTable>) {
         let should_notify = table.capacity_waiters > 0
-            && (table.session_end.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
+            && (table.session_end.is_some() || table.has_room(UNCOMMITTED_SUBMIT_BYTES_MAX / 4));
         drop(table);
         if should_notify {
             self.room_available.notify_all();
@@ -181,7 +181,7 @@ impl SubmitTable {
     /// accepted alone.
     const fn has_room(&self, bytes: usize) -> bool {
         let alone = self.uncommitted_calls == 0;
-        let fits = self.uncommitted_bytes + bytes <= SUBMIT_BYTES_MAX
+        let fits = self.uncommitted_bytes + bytes <= UNCOMMITTED_SUBMIT_BYTES_MAX
             && self.uncommitted_calls < UNCOMMITTED_CALLS_MAX;
         (alone || fits) && self.unfinished_batches < KEPT_BATCHES_MAX
     }
@@ -340,7 +340,7 @@ impl Session {
     pub(super) fn settle_cache_hits(&self, id: BatchId, range: TaskRange, segment: Bytes) {
         let Ok(segment) = Segment::parse(segment) else { return };
         // Hits with output files wait for the committed outcomes, whose delivery writes the files.
-        if Outputs::all(&segment).next().is_some() {
+        if Outputs::of_all_rows(&segment).next().is_some() {
             return;
         }
         let mut table = self.submits.table();

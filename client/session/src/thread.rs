@@ -248,7 +248,7 @@ async fn run_remote(
     timeouts: SessionTimeouts,
     started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
-    let prepared = session_config(identity.own().cluster, job, timeouts, Executable::for_remote())
+    let prepared = session_config(identity.subject().cluster, job, timeouts, Executable::for_remote())
         .and_then(|prepared| {
             let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), addresses.clone());
             let data = SessionBlobs::remote(data_plane);

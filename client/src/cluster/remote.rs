@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use allhands_calls::error::Error as ClusterError;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
+use allhands_common::net::tunnel::{Gateway, LOGIN_TIMEOUT};
 use allhands_session::notice::notice;
 use allhands_session::thread::LEADER_TIMEOUT;
 use allhands_session::thread::{ClusterLocation, JobSpec, SessionTimeouts, start};
@@ -62,7 +62,7 @@ impl RemoteBuilder {
             SessionTimeouts { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
         let running =
             start(ClusterLocation::Remote { identity, addresses, job: JobSpec::ORDINARY }, timeouts)?;
-        let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
+        let login = if has_gateways { LOGIN_TIMEOUT } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
             // There may be more causes than addresses, because followers report further
             // coordinators.

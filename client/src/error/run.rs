@@ -82,7 +82,7 @@ impl RunError {
             };
             for (row, index) in runs.iter().flat_map(|run| run.indexed_rows()) {
                 let Some(place) = results.get_mut(index) else { continue };
-                *place = segment.while_decoding(|| match segment.value(row) {
+                *place = segment.while_decoding(|| match segment.tag_and_value(row) {
                     Some((DONE | FAILED, bytes)) => decode(codec, bytes).ok(),
                     Some((FORWARDED, bytes)) => {
                         bytes.get(TASK_ID_BYTES..).and_then(|bytes| decode(codec, bytes).ok())

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use allhands_calls::promise::Promise;
 use allhands_calls::promise::referenced;
-use allhands_common::execution::{DependencyKind, Filling};
+use allhands_common::execution::{DependencyKind, ArgumentRecipe};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -155,7 +155,7 @@ fn put<'a, C: Conversion>(
         promise.awaited().task
     });
     let tasks = task_ids.collect();
-    writer.put_stand_in(Filling { builder, is_passthrough: C::PLAIN, tasks })
+    writer.put_stand_in(ArgumentRecipe { builder, is_passthrough: C::PLAIN, tasks })
 }
 
 macro_rules! of_one {
@@ -178,13 +178,13 @@ macro_rules! of_one {
 
 of_one! {
     // If `T` is a `Result`, its `Err` is passed on as a value.
-    [T] T => T: Same<T>, Returned;
+    [T] T => T: Same<T>, ValueOrErr;
     [T, E] Result<T, E> => T: OkOf<T, E>, Value;
-    [T] Execution<T> => T: Same<T>, Returned;
+    [T] Execution<T> => T: Same<T>, ValueOrErr;
     [T, E] Result<Execution<T>, E> => T: Same<T>, Value;
     [T, E] Execution<Result<T, E>> => T: OkOf<T, E>, Value;
     [T, E, E2] Result<Execution<Result<T, E>>, E2> => T: OkOf<T, E>, Value;
-    [T] Vec<T> => Slice<T>: Lent<T>, Returned;
+    [T] Vec<T> => Slice<T>: Lent<T>, ValueOrErr;
     [T, E] Result<Vec<T>, E> => Slice<T>: OkLent<T, E>, Value;
 }
 
@@ -200,10 +200,10 @@ macro_rules! of_many {
 }
 
 of_many! {
-    [T] &[Execution<T>] => Vec<T>: Many<T>, Returned;
-    [T] &Vec<Execution<T>> => Vec<T>: Many<T>, Returned;
-    [T] &[Execution<T>] => Slice<T>: ManyLent<T>, Returned;
-    [T] &Vec<Execution<T>> => Slice<T>: ManyLent<T>, Returned;
+    [T] &[Execution<T>] => Vec<T>: Many<T>, ValueOrErr;
+    [T] &Vec<Execution<T>> => Vec<T>: Many<T>, ValueOrErr;
+    [T] &[Execution<T>] => Slice<T>: ManyLent<T>, ValueOrErr;
+    [T] &Vec<Execution<T>> => Slice<T>: ManyLent<T>, ValueOrErr;
     [T, E] &[Execution<Result<T, E>>] => Vec<T>: OkMany<T, E>, Value;
     [T, E] &Vec<Execution<Result<T, E>>> => Vec<T>: OkMany<T, E>, Value;
     [T, E] &[Execution<Result<T, E>>] => Slice<T>: OkManyLent<T, E>, Value;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, DependencyKind, Filling, StandIn};
+use allhands_common::execution::{Awaited, DependencyKind, ArgumentRecipe, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
 
@@ -66,7 +66,7 @@ pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>
         0 => Ok(string.into()),
         _ => resolve_stand_in(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    for dependency in call.dependencies().iter().filter(|dependency| dependency.need == DependencyKind::End) {
+    for dependency in call.dependencies().iter().filter(|dependency| dependency.need == DependencyKind::Completion) {
         UntypedExecution::from_promise(&dependency.promise).wait_end(None);
     }
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
@@ -83,7 +83,7 @@ fn resolve_stand_in(
              allhands"
             .into(),
     };
-    let Some(StandIn::Outcomes(Filling { builder, tasks, .. })) = StandIn::from_bytes(string)
+    let Some(StandIn::Outcomes(ArgumentRecipe { builder, tasks, .. })) = StandIn::from_bytes(string)
     else {
         return Err(damaged());
     };
@@ -120,7 +120,7 @@ fn wait_encoded_outcome(dependency: &ReferencedExecution) -> Result<Vec<u8>, Cau
     let bytes = value.bytes();
     match tag {
         DONE => {}
-        FAILED if dependency.need == DependencyKind::Returned => {}
+        FAILED if dependency.need == DependencyKind::ValueOrErr => {}
         FAILED => return Err(failed("returned an error".into())),
         ERROR => {
             let cause = codec::decode::<Failed>(bytes).map(|failed| failed.cause);

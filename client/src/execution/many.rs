@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::{Promise, Settled};
 use allhands_common::execution::Awaited;
-use allhands_common::limit::BLOCKED_ON_MAX;
+use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_executor::tasks::{AwaitGuard, TaskCallError};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
@@ -144,7 +144,7 @@ impl WaitCursor {
         let is_open = |execution: &&Execution<R>| execution.untyped.promise().settled().is_none();
         self.first_open +=
             executions[self.first_open..].iter().take_while(|one| !is_open(one)).count();
-        let open = executions[self.first_open..].iter().filter(is_open).take(BLOCKED_ON_MAX);
+        let open = executions[self.first_open..].iter().filter(is_open).take(BLOCKED_ON_OUTCOMES_MAX);
         open.map(|execution| execution.untyped.promise().awaited()).collect()
     }
 }

@@ -14,7 +14,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::resident::Resident;
+use allhands_common::resident::ResidentRef;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, RESIDENT, STORED, Segment,
 };
@@ -83,7 +83,7 @@ fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawO
     let Outcome { tag, codec, bytes, .. } = outcome;
     let reference = match *tag {
         STORED => BlobRef::from_bytes(bytes).map(ResultReference::Blob),
-        RESIDENT => Resident::from_outcome(*tag, bytes).map(ResultReference::Resident),
+        RESIDENT => ResidentRef::from_outcome(*tag, bytes).map(ResultReference::Resident),
         _ => return Some(Ok((*tag, *codec, OutcomeBytes::InMemory(bytes.clone())))),
     };
     let Some(reference) = reference else {
@@ -147,7 +147,7 @@ pub(super) fn wait_error_kind(error: TaskCallError) -> TaskErrorKind {
 fn batch_end_error_kind(end: &BatchEnd) -> TaskErrorKind {
     match (end, batch_end_error(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
-        (BatchEnd::Complete { rest: Some(failed) }, None) => {
+        (BatchEnd::Complete { remaining_tasks_error: Some(failed) }, None) => {
             TaskErrorKind::Ended(failed.cause.clone())
         }
         (_, None) => undecodable_error(

@@ -139,7 +139,7 @@ fn task_handle_returned_by_a_task_can_be_resolved_to_its_value() {
     let error = bad.result().unwrap_err();
     assert_eq!(error.downcast::<String>().as_deref(), Some("nowhere"), "{error}");
     let told = told.lock().unwrap();
-    assert!(told.dependencies.iter().any(|dependency| dependency.need == DependencyKind::Handle));
+    assert!(told.dependencies.iter().any(|dependency| dependency.kind == DependencyKind::Handle));
     assert!(told.awaited.iter().any(|awaited| awaited.follow));
 }
 

@@ -386,7 +386,7 @@ pub(super) fn apply_wait_mask(
 ) -> Vec<ReferencedExecution> {
     for dependency in &mut needs {
         if dependency.need == DependencyKind::Handle && waits & 1 << dependency.place != 0 {
-            dependency.need = DependencyKind::End;
+            dependency.need = DependencyKind::Completion;
         }
     }
     needs

@@ -131,7 +131,7 @@ impl Run {
         for (row, index) in rows.iter().flat_map(|run| run.indexed_rows()) {
             let Some(StaleCheck::Unchecked(call)) = stale_checks.get(&index) else { continue };
             let mut fits = true;
-            if let Some((DONE | STORED, _)) = outcomes.value(row) {
+            if let Some((DONE | STORED, _)) = outcomes.tag_and_value(row) {
                 _ = self.read_segment_value(&arrived, row, index, &mut |codec, bytes| {
                     fits = (call.entry.result_type.accepts_value)(codec, bytes);
                     Ok(())

@@ -160,7 +160,7 @@ impl InlineRunner {
             bytes.clone_into(last_result);
             decode(codec, bytes)
         });
-        let is_failure = *err_is_failure && matches!(arrived.outcomes.value(0), Some((FAILED, _)));
+        let is_failure = *err_is_failure && matches!(arrived.outcomes.tag_and_value(0), Some((FAILED, _)));
         Ok(if is_failure { Err(run.decode_failure(arrived, 0, index)) } else { read })
     }
 
@@ -203,7 +203,7 @@ impl InlineRunner {
         // Keep the arrays until the result is decoded. These may be the only references.
         self.last_result_arrays = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
-        match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
+        match policy.repeat_until.and_then(|name| Entry::resolve(name).ok()) {
             Some(recurs) => predicates::apply_recurrence(
                 recurs.call(),
                 call.codec(),
@@ -265,7 +265,7 @@ impl PartialOutcomesBuilder {
     /// Appends a task's value.
     pub(super) fn push(&mut self, codec: Codec, value: &[u8], arrays: &[Arc<Mapping>]) {
         if self.open_segment.codec() != codec.byte()
-            || self.open_segment.bytes() >= SEGMENT_BYTES_TARGET
+            || self.open_segment.estimated_bytes() >= SEGMENT_BYTES_TARGET
         {
             self.close_segment();
             self.open_segment = SegmentBuilder::new(codec.byte());
@@ -282,7 +282,7 @@ impl PartialOutcomesBuilder {
     }
 
     fn close_segment(&mut self) {
-        let task_count = self.open_segment.tasks();
+        let task_count = self.open_segment.task_count();
         if let Ok(segment) = Segment::parse(self.open_segment.finish()) {
             let rows = vec![IndexSpan { first_row: 0, task_count, first_call_index: self.first_index }];
             let named = std::mem::take(&mut self.arrays);

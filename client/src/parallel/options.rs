@@ -124,7 +124,7 @@ impl Options {
         if let Some(Ok(initializer)) = &self.initializer {
             options.env.push(initializer.to_env_variable(cluster, arrays)?);
         }
-        options.has_many_threads |= self.raises_thread_limit;
+        options.supports_many_threads |= self.raises_thread_limit;
         Ok(options)
     }
 

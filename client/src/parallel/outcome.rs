@@ -46,7 +46,7 @@ impl Run {
         decode: DecodeFn<'_>,
     ) -> Result<(), TaskError> {
         let outcomes = &arrived.outcomes;
-        let read = match (outcomes.value(row), Codec::from_byte(outcomes.codec())) {
+        let read = match (outcomes.tag_and_value(row), Codec::from_byte(outcomes.codec())) {
             (Some((DONE | FAILED, bytes)), Some(codec)) => outcomes
                 .while_decoding(|| decode(codec, bytes))
                 .map_err(|error| undecodable_error(&error)),
@@ -88,7 +88,7 @@ impl Run {
     /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or
     /// cannot be mapped.
     pub(super) fn map_blob_value(&self, arrived: &ArrivedSegment, row: u32) -> Option<PrivateMap> {
-        let (_, reference) = arrived.outcomes.value(row).filter(|(tag, _)| *tag == STORED)?;
+        let (_, reference) = arrived.outcomes.tag_and_value(row).filter(|(tag, _)| *tag == STORED)?;
         if self.backend.is_inside_task() {
             let lent = map_encoded_reference(reference).ok()?;
             return lent.map_private(&(0..lent.length())).ok();
@@ -100,7 +100,7 @@ impl Run {
     #[cold]
     pub(super) fn decode_failure(&self, arrived: &ArrivedSegment, row: u32, index: usize) -> TaskError {
         let codec = Codec::from_byte(arrived.outcomes.codec());
-        match (arrived.outcomes.value(row), codec) {
+        match (arrived.outcomes.tag_and_value(row), codec) {
             (Some((ERROR, bytes)), _) => match codec::decode::<Failed>(bytes) {
                 Ok(Failed { cause, worker, attempt, tries }) => self
                     .row_error(arrived, row, index, TaskErrorKind::Ended(cause))
@@ -129,7 +129,7 @@ impl Run {
         let errors_count = self.inbox.rules().errors_count;
         let mut first: Option<(usize, &ArrivedSegment, u32)> = None;
         for arrived in arrived {
-            for (tag, rows) in arrived.outcomes.runs() {
+            for (tag, rows) in arrived.outcomes.tag_ranges() {
                 let fails = tag == ERROR || (tag == FAILED && errors_count);
                 let indices = &self.parts[arrived.part as usize].call_indices;
                 let index = indices.call_index(arrived.range.start + rows.start);
@@ -163,7 +163,7 @@ impl Run {
         drop(inbox_state);
         let index = self.parts[part as usize].call_indices.call_index(task);
         let failed = match end {
-            Some(BatchEnd::Complete { rest: Some(failed) }) => failed,
+            Some(BatchEnd::Complete { remaining_tasks_error: Some(failed) }) => failed,
             _ => {
                 let reason = "the `Parallel` call ended before this task finished".to_owned();
                 let cause = Cause::Cancelled { reason };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use allhands_calls::inbox::ArrivedSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::limit::DELIVER_BYTES_MAX;
+use allhands_common::limit::UNACKED_OUTCOME_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 
 use super::run::Run;
@@ -168,7 +168,7 @@ impl OutcomeStream {
     /// buffered.
     pub(super) fn acknowledge_buffered(&mut self) {
         for part in 0..self.segment_counts.len() {
-            self.acknowledge(part, self.segment_counts[part].received, DELIVER_BYTES_MAX);
+            self.acknowledge(part, self.segment_counts[part].received, UNACKED_OUTCOME_BYTES_MAX);
         }
     }
 
@@ -278,7 +278,7 @@ impl Run {
                 matches!(
                     end,
                     BatchEnd::Complete {
-                        rest: Some(Failed { cause: Cause::DeadlinePassed { .. }, .. })
+                        remaining_tasks_error: Some(Failed { cause: Cause::DeadlinePassed { .. }, .. })
                     }
                 )
             };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use allhands_common::limit::{RANGE_MS, range_ms};
+use allhands_common::limit::{RANGE_TARGET_MS, range_target_ms};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_store::scratch::usable_bytes;
 
@@ -128,7 +128,7 @@ impl ReadAheadWindow {
         let lap_of =
             |range| Duration::from_millis(FAST_LAP_RANGES * range) + FAST_LAP_ROUND_TRIPS * round_trip;
         let now = Instant::now();
-        let fast = lap_of(range_ms(slots));
+        let fast = lap_of(range_target_ms(slots));
         if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.has_caller_waited) {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
@@ -139,7 +139,7 @@ impl ReadAheadWindow {
             };
             // Growth counts as due to quick calls only if a lap of two calls for each slot would be
             // fast on a small cluster too.
-            self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.max_tasks as u32;
+            self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_TARGET_MS) * self.max_tasks as u32;
             self.max_tasks = (factor * self.max_tasks).min(WINDOW_TASKS_MAX);
         }
         self.lap_started_at = Some(now);

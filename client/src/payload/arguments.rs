@@ -10,7 +10,7 @@ use std::sync::Arc;
 use allhands_calls::arrays::handles;
 use allhands_calls::promise::referenced;
 use allhands_common::caching::CacheKey;
-use allhands_common::execution::{Filling, StandIn};
+use allhands_common::execution::{ArgumentRecipe, StandIn};
 use allhands_common::segment::ARITY_MAX;
 use allhands_os::buffer::allocate_buffer;
 use serde::Serialize;
@@ -433,7 +433,7 @@ impl<'a> ArgWriter<'a> {
     /// # Errors
     ///
     /// As [`put`](Self::put).
-    pub(crate) fn put_stand_in(&mut self, filling: Filling) -> Result<(), EncodeError> {
+    pub(crate) fn put_stand_in(&mut self, filling: ArgumentRecipe) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
             // Only an ignored argument gets here: otherwise a call that depends on outcomes has no
             // key.
@@ -441,7 +441,7 @@ impl<'a> ArgWriter<'a> {
         }
         self.arguments.stand_in_mask |= 1 << self.arguments.string_count;
         self.arguments.buffer.extend(&StandIn::Outcomes(filling).to_bytes());
-        self.end_argument(type_name::<Filling>())
+        self.end_argument(type_name::<ArgumentRecipe>())
     }
 
     #[cold]

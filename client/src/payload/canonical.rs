@@ -256,7 +256,7 @@ impl<'a> CanonicalSerializer<'a> {
         if bytes.len() <= UNHASHED_TEXT_BYTES_MAX {
             self.0.extend_from_slice(bytes);
         } else {
-            let manifest = Manifest::of(bytes).map_err(serde::ser::Error::custom)?;
+            let manifest = Manifest::from_data(bytes).map_err(serde::ser::Error::custom)?;
             self.0.extend_from_slice(&manifest.id().0);
         }
         Ok(())

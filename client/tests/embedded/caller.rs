@@ -96,10 +96,10 @@ fn exercise(caller: &Arc<dyn Caller>, file: &[u8]) {
 
 fn spec(name: FunctionName, delay_ms: Option<u64>) -> BatchSpec {
     let label = "a text".into();
-    let returns = String::new();
+    let return_type_name = String::new();
     BatchSpec {
         name: "texts".into(),
-        functions: vec![Function { name, label, returns, shape: 0 }],
+        functions: vec![Function { name, label, return_type_name, return_type_hash: 0 }],
         policy: Policy { delay_ms, ..Policy::default() },
         options: Default::default(),
     }
@@ -146,7 +146,7 @@ fn run(caller: &Arc<dyn Caller>, spec: BatchSpec, arguments: &[&[u8]]) -> Vec<Ve
     arrived.sort_by_key(|arrived| arrived.range.start);
     let values = arrived.iter().flat_map(|arrived| {
         let rows = 0..arrived.range.len();
-        rows.filter_map(|row| Some(arrived.outcomes.value(row)?.1.to_vec()))
+        rows.filter_map(|row| Some(arrived.outcomes.tag_and_value(row)?.1.to_vec()))
     });
     values.collect()
 }

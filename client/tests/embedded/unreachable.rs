@@ -21,7 +21,7 @@ fn authority(cluster: u8) -> Authority {
 /// The files of an identity, in `directory`.
 #[expect(clippy::unwrap_used, reason = "a helper of tests")]
 fn identity(authority: &Authority, role: Role, directory: &Path) {
-    let days = Validity::days(SystemTime::UNIX_EPOCH + now(), 30);
+    let days = Validity::for_days(SystemTime::UNIX_EPOCH + now(), 30);
     let files = authority.issue(role, "me", days, directory.to_owned()).unwrap();
     files.save().unwrap();
 }

@@ -230,14 +230,14 @@ pub fn error_of_end(end: &BatchEnd) -> Option<Error> {
         BatchEnd::Expired => Kind::Expired,
         BatchEnd::Forgotten => Kind::CallForgotten,
         BatchEnd::Unreadable(reason) => Kind::Unreadable { reason: reason.clone() },
-        BatchEnd::Leaderless { waited, reached, fatal_error } => Kind::Leaderless {
+        BatchEnd::Leaderless { waited, coordinator_reached, fatal_error } => Kind::Leaderless {
             waited: *waited,
-            reached: *reached,
+            reached: *coordinator_reached,
             fatal_error: fatal_error.clone(),
         },
-        BatchEnd::Lost(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
+        BatchEnd::EmbeddedClusterStopped(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
         BatchEnd::Closed => Kind::Closed,
-        BatchEnd::InTask(why) => Kind::InTask(why.clone()),
+        BatchEnd::TaskCannotWait(why) => Kind::InTask(why.clone()),
     };
     Some(Error::new(kind))
 }

@@ -213,7 +213,7 @@ impl Inbox {
     /// Adds the outcome of a one-task part, and ends the part.
     pub fn finish(&self, part: u32, outcome: Outcomes) {
         let mut state = self.add_outcomes(part, TaskRange::new(0, 1), outcome);
-        state.ends.push((part, BatchEnd::Complete { rest: None }));
+        state.ends.push((part, BatchEnd::Complete { remaining_tasks_error: None }));
         self.wake_if_met(state);
     }
 
@@ -225,7 +225,7 @@ impl Inbox {
     ) -> MutexGuard<'_, InboxState> {
         let mut failures = 0;
         let mut valueless = false;
-        for (tag, tasks) in outcomes.runs() {
+        for (tag, tasks) in outcomes.tag_ranges() {
             valueless |= !is_value(tag);
             if tag == ERROR || (tag == FAILED && self.rules.errors_count) {
                 failures += u64::from(tasks.len());
@@ -284,8 +284,8 @@ impl InboxState {
         }
         let is_normal = |end: &BatchEnd| match end {
             // A part that takes no more tasks may end while others go on.
-            BatchEnd::Complete { rest: None } => true,
-            BatchEnd::Complete { rest: Some(_) } => self.sealed,
+            BatchEnd::Complete { remaining_tasks_error: None } => true,
+            BatchEnd::Complete { remaining_tasks_error: Some(_) } => self.sealed,
             _ => false,
         };
         self.ends.iter().any(|(_, end)| !is_normal(end))

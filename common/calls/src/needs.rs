@@ -3,11 +3,11 @@
 
 use std::ops::Range;
 
-use allhands_common::blob::{BlobRef, chunks_of};
+use allhands_common::blob::{BlobRef, chunks_covering};
 use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{
-    BLOB_BYTES_MIN, BlobPart, PARTS_MAX, RUNS_MAX, Run, SegmentNeeds,
+    BLOB_BYTES_MIN, BlobPart, BLOB_PARTS_MAX, TASK_RUNS_MAX, TaskRun, SegmentNeeds,
 };
 
 use crate::arrays::handles::ReferencedArray;
@@ -34,14 +34,14 @@ impl ChunkNeeds {
 
     /// The needs of a segment's first task.
     pub fn of_first_task(needs: &SegmentNeeds) -> Option<Self> {
-        let parts = needs.runs.first()?.parts.iter();
+        let parts = needs.task_runs.first()?.parts.iter();
         let named =
             parts.filter_map(|part| Some((*needs.blobs.get(usize::from(part.blob))?, part.chunks)));
         Some(Self(named.collect()))
     }
 
     fn add_bytes(&mut self, blob: BlobId, length: u64, bytes: Range<u64>) {
-        let chunks = chunks_of(bytes);
+        let chunks = chunks_covering(bytes);
         if length >= BLOB_BYTES_MIN && !chunks.is_empty() {
             self.add(blob, ChunkRange::new(chunks.start, chunks.end));
         }
@@ -66,7 +66,7 @@ impl ChunkNeeds {
 
     fn keep_largest(&mut self) {
         self.0.sort_by_key(|(_, chunks)| std::cmp::Reverse(chunks.len()));
-        self.0.truncate(PARTS_MAX);
+        self.0.truncate(BLOB_PARTS_MAX);
     }
 }
 
@@ -90,7 +90,7 @@ impl NeedsBuilder {
             _ => self.runs.push((1, parts)),
         }
         self.tasks += gap + 1;
-        if self.runs.len() >= 2 * RUNS_MAX {
+        if self.runs.len() >= 2 * TASK_RUNS_MAX {
             self.merge_pairs();
         }
     }
@@ -106,7 +106,7 @@ impl NeedsBuilder {
         for (_, parts) in &mut rest.runs {
             parts.add_all(common);
         }
-        while rest.runs.len() > RUNS_MAX {
+        while rest.runs.len() > TASK_RUNS_MAX {
             rest.merge_pairs();
         }
         let mut needs = SegmentNeeds::default();
@@ -120,7 +120,7 @@ impl NeedsBuilder {
                 Some(BlobPart { blob: u16::try_from(place).ok()?, chunks })
             });
             let parts = parts.collect();
-            needs.runs.push(Run { tasks, parts });
+            needs.task_runs.push(TaskRun { tasks, parts });
         }
         (!needs.is_empty()).then(|| Box::new(needs))
     }
@@ -154,7 +154,7 @@ mod tests {
         let part = |part: &BlobPart| {
             (needs.blobs[usize::from(part.blob)].0[0], part.chunks.start, part.chunks.end)
         };
-        needs.runs.iter().map(|run| (run.tasks, run.parts.iter().map(part).collect())).collect()
+        needs.task_runs.iter().map(|run| (run.tasks, run.parts.iter().map(part).collect())).collect()
     }
 
     #[test]
@@ -188,13 +188,13 @@ mod tests {
     #[test]
     fn overlong_list_of_data_that_tasks_need_is_shortened_by_merging_adjacent_entries() {
         let mut gathering = NeedsBuilder::default();
-        let tasks = 10 * RUNS_MAX as u32 + 3;
+        let tasks = 10 * TASK_RUNS_MAX as u32 + 3;
         for task in 0..tasks {
             gathering.add(task, parts(1, task, task + 1));
         }
         let needs = gathering.take(tasks, &ChunkNeeds::default()).unwrap();
-        assert!(needs.is_valid(), "{} runs", needs.runs.len());
-        assert!(needs.runs.len() > RUNS_MAX / 2);
+        assert!(needs.is_valid(), "{} runs", needs.task_runs.len());
+        assert!(needs.task_runs.len() > TASK_RUNS_MAX / 2);
         let mut at = 0;
         for (tasks, parts) in runs(&needs) {
             assert_eq!(parts, [(1, at, at + tasks)]);

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::id::BatchId;
-use allhands_common::limit::{DELIVER_BYTES_MAX, ENTRY_BYTES_MAX, SEGMENT_BYTES_MAX};
+use allhands_common::limit::{UNACKED_OUTCOME_BYTES_MAX, ENTRY_BYTES_MAX, SEGMENT_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Function};
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
@@ -364,7 +364,7 @@ impl Outbox {
 }
 
 /// The session is notified after this many consumed bytes: an eighth of the delivery window.
-const NOTIFY_CONSUMED_BYTES: usize = DELIVER_BYTES_MAX / 8;
+const NOTIFY_CONSUMED_BYTES: usize = UNACKED_OUTCOME_BYTES_MAX / 8;
 
 /// The maximum encoded size of a batch's specification. It shares one log entry with the context
 /// and the first segment, so the limit is the entry size minus the largest segment, minus 16 KiB

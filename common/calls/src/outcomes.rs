@@ -94,7 +94,7 @@ impl Outcomes {
     pub fn largest_bytes(&self) -> u64 {
         let stored = self.stored.iter().filter_map(LargeResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
-        stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.tasks()).max(1))
+        stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.task_count()).max(1))
     }
 
     /// The bytes held in memory, plus a fraction of those held in a store.
@@ -167,7 +167,7 @@ impl Outcomes {
     /// There is no such row.
     pub fn extract_row(&self, row: u32) -> Result<Self, SegmentError> {
         let segment = Segment::parse(self.segment.slice(TaskRange::new(row, row + 1))?)?;
-        let named = segment.value(0).filter(|(tag, _)| *tag == STORED);
+        let named = segment.tag_and_value(0).filter(|(tag, _)| *tag == STORED);
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
         let is_named = |stored: &&LargeResult| id.is_some_and(|id| stored.has_id(&id));
         let stored = self.stored.iter().filter(is_named).cloned().collect();
@@ -186,14 +186,14 @@ impl Deref for Outcomes {
 
 /// The rows with large results, and their references.
 pub fn large_result_rows(segment: &Segment) -> impl Iterator<Item = (u32, BlobRef)> + '_ {
-    let stored = segment.runs().filter(|(tag, _)| *tag == STORED);
+    let stored = segment.tag_ranges().filter(|(tag, _)| *tag == STORED);
     let rows = stored.flat_map(|(_, rows)| rows.start..rows.end);
     rows.filter_map(|row| Some((row, large_result_of(segment, row)?)))
 }
 
 /// The reference to a row's result, if the result is large.
 pub fn large_result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
-    BlobRef::from_bytes(segment.value(row).filter(|(tag, _)| *tag == STORED)?.1)
+    BlobRef::from_bytes(segment.tag_and_value(row).filter(|(tag, _)| *tag == STORED)?.1)
 }
 
 /// Copies `segment`, with the first row of `other` in place of each row whose result is `blob`.
@@ -207,14 +207,14 @@ pub fn replace_outcome(
     other: &Segment,
 ) -> Result<Segment, SegmentError> {
     if segment.codec() != other.codec() {
-        return Err(SegmentError::Field("codec"));
+        return Err(SegmentError::InvalidField("codec"));
     }
     let mut builder = SegmentBuilder::new(segment.codec());
-    for row in 0..segment.tasks() {
+    for row in 0..segment.task_count() {
         let is_replaced = large_result_of(segment, row).is_some_and(|result| result.id == *blob);
         let (from, row) = if is_replaced { (other, 0) } else { (segment, row) };
         let mut strings = [&[][..]; ARITY_MAX];
-        let (tag, arity) = from.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
+        let (tag, arity) = from.row(row, &mut strings).ok_or(SegmentError::InvalidField("row"))?;
         builder.push(tag, strings[..arity].iter().copied());
     }
     Segment::parse(builder.finish())
@@ -247,9 +247,9 @@ pub(crate) fn rewrite_rows(
     why: impl Fn(u32, u16, &[u8]) -> Option<Cause>,
 ) -> Result<Segment, SegmentError> {
     let mut builder = SegmentBuilder::new(segment.codec());
-    for row in 0..segment.tasks() {
+    for row in 0..segment.task_count() {
         let mut strings = [&[][..]; ARITY_MAX];
-        let (tag, arity) = segment.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
+        let (tag, arity) = segment.row(row, &mut strings).ok_or(SegmentError::InvalidField("row"))?;
         match why(row, tag, strings[0]) {
             Some(cause) => {
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
@@ -262,7 +262,7 @@ pub(crate) fn rewrite_rows(
                 builder.push(ERROR, std::iter::once(string.as_slice()));
             }
             None => {
-                strings[1] = segment.names(row).map_or(strings[1], &keep);
+                strings[1] = segment.result_refs(row).map_or(strings[1], &keep);
                 builder.push(tag, strings[..arity].iter().copied());
             }
         }

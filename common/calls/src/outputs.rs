@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::outputs::{Contents, Entry, Outputs};
+use allhands_common::outputs::{OutputFileInfo, Entry, Outputs};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{Segment, SegmentError};
 
@@ -124,7 +124,7 @@ impl OutputReceiver {
         find: impl Fn(BlobRef) -> Result<Arc<Mapping>, Cause>,
     ) -> Result<Segment, SegmentError> {
         let mut failed = BTreeMap::new();
-        for (row, outputs) in Outputs::all(&outcomes) {
+        for (row, outputs) in Outputs::of_all_rows(&outcomes) {
             let task = TaskId { index: first.index.saturating_add(row), ..first };
             let written = match outputs {
                 Outputs::Inline(mut archive) => self.unpack(task, &mut archive),
@@ -134,7 +134,7 @@ impl OutputReceiver {
             };
             failed.extend(written.err().map(|error| (row, error.to_string())));
         }
-        if Outputs::all(&outcomes).next().is_none() {
+        if Outputs::of_all_rows(&outcomes).next().is_none() {
             return Ok(outcomes);
         }
         rewrite_rows(&outcomes, without_outputs, |row, _, _| {
@@ -175,7 +175,7 @@ impl OutputReceiver {
 
     /// Fails if a concurrent task has written different contents to `path`. The program's original
     /// file is then restored.
-    fn check_conflict(&mut self, task: TaskId, path: &Path, contents: Contents) -> io::Result<()> {
+    fn check_conflict(&mut self, task: TaskId, path: &Path, contents: OutputFileInfo) -> io::Result<()> {
         // The calls of a task were made no earlier than that task was.
         let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);
         let Some(&WrittenFile { digest, at, by }) = self.written.get(&path_key(path)) else {
@@ -229,7 +229,7 @@ impl OutputReceiver {
 }
 
 fn without_outputs(names: &[u8]) -> &[u8] {
-    ResultRefs::split(names).map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
+    ResultRefs::decode_with_outputs(names).map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
 }
 
 fn rewound(mut file: File) -> io::Result<File> {

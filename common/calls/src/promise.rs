@@ -19,7 +19,7 @@ use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{ClusterId, TaskId};
-use allhands_common::resident::Resident;
+use allhands_common::resident::ResidentRef;
 use allhands_common::segment::{ERROR, FAILED, Segment};
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
@@ -104,7 +104,7 @@ enum Subject {
 #[derive(Debug, Clone, Copy)]
 pub enum ResultReference {
     Blob(BlobRef),
-    Resident(Resident),
+    Resident(ResidentRef),
 }
 
 /// A large result, or why it is unavailable.
@@ -149,14 +149,14 @@ pub struct Outcome {
 /// The text of the error that the function of the task in `row` returned, or its stack if it has
 /// timed out.
 pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
-    let (_, error) = segment.description(row)?.split_once('\n')?;
+    let (_, error) = segment.failure_description(row)?.split_once('\n')?;
     Some(error.into())
 }
 
 impl Settled {
-    pub fn resident(&self) -> Option<Resident> {
+    pub fn resident(&self) -> Option<ResidentRef> {
         match self {
-            Self::Outcome(outcome) => Resident::from_outcome(outcome.tag, &outcome.bytes),
+            Self::Outcome(outcome) => ResidentRef::from_outcome(outcome.tag, &outcome.bytes),
             Self::Ended(_) | Self::NoSession => None,
         }
     }
@@ -322,7 +322,7 @@ impl Promise {
     }
 
     /// The location of the task's value, if that is resident in the memory of workers.
-    pub fn resident(&self) -> Option<Resident> {
+    pub fn resident(&self) -> Option<ResidentRef> {
         self.settled()?.resident()
     }
 
@@ -409,8 +409,8 @@ impl fmt::Debug for Promise {
 
 /// Parses an outcome segment of exactly one task.
 pub fn outcome_of(segment: &Bytes) -> Option<Outcome> {
-    let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1)?;
-    let (tag, string) = segment.value(0)?;
+    let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
+    let (tag, string) = segment.tag_and_value(0)?;
     let bytes = segment.bytes().slice_ref(string);
     let codec = segment.codec();
     let error = error_text_of(&segment, 0);

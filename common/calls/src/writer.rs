@@ -80,7 +80,7 @@ impl Writer {
     /// Calls in the open segment.
     #[inline]
     pub const fn open_tasks(&self) -> u32 {
-        self.open.tasks()
+        self.open.task_count()
     }
 
     /// Sets the chunks that every call maps.
@@ -91,7 +91,7 @@ impl Writer {
     /// Whether a call of `bytes` bytes, dependencies included, fits into the open segment.
     #[inline]
     pub fn fits(&self, codec: u8, bytes: usize, dependencies: usize) -> bool {
-        self.open.tasks() == 0
+        self.open.task_count() == 0
             || (self.open.codec() == codec
                 && self.open_bytes() + bytes <= CALL_BYTES_MAX
                 && self.dependencies.len() + dependencies <= DEPENDENCIES_MAX)
@@ -99,12 +99,12 @@ impl Writer {
 
     #[inline]
     fn open_bytes(&self) -> usize {
-        self.open.bytes() + self.dependencies.len() * DEPENDENCY_BYTES
+        self.open.estimated_bytes() + self.dependencies.len() * DEPENDENCY_BYTES
     }
 
     /// Sets the chunks that the next call maps.
     pub fn set_next_needs(&mut self, parts: ChunkNeeds) {
-        self.chunk_needs.add(self.open.tasks(), parts);
+        self.chunk_needs.add(self.open.task_count(), parts);
     }
 
     /// Adds a call, which must fit. `named` are its dependencies, and `stored` is the extra weight
@@ -133,16 +133,16 @@ impl Writer {
     #[inline]
     pub fn is_full(&self) -> bool {
         self.open_bytes() + self.stored >= SEGMENT_BYTES_TARGET
-            || self.open.tasks() >= SEGMENT_TASKS_MAX
+            || self.open.task_count() >= SEGMENT_TASKS_MAX
     }
 
     /// Cuts the open segment, unless it is empty.
     pub fn cut(&mut self) -> Option<CallSegment> {
-        (self.open.tasks() > 0).then(|| self.take())
+        (self.open.task_count() > 0).then(|| self.take())
     }
 
     pub(crate) fn take(&mut self) -> CallSegment {
-        let tasks = self.open.tasks();
+        let tasks = self.open.task_count();
         CallSegment {
             tasks,
             segment: self.open.finish(),

@@ -43,7 +43,7 @@ impl Purpose {
     ];
 
     /// The frame kinds that the opener sends and receives.
-    pub const fn kinds(self) -> (Kind, Kind) {
+    pub const fn frame_kinds(self) -> (Kind, Kind) {
         match self {
             Self::Client => (Kind::ClientToCoordinator, Kind::CoordinatorToClient),
             Self::Admin => (Kind::AdminRequest, Kind::AdminReply),
@@ -150,7 +150,7 @@ mod tests {
     fn each_type_of_link_uses_its_own_message_type_codes_in_frame_headers() {
         let mut kinds: Vec<_> = Purpose::ALL
             .into_iter()
-            .flat_map(|purpose| <[Kind; 2]>::from(purpose.kinds()))
+            .flat_map(|purpose| <[Kind; 2]>::from(purpose.frame_kinds()))
             .collect();
         kinds.sort();
         kinds.dedup();

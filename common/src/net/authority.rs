@@ -32,9 +32,9 @@ mod error;
 
 pub use error::AuthorityError;
 
-const CA: &str = "ca.pem";
-const CA_KEY: &str = "ca.key";
-const CLUSTER_ID: &str = "cluster-id";
+const CA_CERTIFICATE_FILE: &str = "ca.pem";
+const CA_KEY_FILE: &str = "ca.key";
+const CLUSTER_ID_FILE: &str = "cluster-id";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -42,10 +42,10 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Lifetime of an authority.
-pub const AUTHORITY_DAYS: u32 = 3652;
+pub const AUTHORITY_VALID_DAYS: u32 = 3652;
 
 /// Default lifetime of an identity.
-pub const IDENTITY_DAYS: u32 = 365;
+pub const IDENTITY_VALID_DAYS: u32 = 365;
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ pub struct Validity {
 
 impl Validity {
     /// Valid for `days` from `now`, at most [`AUTHORITY_DAYS`].
-    pub fn days(now: SystemTime, days: u32) -> Self {
-        Self::for_duration(now, DAY * days.min(AUTHORITY_DAYS))
+    pub fn for_days(now: SystemTime, days: u32) -> Self {
+        Self::for_duration(now, DAY * days.min(AUTHORITY_VALID_DAYS))
     }
 
     /// Valid for `life` from `now`, and backdated by an hour for clocks that lag.
@@ -94,9 +94,9 @@ impl Authority {
     /// A new authority for `cluster`, in memory.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     pub fn create(cluster: ClusterId) -> Result<Self, AuthorityError> {
-        let mut params = params(
+        let mut params = base_params(
             &format!("allhands {cluster}"),
-            Validity::days(SystemTime::now(), AUTHORITY_DAYS),
+            Validity::for_days(SystemTime::now(), AUTHORITY_VALID_DAYS),
         );
         // Allows one intermediate authority. The first release wrote 0, which works too: a root's
         // limit is not checked.
@@ -119,9 +119,9 @@ impl Authority {
         };
         fs::create_dir_all(directory).map_err(written(directory))?;
         for (name, content, mode) in [
-            (CA_KEY, self.issuer.key().serialize_pem(), 0o600),
-            (CA, self.certificate_pem.clone(), 0o644),
-            (CLUSTER_ID, format!("{}\n", self.cluster), 0o644),
+            (CA_KEY_FILE, self.issuer.key().serialize_pem(), 0o600),
+            (CA_CERTIFICATE_FILE, self.certificate_pem.clone(), 0o644),
+            (CLUSTER_ID_FILE, format!("{}\n", self.cluster), 0o644),
         ] {
             let path = directory.join(name);
             write_new(&path, content.as_bytes(), mode).map_err(written(&path))?;
@@ -135,14 +135,14 @@ impl Authority {
             let path = directory.join(name);
             fs::read_to_string(&path).map_err(|source| AuthorityError::Read { path, source })
         };
-        let cluster = read(CLUSTER_ID)?.trim().parse().map_err(|source| {
-            AuthorityError::ClusterId { path: directory.join(CLUSTER_ID), source }
+        let cluster = read(CLUSTER_ID_FILE)?.trim().parse().map_err(|source| {
+            AuthorityError::BadClusterId { path: directory.join(CLUSTER_ID_FILE), source }
         })?;
-        let certificate_pem = read(CA)?;
-        let key = KeyPair::from_pem(&read(CA_KEY)?)
-            .map_err(|source| AuthorityError::Unusable { path: directory.join(CA_KEY), source })?;
+        let certificate_pem = read(CA_CERTIFICATE_FILE)?;
+        let key = KeyPair::from_pem(&read(CA_KEY_FILE)?)
+            .map_err(|source| AuthorityError::MalformedFile { path: directory.join(CA_KEY_FILE), source })?;
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key)
-            .map_err(|source| AuthorityError::Unusable { path: directory.join(CA), source })?;
+            .map_err(|source| AuthorityError::MalformedFile { path: directory.join(CA_CERTIFICATE_FILE), source })?;
         Ok(Self { cluster, certificate_pem, issuer })
     }
 
@@ -166,7 +166,7 @@ impl Authority {
         let key = KeyPair::generate().map_err(AuthorityError::generation_failed)?;
         let certificate =
             params.signed_by(&key, &self.issuer).map_err(AuthorityError::generation_failed)?;
-        let reset_key = reset_key()?;
+        let reset_key = generate_reset_key()?;
         Ok(IdentityFiles {
             directory,
             cert_pem: certificate.pem().into_bytes(),
@@ -193,7 +193,7 @@ pub(super) fn leaf_params(
         return Err(AuthorityError::BadName { name: name.to_owned() });
     }
     let text = |text: String| text.try_into().map_err(AuthorityError::generation_failed);
-    let mut params = params(&format!("{role} {name}"), validity);
+    let mut params = base_params(&format!("{role} {name}"), validity);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
@@ -205,15 +205,15 @@ pub(super) fn leaf_params(
     Ok(params)
 }
 
-pub(super) fn reset_key() -> Result<[u8; 32], AuthorityError> {
+pub(super) fn generate_reset_key() -> Result<[u8; 32], AuthorityError> {
     let mut reset_key = [0; 32];
-    let filled = tls::provider().secure_random.fill(&mut reset_key);
+    let filled = tls::crypto_provider().secure_random.fill(&mut reset_key);
     filled.map_err(|_| AuthorityError::NoEntropy)?;
     Ok(reset_key)
 }
 
 /// Always sets the dates, because rcgen's defaults are 1975 to 4096.
-pub(super) fn params(common_name: &str, validity: Validity) -> CertificateParams {
+pub(super) fn base_params(common_name: &str, validity: Validity) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);

@@ -17,7 +17,7 @@ pub enum CloseCode {
     /// The process ends.
     ShuttingDown,
     /// The other side broke the protocol.
-    Protocol,
+    ProtocolViolation,
     /// The certificate's holder is not allowed here.
     Refused,
     /// The process has a fatal error, which is given as the reason.
@@ -30,7 +30,7 @@ impl CloseCode {
     const ALL: [Self; 6] = [
         Self::Done,
         Self::ShuttingDown,
-        Self::Protocol,
+        Self::ProtocolViolation,
         Self::Refused,
         Self::Failed,
         Self::Revoked,
@@ -40,7 +40,7 @@ impl CloseCode {
         VarInt::from_u32(match self {
             Self::Done => 0,
             Self::ShuttingDown => 1,
-            Self::Protocol => 2,
+            Self::ProtocolViolation => 2,
             Self::Refused => 3,
             Self::Failed => 4,
             Self::Revoked => 5,
@@ -63,7 +63,7 @@ pub enum Cause {
     )]
     Restarted,
     #[error("the peer closed the connection ({code}){reason}", reason = Reason(reason))]
-    ClosedByPeer { code: PeerCode, reason: String },
+    ClosedByPeer { code: PeerCloseCode, reason: String },
     #[error("this process closed the connection")]
     ClosedLocally,
     #[error(
@@ -104,12 +104,12 @@ pub enum Cause {
 
 /// The code with which a peer has closed a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerCode {
+pub enum PeerCloseCode {
     Known(CloseCode),
     Unknown(u64),
 }
 
-impl PeerCode {
+impl PeerCloseCode {
     fn from_wire(code: VarInt) -> Self {
         CloseCode::ALL
             .into_iter()
@@ -118,12 +118,12 @@ impl PeerCode {
     }
 }
 
-impl fmt::Display for PeerCode {
+impl fmt::Display for PeerCloseCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Known(CloseCode::Done) => f.write_str("all done"),
             Self::Known(CloseCode::ShuttingDown) => f.write_str("the peer is shutting down"),
-            Self::Known(CloseCode::Protocol) => f.write_str("protocol violation"),
+            Self::Known(CloseCode::ProtocolViolation) => f.write_str("protocol violation"),
             Self::Known(CloseCode::Refused | CloseCode::Revoked) => f.write_str("refused"),
             Self::Known(CloseCode::Failed) => f.write_str("fatal error"),
             Self::Unknown(code) => write!(f, "code {code}"),
@@ -148,7 +148,7 @@ const NO_APPLICATION_PROTOCOL: u64 = 0x100 + 120;
 /// QUIC sends this instead of the application's close code during the handshake, so that the code
 /// does not leak.
 const APPLICATION_ERROR: u64 = 0x0c;
-const ALERTS: core::ops::RangeInclusive<u64> = 0x100..=0x1ff;
+const TLS_ALERT_CODES: core::ops::RangeInclusive<u64> = 0x100..=0x1ff;
 
 impl Cause {
     /// What ended a connection, seen from this side.
@@ -158,7 +158,7 @@ impl Cause {
             ConnectionError::Reset => Self::Restarted,
             ConnectionError::LocallyClosed => Self::ClosedLocally,
             ConnectionError::ApplicationClosed(close) => Self::ClosedByPeer {
-                code: PeerCode::from_wire(close.error_code),
+                code: PeerCloseCode::from_wire(close.error_code),
                 reason: String::from_utf8_lossy(&close.reason).into_owned(),
             },
             ConnectionError::TransportError(error) => {
@@ -180,7 +180,7 @@ impl Cause {
             CERTIFICATE_EXPIRED => Self::PeerExpired { detail },
             BAD_CERTIFICATE => Self::PeerOfOtherRole { detail },
             NO_APPLICATION_PROTOCOL => Self::OtherProtocol,
-            code if ALERTS.contains(&code) => Self::Tls { detail },
+            code if TLS_ALERT_CODES.contains(&code) => Self::Tls { detail },
             code => Self::Quic { detail: format!("code {code:#x}: {detail}") },
         }
     }
@@ -191,10 +191,10 @@ impl Cause {
             CERTIFICATE_EXPIRED => Self::OwnCertificateExpired,
             CERTIFICATE_REQUIRED => Self::OwnCertificateMissing,
             APPLICATION_ERROR => {
-                Self::ClosedByPeer { code: PeerCode::Known(CloseCode::Done), reason: detail }
+                Self::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::Done), reason: detail }
             }
             NO_APPLICATION_PROTOCOL => Self::OtherProtocol,
-            code if ALERTS.contains(&code) => Self::Tls { detail },
+            code if TLS_ALERT_CODES.contains(&code) => Self::Tls { detail },
             // CONNECTION_REFUSED in RFC 9000.
             0x2 => Self::Quic { detail: "the peer accepts no new connections now".into() },
             code => Self::Quic { detail: format!("code {code:#x} from the peer: {detail}") },
@@ -207,7 +207,7 @@ impl Cause {
             Self::NoResponse | Self::Unresponsive | Self::Restarted | Self::Quic { .. } => true,
             Self::ClosedByPeer { code, .. } => {
                 use CloseCode::{Done, Failed, ShuttingDown};
-                matches!(code, PeerCode::Known(Done | ShuttingDown | Failed))
+                matches!(code, PeerCloseCode::Known(Done | ShuttingDown | Failed))
             }
             Self::ClosedLocally
             | Self::PeerOfOtherCluster
@@ -223,13 +223,13 @@ impl Cause {
 
     /// Whether the peer says that this process was revoked.
     pub const fn is_revocation(&self) -> bool {
-        matches!(self, Self::ClosedByPeer { code: PeerCode::Known(CloseCode::Revoked), .. })
+        matches!(self, Self::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::Revoked), .. })
     }
 
     /// The reason that the peer gave, if it closed because of a fatal error.
     pub fn fatal_error(&self) -> Option<&str> {
         match self {
-            Self::ClosedByPeer { code: PeerCode::Known(CloseCode::Failed), reason } => Some(reason),
+            Self::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::Failed), reason } => Some(reason),
             _ => None,
         }
     }
@@ -241,7 +241,7 @@ impl Cause {
             self,
             Self::ClosedLocally
                 | Self::ClosedByPeer {
-                    code: PeerCode::Known(CloseCode::Done | CloseCode::ShuttingDown),
+                    code: PeerCloseCode::Known(CloseCode::Done | CloseCode::ShuttingDown),
                     ..
                 }
         )

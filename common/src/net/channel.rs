@@ -14,16 +14,16 @@ use crate::frame::PROTOCOL_VERSION;
 #[derive(Debug)]
 pub struct Channel<Out, In> {
     /// The peer sees the end once this sender and its clones are dropped.
-    pub out: UnboundedSender<Out>,
+    pub outgoing: UnboundedSender<Out>,
     pub incoming: UnboundedReceiver<In>,
 }
 
 impl<Out, In> Channel<Out, In> {
     /// Creates both ends of a channel.
     pub fn pair() -> (Self, Channel<In, Out>) {
-        let (out, theirs) = unbounded_channel();
+        let (outgoing, theirs) = unbounded_channel();
         let (back, incoming) = unbounded_channel();
-        (Self { out, incoming }, Channel { out: back, incoming: theirs })
+        (Self { outgoing, incoming }, Channel { outgoing: back, incoming: theirs })
     }
 
     /// Reports the channel as a link that is up, and then each message. Returns [`LinkDown::Ended`]
@@ -32,8 +32,8 @@ impl<Out, In> Channel<Out, In> {
     where
         Fut: Future<Output = bool>,
     {
-        let Self { out, mut incoming } = self;
-        let mut event = Event::Up { coordinator: None, version: PROTOCOL_VERSION, out };
+        let Self { outgoing, mut incoming } = self;
+        let mut event = Event::Up { coordinator: None, version: PROTOCOL_VERSION, out: outgoing };
         while on_event(event).await {
             match incoming.recv().await {
                 Some(message) => event = Event::Received(message),
@@ -55,7 +55,7 @@ mod tests {
     async fn messages_sent_before_close_arrive_in_order() {
         let (near, far) = Channel::<(), u32>::pair();
         for number in 0..1_000 {
-            far.out.send(number).unwrap();
+            far.outgoing.send(number).unwrap();
         }
         drop(far);
         let heard = RefCell::new(Vec::new());

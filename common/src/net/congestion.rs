@@ -15,14 +15,14 @@ use quinn_proto::RttEstimator;
 
 /// The initial congestion window. It holds a few thousand small tasks, and is no more than a switch
 /// port can buffer.
-const WINDOW_START_BYTES: u64 = 256 << 10;
+const INITIAL_WINDOW_BYTES: u64 = 256 << 10;
 
 /// Losses count as random while at most one byte in this many is lost. Higher rates mean congestion
 /// even without delay, as with a short queue or a policer.
 const RANDOM_LOSS_ONE_IN: u64 = 32;
 
 /// The largest burst of lost bytes that still counts as random loss.
-const BURST_BYTES_MAX: u64 = 16 << 10;
+const RANDOM_LOSS_BURST_BYTES_MAX: u64 = 16 << 10;
 
 /// Slow start pauses while the queueing delay is above this. On a slow link it would otherwise go
 /// on until the queue overflows, and a third of a short upload would be sent twice.
@@ -30,12 +30,12 @@ const SLOW_START_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Makes the controller of each connection.
 #[derive(Debug)]
-pub(super) struct Factory;
+pub(super) struct LossTolerantCubicFactory;
 
-impl ControllerFactory for Factory {
+impl ControllerFactory for LossTolerantCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let mut cubic = CubicConfig::default();
-        cubic.initial_window(WINDOW_START_BYTES);
+        cubic.initial_window(INITIAL_WINDOW_BYTES);
         Box::new(LossTolerantCubic {
             cubic: Arc::new(cubic).build(now, mtu),
             path: PathState::new(),
@@ -48,30 +48,30 @@ impl ControllerFactory for Factory {
 struct PathState {
     /// Whether the round trip time exceeds 1.5 times the minimum. Cubic's reduced window then still
     /// fills the link.
-    has_queue: bool,
+    has_queueing_delay: bool,
     /// How many more bytes may be lost before a loss counts as congestion.
-    allowance_bytes: u64,
+    loss_allowance_bytes: u64,
     was_congested: bool,
 }
 
 impl PathState {
     const fn new() -> Self {
-        Self { has_queue: false, allowance_bytes: BURST_BYTES_MAX, was_congested: false }
+        Self { has_queueing_delay: false, loss_allowance_bytes: RANDOM_LOSS_BURST_BYTES_MAX, was_congested: false }
     }
 
     /// Notes an acknowledgement. Returns whether the window may grow.
     fn on_ack(&mut self, bytes: u64, round_trip: Duration, shortest: Duration) -> bool {
         let queued = round_trip.saturating_sub(shortest);
-        self.has_queue = queued > shortest / 2;
-        self.allowance_bytes =
-            BURST_BYTES_MAX.min(self.allowance_bytes + bytes / RANDOM_LOSS_ONE_IN);
-        self.was_congested || !self.has_queue || queued < SLOW_START_DELAY_MAX
+        self.has_queueing_delay = queued > shortest / 2;
+        self.loss_allowance_bytes =
+            RANDOM_LOSS_BURST_BYTES_MAX.min(self.loss_allowance_bytes + bytes / RANDOM_LOSS_ONE_IN);
+        self.was_congested || !self.has_queueing_delay || queued < SLOW_START_DELAY_MAX
     }
 
     /// Records a loss or, with 0 bytes, an ECN mark. Returns whether it means congestion.
     const fn on_loss(&mut self, bytes: u64) -> bool {
-        let is_congestion = self.has_queue || bytes == 0 || bytes > self.allowance_bytes;
-        self.allowance_bytes = self.allowance_bytes.saturating_sub(bytes);
+        let is_congestion = self.has_queueing_delay || bytes == 0 || bytes > self.loss_allowance_bytes;
+        self.loss_allowance_bytes = self.loss_allowance_bytes.saturating_sub(bytes);
         self.was_congested |= is_congestion;
         is_congestion
     }

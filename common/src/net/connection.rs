@@ -19,9 +19,9 @@ pub struct Connection(Arc<ConnectionInner>);
 pub(super) struct ConnectionInner {
     quinn: quinn::Connection,
     peer: PeerIdentity,
-    label: Arc<str>,
+    peer_label: Arc<str>,
     cluster: ClusterId,
-    role: Role,
+    own_role: Role,
 }
 
 impl ConnectionInner {
@@ -42,20 +42,20 @@ impl ConnectionInner {
 impl Connection {
     /// Reads the peer's identity. Closes the connection if that is invalid, of another cluster, or
     /// revoked.
-    pub(super) fn identify(
+    pub(super) fn authenticate_peer(
         quinn: quinn::Connection,
         own: &Identity,
     ) -> Result<Self, PeerIdentityError> {
-        let cluster = own.own().cluster;
-        let role = own.own().role;
-        let peer = PeerIdentity::of_connection(&quinn)
+        let cluster = own.subject().cluster;
+        let own_role = own.subject().role;
+        let peer = PeerIdentity::from_connection(&quinn)
             .and_then(|peer| peer.check_cluster(cluster))
             .inspect_err(|error| {
                 quinn.close(CloseCode::Refused.to_wire(), error.to_string().as_bytes());
             })?;
-        let label = format!("{peer} at {}", quinn.remote_address()).into();
-        let inner = Arc::new(ConnectionInner { quinn, peer, label, cluster, role });
-        own.revocations().admit(&inner)?;
+        let peer_label = format!("{peer} at {}", quinn.remote_address()).into();
+        let inner = Arc::new(ConnectionInner { quinn, peer, peer_label, cluster, own_role });
+        own.revocations().check_and_track(&inner)?;
         Ok(Self(inner))
     }
 
@@ -65,8 +65,8 @@ impl Connection {
     }
 
     /// Role, name and address of the peer, for messages.
-    pub fn label(&self) -> &Arc<str> {
-        &self.0.label
+    pub fn peer_label(&self) -> &Arc<str> {
+        &self.0.peer_label
     }
 
     pub fn remote_address(&self) -> SocketAddr {
@@ -105,6 +105,6 @@ impl Connection {
 
     /// Cluster and role of this process.
     pub(super) fn own_cluster_and_role(&self) -> (ClusterId, Role) {
-        (self.0.cluster, self.0.role)
+        (self.0.cluster, self.0.own_role)
     }
 }

@@ -26,14 +26,14 @@ use crate::frame::Message;
 use crate::id::CoordinatorId;
 
 /// How long one attempt to connect may take; a live coordinator takes a few milliseconds.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The first and the longest pause between attempts. The first is short, for a coordinator that is
 /// just starting.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// How long a closing link may take to send its remaining messages.
-const FINISH_DEADLINE: Duration = Duration::from_millis(500);
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What happens on a link.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ pub struct Dialler {
     pub address: HostPort,
     pub purpose: Purpose,
     /// Release of this process, for the other side's log.
-    pub build: &'static str,
+    pub build_version: &'static str,
 }
 
 impl Dialler {
@@ -106,16 +106,16 @@ impl Dialler {
     pub async fn dial<Out: Message, In: Message>(
         &self,
     ) -> Result<(Link<Out, In>, Connection), LinkDown> {
-        let addresses = self.endpoint.addresses_of(&self.address).await?;
+        let addresses = self.endpoint.resolve_host(&self.address).await?;
         let expected = ExpectedPeer { role: Role::Coordinator, name: None };
-        let connection = connect(&self.endpoint, &addresses, expected, CONNECT_DEADLINE).await?;
-        let (link, _) = open_link(&connection, self.purpose, self.build).await?;
+        let connection = connect(&self.endpoint, &addresses, expected, CONNECT_TIMEOUT).await?;
+        let (link, _) = open_link(&connection, self.purpose, self.build_version).await?;
         Ok((link, connection))
     }
 
     /// Keeps a link up until `on_event` returns false. Logs outages, rate-limited by
     /// [`LogThrottle`], and recoveries.
-    pub async fn maintain<Out, In, Fut>(&self, on_event: impl Fn(Event<Out, In>) -> Fut)
+    pub async fn keep_connected<Out, In, Fut>(&self, on_event: impl Fn(Event<Out, In>) -> Fut)
     where
         Out: Message + HasBulk,
         In: Message + HasBulk,
@@ -127,7 +127,7 @@ impl Dialler {
         loop {
             let down = match self.dial().await {
                 Ok((link, connection)) => {
-                    let coordinator = coordinator_of(&connection.peer().name);
+                    let coordinator = parse_coordinator_id(&connection.peer().name);
                     drop(connection);
                     if throttle.clear() {
                         tracing::info!(coordinator = name, "reconnected");
@@ -244,12 +244,12 @@ where
     };
     tokio::select! {
         ended = reading => ended,
-        written = write(sender, outgoing) => written.err().map(LinkDown::Lost),
+        written = write_loop(sender, outgoing) => written.err().map(LinkDown::Lost),
     }
 }
 
 /// Sends queued messages, many per flush, until the channel is closed.
-async fn write<Out: Message + HasBulk>(
+async fn write_loop<Out: Message + HasBulk>(
     mut sender: LinkSender<Out>,
     mut outgoing: UnboundedReceiver<Out>,
 ) -> Result<(), LinkError> {
@@ -261,11 +261,11 @@ async fn write<Out: Message + HasBulk>(
         sender.flush().await?;
     }
     // A peer that does not read must not block us.
-    timeout(FINISH_DEADLINE, sender.finish()).await.unwrap_or(Ok(()))
+    timeout(CLOSE_FLUSH_TIMEOUT, sender.finish()).await.unwrap_or(Ok(()))
 }
 
 /// Parses the coordinator's id from the end of its certificate name: `coordinator-2`, or `2`.
-fn coordinator_of(name: &str) -> Option<CoordinatorId> {
+fn parse_coordinator_id(name: &str) -> Option<CoordinatorId> {
     let digits = name.rsplit(|letter: char| !letter.is_ascii_digit()).next()?;
     digits.parse().ok()
 }
@@ -276,8 +276,8 @@ mod tests {
 
     #[test]
     fn coordinator_id_is_parsed_from_the_end_of_its_name() {
-        assert_eq!(coordinator_of("coordinator-12"), Some(CoordinatorId(12)));
-        assert_eq!(coordinator_of("3"), Some(CoordinatorId(3)));
-        assert_eq!(coordinator_of("main"), None);
+        assert_eq!(parse_coordinator_id("coordinator-12"), Some(CoordinatorId(12)));
+        assert_eq!(parse_coordinator_id("3"), Some(CoordinatorId(3)));
+        assert_eq!(parse_coordinator_id("main"), None);
     }
 }

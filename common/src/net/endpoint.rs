@@ -21,9 +21,9 @@ use super::cause::{Cause, CloseCode};
 use super::connection::Connection;
 use super::host_port::HostPort;
 use super::identity::Identity;
-use super::join::Joiner;
+use super::join::JoinerConnection;
 use super::peer::PeerIdentityError;
-use super::transport::{self, Traffic};
+use super::transport::{self, TrafficClass};
 use super::tunnel::{Gateway, Tunnel};
 use super::{peer, reset, tls};
 
@@ -49,15 +49,15 @@ const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 
 /// The limits on connection attempts that wait for [`Endpoint::accept`]: their number, and their
 /// total bytes.
-const INCOMING_MAX: usize = 256;
-const INCOMING_BYTES_MAX: u64 = 1 << 20;
+const ACCEPT_BACKLOG_MAX: usize = 256;
+const ACCEPT_BACKLOG_BYTES_MAX: u64 = 1 << 20;
 
 /// A handshake that takes longer is given up.
-pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands
 /// of peers to tell.
-const RESET_INTERVAL: Duration = Duration::from_millis(1);
+const STATELESS_RESET_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How long a dial waits for a response over UDP before it also opens a tunnel. This allows a round
 /// trip to another continent.
@@ -74,12 +74,12 @@ pub struct Endpoint {
     fresh_ports: Arc<FreshPorts>,
     /// `None` unless the cluster's directory names gateways.
     tunnel: Option<Arc<Tunnel>>,
-    client: ClientConfig,
+    client_config: ClientConfig,
     identity: Identity,
-    traffic: Traffic,
+    traffic_class: TrafficClass,
     idle_timeout: Duration,
     accepts_joiners: bool,
-    handshakes: Arc<Semaphore>,
+    handshake_permits: Arc<Semaphore>,
 }
 
 /// The peer that a dialler expects.
@@ -97,35 +97,35 @@ impl Endpoint {
     ///
     /// There is no way to bind without an identity: see [`net`](super).
     pub fn bind(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
-        Self::bind_for(Traffic::Control, identity, address)
+        Self::bind_for(TrafficClass::Control, identity, address)
     }
 
     /// As [`Self::bind`], for chunks. It has larger windows and its own socket, so that bulk never
     /// delays control traffic. In a runtime of several threads it has a socket for each, all on
     /// that one port.
     pub fn bind_bulk(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
-        Self::bind_for(Traffic::Bulk, identity, address)
+        Self::bind_for(TrafficClass::Bulk, identity, address)
     }
 
     fn bind_for(
-        traffic: Traffic,
+        traffic_class: TrafficClass,
         identity: Identity,
         address: SocketAddr,
     ) -> Result<Self, BindError> {
         let failed = |source| BindError::Socket { address, source };
-        let provider = tls::provider();
+        let provider = tls::crypto_provider();
 
         let mut config = EndpointConfig::new(reset::token_key(identity.reset_key()));
         let random = provider.secure_random;
-        config.cid_generator(move || Box::new(reset::RandomIds(random)));
-        config.min_reset_interval(RESET_INTERVAL);
+        config.cid_generator(move || Box::new(reset::RandomConnectionIds(random)));
+        config.min_reset_interval(STATELESS_RESET_INTERVAL);
         config
             .max_udp_payload_size(transport::UDP_PAYLOAD_BYTES_MAX)
             .map_err(|source| BindError::Config { source })?;
 
-        let count = match traffic {
-            Traffic::Control => 1,
-            Traffic::Bulk => Handle::current().metrics().num_workers().min(BULK_SOCKETS_MAX),
+        let count = match traffic_class {
+            TrafficClass::Control => 1,
+            TrafficClass::Bulk => Handle::current().metrics().num_workers().min(BULK_SOCKETS_MAX),
         };
         let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
         let fresh_ports = Arc::new(FreshPorts::new(config.clone(), address));
@@ -135,20 +135,20 @@ impl Endpoint {
         let tunnel = (!gateways.is_empty()).then(|| Tunnel::new(config, gateways).map(Arc::new));
         let tunnel = tunnel.transpose().map_err(failed)?;
         let crypto = tls::client(&identity).map_err(|source| BindError::Tls { source })?;
-        let client = ClientConfig::new(Arc::new(crypto));
-        let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        let client_config = ClientConfig::new(Arc::new(crypto));
+        let handshake_permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         let idle_timeout = transport::IDLE_TIMEOUT;
         let accepts_joiners = false;
         Self {
             sockets,
             fresh_ports,
             tunnel,
-            client,
+            client_config,
             identity,
-            traffic,
+            traffic_class,
             idle_timeout,
             accepts_joiners,
-            handshakes,
+            handshake_permits,
         }
         .apply_config()
     }
@@ -177,7 +177,7 @@ impl Endpoint {
 
     fn apply_config(mut self) -> Result<Self, BindError> {
         let unusable = |source| BindError::Tls { source };
-        let transport = Arc::new(transport::config(self.traffic, self.idle_timeout));
+        let transport = Arc::new(transport::config(self.traffic_class, self.idle_timeout));
         let (crypto, server_transport) = match self.accepts_joiners {
             true => (
                 tls::server_with_joiners(&self.identity),
@@ -189,9 +189,9 @@ impl Endpoint {
         server
             .transport_config(server_transport)
             .migration(false)
-            .max_incoming(INCOMING_MAX)
-            .incoming_buffer_size_total(INCOMING_BYTES_MAX);
-        self.client.transport_config(transport);
+            .max_incoming(ACCEPT_BACKLOG_MAX)
+            .incoming_buffer_size_total(ACCEPT_BACKLOG_BYTES_MAX);
+        self.client_config.transport_config(transport);
         for one in &self.sockets.accepting {
             one.set_server_config(Some(server.clone()));
         }
@@ -200,21 +200,21 @@ impl Endpoint {
 
     /// Binds any port, for dialling `places`. The socket is dual-stack if one of them may be an
     /// IPv6 address and this machine supports IPv6. Must be called inside a tokio runtime.
-    pub fn bind_to_dial(identity: Identity, places: &[HostPort]) -> Result<Self, BindError> {
-        Self::bind_to_dial_for(Traffic::Control, identity, places)
+    pub fn bind_to_dial(identity: Identity, targets: &[HostPort]) -> Result<Self, BindError> {
+        Self::bind_to_dial_for(TrafficClass::Control, identity, targets)
     }
 
     /// As [`Self::bind_to_dial`], for chunks: for dialling nodes in the same network as `places`.
-    pub fn bind_bulk_to_dial(identity: Identity, places: &[HostPort]) -> Result<Self, BindError> {
-        Self::bind_to_dial_for(Traffic::Bulk, identity, places)
+    pub fn bind_bulk_to_dial(identity: Identity, targets: &[HostPort]) -> Result<Self, BindError> {
+        Self::bind_to_dial_for(TrafficClass::Bulk, identity, targets)
     }
 
     fn bind_to_dial_for(
-        traffic: Traffic,
+        traffic: TrafficClass,
         identity: Identity,
-        places: &[HostPort],
+        targets: &[HostPort],
     ) -> Result<Self, BindError> {
-        if places.iter().any(HostPort::may_be_ipv6) {
+        if targets.iter().any(HostPort::may_be_ipv6) {
             let any = (Ipv6Addr::UNSPECIFIED, 0).into();
             let both = Self::bind_for(traffic, identity.clone(), any);
             if !matches!(both, Err(BindError::Socket { .. })) {
@@ -236,19 +236,19 @@ impl Endpoint {
 
     /// Waits for any SSH login in progress. If a tunnel is open, returns when it was opened, and
     /// its gateway.
-    pub async fn tunnel(&self) -> Option<(Instant, Gateway)> {
+    pub async fn wait_for_tunnel(&self) -> Option<(Instant, Gateway)> {
         self.tunnel.as_ref()?.wait_for_login().await
     }
 
     /// The gateway, if the latest successful dial went through the tunnel. Dialling a dead peer
     /// opens the tunnel too, so an open tunnel does not mean that UDP is blocked.
-    pub async fn gateway(&self) -> Option<Gateway> {
-        self.tunnel.as_ref().filter(|tunnel| tunnel.is_needed.load(Ordering::Relaxed))?;
-        self.tunnel().await.map(|(_, gateway)| gateway)
+    pub async fn gateway_in_use(&self) -> Option<Gateway> {
+        self.tunnel.as_ref().filter(|tunnel| tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed))?;
+        self.wait_for_tunnel().await.map(|(_, gateway)| gateway)
     }
 
     /// Resolves `place` here, or else at a gateway.
-    pub(super) async fn addresses_of(
+    pub(super) async fn resolve_host(
         &self,
         place: &HostPort,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
@@ -286,15 +286,15 @@ impl Endpoint {
         let direct = self.connect_over_udp(address, expected, deadline);
         let Some(tunnel) = &self.tunnel else { return direct.await };
         let note =
-            |is_needed| move |_: &Connection| tunnel.is_needed.store(is_needed, Ordering::Relaxed);
+            |is_needed| move |_: &Connection| tunnel.was_last_dial_tunnelled.store(is_needed, Ordering::Relaxed);
         let mut direct = pin!(async { direct.await.inspect(note(false)) });
         let mut tunnelled = pin!(async {
-            if !tunnel.is_needed.load(Ordering::Relaxed) {
+            if !tunnel.was_last_dial_tunnelled.load(Ordering::Relaxed) {
                 sleep(UDP_HEAD_START).await;
             }
             tunnel.open().await.map_err(|cause| ConnectError::Tunnel { cause })?;
-            let deadline = deadline.max(HANDSHAKE_DEADLINE);
-            self.connect_from(&tunnel.quic, address, expected, deadline).await.inspect(note(true))
+            let deadline = deadline.max(HANDSHAKE_TIMEOUT);
+            self.connect_from(&tunnel.quic_endpoint, address, expected, deadline).await.inspect(note(true))
         });
         // Any response decides the race, even a refusal.
         let is_unanswered = |dialled: &Result<_, _>| {
@@ -320,21 +320,21 @@ impl Endpoint {
         expected: ExpectedPeer<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
-        let usual = self.sockets.next_to_dial();
-        let fresh = self.fresh_ports.for_dial(address);
+        let usual = self.sockets.next_dialling_socket();
+        let fresh = self.fresh_ports.open_if_needed(address);
         let dialled =
             self.connect_from(fresh.as_ref().unwrap_or(usual), address, expected, deadline).await;
         match &dialled {
             Err(ConnectError::Failed { source: Cause::NoResponse, .. }) => {
-                self.fresh_ports.set_due(address, fresh.is_none());
+                self.fresh_ports.set_needs_fresh_port(address, fresh.is_none());
             }
             // The usual port may have failed only because the peer was down, so try it again.
             // Coordinators give priority to each other, and recognise each other by that port.
-            Ok(connection) if fresh.is_some() && self.identity.own().role == Role::Coordinator => {
+            Ok(connection) if fresh.is_some() && self.identity.subject().role == Role::Coordinator => {
                 let deadline = deadline.min(REDIAL_MARGIN + 2 * connection.round_trip());
                 if let Ok(better) = self.connect_from(usual, address, expected, deadline).await {
                     connection.close(CloseCode::Done, "");
-                    self.fresh_ports.set_due(address, false);
+                    self.fresh_ports.set_needs_fresh_port(address, false);
                     return Ok(better);
                 }
             }
@@ -350,9 +350,9 @@ impl Endpoint {
         expected: ExpectedPeer<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
-        let host = peer::host_name(self.identity.own().cluster, expected.role);
+        let host = peer::host_name(self.identity.subject().cluster, expected.role);
         let connecting = socket
-            .connect_with(self.client.clone(), address, &host)
+            .connect_with(self.client_config.clone(), address, &host)
             .map_err(|source| ConnectError::Invalid { address, source })?;
         let quinn = tokio::time::timeout(deadline, connecting)
             .await
@@ -364,7 +364,7 @@ impl Endpoint {
                     cause => cause,
                 },
             })?;
-        let connection = Connection::identify(quinn, &self.identity)
+        let connection = Connection::authenticate_peer(quinn, &self.identity)
             .map_err(|source| ConnectError::Unauthenticated { address, source })?;
         let got = connection.peer();
         if got.role != expected.role || expected.name.is_some_and(|name| name != got.name) {
@@ -385,18 +385,18 @@ impl Endpoint {
     pub async fn accept(&self) -> Option<PendingConnection> {
         loop {
             let incoming = self.sockets.accept().await?;
-            let under_way = HANDSHAKES_MAX - self.handshakes.available_permits();
+            let under_way = HANDSHAKES_MAX - self.handshake_permits.available_permits();
             if under_way >= UNVALIDATED_HANDSHAKES_MAX && incoming.may_retry() {
                 if incoming.retry().is_err() {
                     tracing::debug!("refused a connection: cannot verify the peer's address");
                 }
                 continue;
             }
-            match Arc::clone(&self.handshakes).try_acquire_owned() {
-                Ok(permit) => {
+            match Arc::clone(&self.handshake_permits).try_acquire_owned() {
+                Ok(handshake_permit) => {
                     let identity = self.identity.clone();
                     let accepts_joiners = self.accepts_joiners;
-                    return Some(PendingConnection { incoming, identity, accepts_joiners, permit });
+                    return Some(PendingConnection { incoming, identity, accepts_joiners, handshake_permit });
                 }
                 Err(_) => incoming.refuse(),
             }
@@ -405,18 +405,18 @@ impl Endpoint {
 
     /// Closes every connection, tells the peers why, and waits until they know or cannot be told.
     pub async fn close(&self, reason: &str) {
-        self.close_as(CloseCode::ShuttingDown, reason).await;
+        self.close_with_code(CloseCode::ShuttingDown, reason).await;
     }
 
     /// As [`Self::close`], for a process with a fatal error.
-    pub async fn fail(&self, reason: &str) {
-        self.close_as(CloseCode::Failed, reason).await;
+    pub async fn close_with_fatal_error(&self, reason: &str) {
+        self.close_with_code(CloseCode::Failed, reason).await;
     }
 
-    async fn close_as(&self, code: CloseCode, reason: &str) {
+    async fn close_with_code(&self, code: CloseCode, reason: &str) {
         let fresh = self.fresh_ports.open_ports();
         let all = || {
-            self.sockets.all().chain(&fresh).chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic))
+            self.sockets.all().chain(&fresh).chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic_endpoint))
         };
         for one in all() {
             one.close(code.to_wire(), reason.as_bytes());
@@ -433,7 +433,7 @@ pub struct PendingConnection {
     incoming: quinn::Incoming,
     identity: Identity,
     accepts_joiners: bool,
-    permit: OwnedSemaphorePermit,
+    handshake_permit: OwnedSemaphorePermit,
 }
 
 /// An incoming connection after its handshake.
@@ -442,7 +442,7 @@ pub enum AcceptedConnection {
     /// A peer with a certificate.
     Peer(Connection),
     /// A machine that wants a certificate.
-    Joiner(Joiner),
+    Joiner(JoinerConnection),
 }
 
 impl PendingConnection {
@@ -454,7 +454,7 @@ impl PendingConnection {
     /// Completes the handshake: afterwards the peer's certificate is verified and read.
     pub async fn establish(self) -> Result<Connection, AcceptError> {
         let address = self.incoming.remote_address();
-        match self.handshake().await? {
+        match self.establish_or_join().await? {
             AcceptedConnection::Peer(connection) => Ok(connection),
             AcceptedConnection::Joiner(_) => {
                 let source = PeerIdentityError::NoCertificate;
@@ -464,17 +464,17 @@ impl PendingConnection {
     }
 
     /// As [`Self::establish`], but also accepts joiners.
-    pub async fn handshake(self) -> Result<AcceptedConnection, AcceptError> {
+    pub async fn establish_or_join(self) -> Result<AcceptedConnection, AcceptError> {
         let address = self.incoming.remote_address();
-        let quinn = tokio::time::timeout(HANDSHAKE_DEADLINE, self.incoming)
+        let quinn = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.incoming)
             .await
             .map_err(|_| AcceptError::Failed { address, source: Cause::Unresponsive })?
             .map_err(|error| AcceptError::Failed { address, source: Cause::from_error(&error) })?;
         if is_joiner(&quinn) {
-            return Ok(AcceptedConnection::Joiner(Joiner::new(quinn, self.permit)));
+            return Ok(AcceptedConnection::Joiner(JoinerConnection::new(quinn, self.handshake_permit)));
         }
-        drop(self.permit);
-        let connection = Connection::identify(quinn, &self.identity)
+        drop(self.handshake_permit);
+        let connection = Connection::authenticate_peer(quinn, &self.identity)
             .map_err(|source| AcceptError::Unauthenticated { address, source })?;
         if self.accepts_joiners {
             transport::widen_receive_window(connection.quinn());

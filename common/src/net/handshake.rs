@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::access::{Purpose, Role};
 use super::cause::Cause;
 use super::connection::Connection;
-use super::endpoint::HANDSHAKE_DEADLINE;
+use super::endpoint::HANDSHAKE_TIMEOUT;
 use super::link::{FrameReader, FrameWriter, Link, LinkError};
 use crate::frame::{FrameError, Kind, Message};
 use crate::id::ClusterId;
 
 mod error;
 
-pub use error::{AdmitError, OpenError};
+pub use error::{AcceptLinkError, OpenError};
 
 /// The first message on a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct Hello {
     pub cluster: ClusterId,
     pub purpose: Purpose,
     /// Release and commit of the opener, for logs.
-    pub build: String,
+    pub build_version: String,
 }
 
 impl Message for Hello {
@@ -38,7 +38,7 @@ impl Message for Hello {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// Release and commit of the acceptor, for logs.
-    pub build: String,
+    pub build_version: String,
 }
 
 impl Message for Welcome {
@@ -92,24 +92,24 @@ impl Refusal {
 pub async fn open_link<Out: Message, In: Message>(
     connection: &Connection,
     purpose: Purpose,
-    build: &str,
+    build_version: &str,
 ) -> Result<(Link<Out, In>, Welcome), OpenError> {
-    let peer = connection.label();
-    if purpose.kinds() != (Out::KIND, In::KIND) {
-        return Err(OpenError::WrongKinds { purpose, out: Out::KIND, back: In::KIND });
+    let peer = connection.peer_label();
+    if purpose.frame_kinds() != (Out::KIND, In::KIND) {
+        return Err(OpenError::WrongFrameKinds { purpose, out: Out::KIND, back: In::KIND });
     }
     let (cluster, _) = connection.own_cluster_and_role();
-    let hello = Hello { cluster, purpose, build: build.to_owned() };
+    let hello = Hello { cluster, purpose, build_version: build_version.to_owned() };
     let exchange = async {
         let (send, receive) = connection.quinn().open_bi().await.map_err(|error| {
             LinkError::Lost { peer: peer.clone(), source: Cause::from_error(&error) }
         })?;
         let mut writer = FrameWriter::new(send, connection);
         let mut reader = FrameReader::new(receive, connection);
-        writer.queue(&hello, Bytes::new())?;
+        writer.enqueue(&hello, Bytes::new())?;
         writer.flush().await?;
         let (kind, head, _) = reader
-            .frame(&[Kind::Welcome, Kind::Refused])
+            .read_frame(&[Kind::Welcome, Kind::Refused])
             .await?
             .ok_or_else(|| LinkError::Truncated { peer: peer.clone() })?;
         if kind == Kind::Refused {
@@ -119,7 +119,7 @@ pub async fn open_link<Out: Message, In: Message>(
         let welcome = reader.decode(&head)?;
         Ok((Link::new(writer, reader), welcome))
     };
-    tokio::time::timeout(HANDSHAKE_DEADLINE, exchange)
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange)
         .await
         .map_err(|_| OpenError::NoResponse { peer: peer.clone() })?
 }
@@ -129,8 +129,8 @@ pub async fn open_link<Out: Message, In: Message>(
 ///
 /// Not cancel-safe: run it in a loop of its own, one per connection. An error concerns that stream
 /// alone unless [`AdmitError::connection_is_gone`].
-pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>, AdmitError> {
-    let peer = connection.label();
+pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>, AcceptLinkError> {
+    let peer = connection.peer_label();
     let (send, receive) = match connection.quinn().accept_bi().await {
         Ok(streams) => streams,
         Err(error) => {
@@ -138,19 +138,19 @@ pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>
             return if source.is_graceful() {
                 Ok(None)
             } else {
-                Err(AdmitError::ConnectionLost { peer: peer.clone(), source })
+                Err(AcceptLinkError::ConnectionLost { peer: peer.clone(), source })
             };
         }
     };
     let writer = FrameWriter::new(send, connection);
     let mut reader = FrameReader::new(receive, connection);
-    let greeting = tokio::time::timeout(HANDSHAKE_DEADLINE, reader.message::<Hello>())
+    let greeting = tokio::time::timeout(HANDSHAKE_TIMEOUT, reader.read_message::<Hello>())
         .await
-        .map_err(|_| AdmitError::NoHello { peer: peer.clone() })?;
+        .map_err(|_| AcceptLinkError::NoHello { peer: peer.clone() })?;
     let hello = match greeting {
         Ok(Some((hello, _))) => hello,
         Ok(None) => return Err(LinkError::Truncated { peer: peer.clone() }.into()),
-        Err(LinkError::Frame { source: FrameError::Version { theirs, ours }, .. }) => {
+        Err(LinkError::BadFrame { source: FrameError::Version { theirs, ours }, .. }) => {
             let refusal = Refusal::Version { theirs, ours };
             return Err(refuse(writer, connection, refusal).await);
         }
@@ -188,34 +188,34 @@ impl IncomingLink {
     }
 
     /// Makes the stream a link. `Out` and `In` must be the messages of the purpose, seen from here.
-    pub async fn welcome<Out: Message, In: Message>(
+    pub async fn accept<Out: Message, In: Message>(
         mut self,
-        build: &str,
-    ) -> Result<Link<Out, In>, AdmitError> {
+        build_version: &str,
+    ) -> Result<Link<Out, In>, AcceptLinkError> {
         let purpose = self.hello.purpose;
-        if purpose.kinds() != (In::KIND, Out::KIND) {
-            return Err(AdmitError::WrongKinds { purpose, out: Out::KIND, back: In::KIND });
+        if purpose.frame_kinds() != (In::KIND, Out::KIND) {
+            return Err(AcceptLinkError::WrongFrameKinds { purpose, out: Out::KIND, back: In::KIND });
         }
-        self.writer.queue(&Welcome { build: build.to_owned() }, Bytes::new())?;
+        self.writer.enqueue(&Welcome { build_version: build_version.to_owned() }, Bytes::new())?;
         self.writer.flush().await?;
         Ok(Link::new(self.writer, self.reader))
     }
 
     /// Refuses the link for a reason that only the caller knows. The error is for the log.
-    pub async fn refuse(self, reason: Refusal) -> AdmitError {
+    pub async fn refuse(self, reason: Refusal) -> AcceptLinkError {
         refuse(self.writer, &self.connection, reason).await
     }
 }
 
 /// Sends the refusal, waits for its acknowledgement or the deadline, and returns the error for the
 /// log.
-async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusal) -> AdmitError {
-    let peer = connection.label().clone();
+async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusal) -> AcceptLinkError {
+    let peer = connection.peer_label().clone();
     let send_refusal = async {
-        writer.queue(&Refused { reason: reason.clone() }, Bytes::new())?;
+        writer.enqueue(&Refused { reason: reason.clone() }, Bytes::new())?;
         writer.finish().await
     };
-    match tokio::time::timeout(HANDSHAKE_DEADLINE, send_refusal).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, send_refusal).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             tracing::debug!(%peer, %error, "cannot tell the peer that its connection was refused");
@@ -227,5 +227,5 @@ async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusa
             );
         }
     }
-    AdmitError::Refused { peer, source: reason }
+    AcceptLinkError::Refused { peer, source: reason }
 }

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 mod listing;
 
-use listing::Listing;
-pub use listing::command_of;
+use listing::AddressCommand;
+pub use listing::parse_exec_command;
 
 /// Names the coordinators: `HOST:PORT,HOST:PORT,…`, `exec:COMMAND` that prints that, or a cluster's
 /// directory.
@@ -30,7 +30,7 @@ pub const CLIENT_IDENTITY: &str = "client";
 pub const ADMIN_IDENTITY: &str = "admin";
 
 /// The timeout of a name lookup.
-const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An address to dial, `HOST:PORT`, as written. It is resolved at each dial, because a machine may
 /// come back at another address.
@@ -40,7 +40,7 @@ pub struct HostPort {
     /// The last resolved addresses. They keep a cluster working while its name server is down.
     last_resolved: Arc<Mutex<Vec<SocketAddr>>>,
     /// For `exec:COMMAND`: the command's listing, and this address's index in it.
-    listed: Option<(Arc<Listing>, usize)>,
+    command_listing: Option<(Arc<AddressCommand>, usize)>,
 }
 
 /// Why an address is invalid or cannot be resolved.
@@ -102,14 +102,14 @@ pub fn builds_directory() -> PathBuf {
 /// # Errors
 /// The list is empty, an entry is not an address, or the command fails.
 pub fn parse(list: &str) -> Result<Vec<HostPort>, HostPortError> {
-    let Some(command) = command_of(list) else {
+    let Some(command) = parse_exec_command(list) else {
         return split_list(list)?.into_iter().map(HostPort::new).collect();
     };
-    let listing = Listing::new(command)?;
+    let listing = AddressCommand::new(command)?;
     let place = |(index, name): (usize, String)| HostPort {
         name,
         last_resolved: Arc::default(),
-        listed: Some((Arc::clone(&listing), index)),
+        command_listing: Some((Arc::clone(&listing), index)),
     };
     Ok(listing.addresses().into_iter().enumerate().map(place).collect())
 }
@@ -119,7 +119,7 @@ pub fn parse(list: &str) -> Result<Vec<HostPort>, HostPortError> {
 /// # Errors
 /// The list is empty, or an entry is not an address.
 pub fn check_list(list: &str) -> Result<(), HostPortError> {
-    match command_of(list) {
+    match parse_exec_command(list) {
         Some(command) if command.trim().is_empty() => Err(HostPortError::EmptyList),
         Some(_) => Ok(()),
         None => {
@@ -186,7 +186,7 @@ impl HostPort {
     /// The syntax is wrong.
     pub fn new(name: &str) -> Result<Self, HostPortError> {
         split_host_port(name)?;
-        Ok(Self { name: name.to_owned(), last_resolved: Arc::default(), listed: None })
+        Ok(Self { name: name.to_owned(), last_resolved: Arc::default(), command_listing: None })
     }
 
     /// The address as written, or as first printed by the command.
@@ -200,12 +200,12 @@ impl HostPort {
     /// # Errors
     /// The name has never resolved.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>, HostPortError> {
-        let listed = match &self.listed {
-            Some((listing, index)) => listing.address(*index).await,
+        let listed = match &self.command_listing {
+            Some((listing, index)) => listing.refreshed_address(*index).await,
             None => None,
         };
         let name = listed.as_ref().unwrap_or(&self.name);
-        let found = timeout(LOOKUP_DEADLINE, lookup_host(name)).await;
+        let found = timeout(DNS_TIMEOUT, lookup_host(name)).await;
         match found.map_err(io::Error::from).flatten().and_then(non_empty) {
             Ok(addresses) => {
                 self.set_resolved(addresses.clone());
@@ -226,7 +226,7 @@ impl HostPort {
 
     /// Whether it may need an IPv6 socket: it is not an IPv4 literal, or may change later.
     pub(super) fn may_be_ipv6(&self) -> bool {
-        self.listed.is_some() || self.name.parse::<SocketAddrV4>().is_err()
+        self.command_listing.is_some() || self.name.parse::<SocketAddrV4>().is_err()
     }
 }
 

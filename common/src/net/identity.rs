@@ -45,10 +45,10 @@ pub(super) use files::write_new;
 pub struct Identity(Arc<IdentityInner>);
 
 struct IdentityInner {
-    own: PeerIdentity,
+    subject: PeerIdentity,
     directory: PathBuf,
-    current: Mutex<CurrentCertificate>,
-    authority: CertificateDer<'static>,
+    current_certificate: Mutex<CurrentCertificate>,
+    ca_certificate: CertificateDer<'static>,
     authority_pem: Vec<u8>,
     reset_key: [u8; 32],
     revocations: Revocations,
@@ -58,7 +58,7 @@ struct IdentityInner {
 struct CurrentCertificate {
     /// The file's contents, to detect a change.
     cert_pem: Vec<u8>,
-    certified: Arc<CertifiedKey>,
+    certified_key: Arc<CertifiedKey>,
     validity: Validity,
     /// Rate-limits warnings about an unusable new certificate in the directory.
     warning_throttle: LogThrottle,
@@ -66,7 +66,7 @@ struct CurrentCertificate {
 
 impl core::fmt::Debug for Identity {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "Identity({} of {})", self.0.own, self.0.own.cluster)
+        write!(f, "Identity({} of {})", self.0.subject, self.0.subject.cluster)
     }
 }
 
@@ -92,7 +92,7 @@ impl Identity {
         let chain = CertificateDer::pem_slice_iter(chain_pem).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| general(&error))?;
         let (leaf, above) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        let verifier = tls::verifier(self.authority()).map_err(|error| general(&error))?;
+        let verifier = tls::client_cert_verifier(self.ca_certificate()).map_err(|error| general(&error))?;
         verifier.verify_client_cert(leaf, above, unix_time(now)).map(|_| ())
     }
 
@@ -102,8 +102,8 @@ impl Identity {
     }
 
     /// What the certificate says about this process.
-    pub fn own(&self) -> &PeerIdentity {
-        &self.0.own
+    pub fn subject(&self) -> &PeerIdentity {
+        &self.0.subject
     }
 
     /// Closes connections to revoked peers and refuses new ones, on all endpoints of this identity,
@@ -123,12 +123,12 @@ impl Identity {
 
     /// The current certificate and key.
     pub(super) fn certified_key(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.0.current().certified)
+        Arc::clone(&self.0.current_certificate().certified_key)
     }
 
     /// The validity of the current certificate.
     pub(super) fn validity(&self) -> Validity {
-        self.0.current().validity
+        self.0.current_certificate().validity
     }
 
     /// The directory that holds this identity's files.
@@ -137,8 +137,8 @@ impl Identity {
     }
 
     /// The certificate of the cluster's authority.
-    pub(super) fn authority(&self) -> &CertificateDer<'static> {
-        &self.0.authority
+    pub(super) fn ca_certificate(&self) -> &CertificateDer<'static> {
+        &self.0.ca_certificate
     }
 
     pub(super) fn reset_key(&self) -> &[u8; 32] {
@@ -151,47 +151,47 @@ impl IdentityInner {
         let path_of = |name: &str| files.directory.join(name);
         let chain = CertificateDer::pem_slice_iter(&files.cert_pem)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|source| IdentityError::NotPem { path: path_of(files::CERT), source })?;
+            .map_err(|source| IdentityError::NotPem { path: path_of(files::CERT_FILE), source })?;
         let leaf =
-            chain.first().ok_or_else(|| IdentityError::Empty { path: path_of(files::CERT) })?;
+            chain.first().ok_or_else(|| IdentityError::NoCertificate { path: path_of(files::CERT_FILE) })?;
         let key = PrivateKeyDer::from_pem_slice(&files.key_pem)
-            .map_err(|source| IdentityError::NotPem { path: path_of(files::KEY), source })?;
-        let authority = CertificateDer::from_pem_slice(&files.ca_pem)
-            .map_err(|source| IdentityError::NotPem { path: path_of(files::CA), source })?;
-        let own = PeerIdentity::from_certificate(leaf)
-            .map_err(|source| IdentityError::NotAllhands { path: path_of(files::CERT), source })?;
+            .map_err(|source| IdentityError::NotPem { path: path_of(files::KEY_FILE), source })?;
+        let ca_certificate = CertificateDer::from_pem_slice(&files.ca_pem)
+            .map_err(|source| IdentityError::NotPem { path: path_of(files::CA_FILE), source })?;
+        let subject = PeerIdentity::from_certificate(leaf)
+            .map_err(|source| IdentityError::NotAllhands { path: path_of(files::CERT_FILE), source })?;
 
-        check_dates(&path_of(files::CERT), leaf, now)?;
-        check_dates(&path_of(files::CA), &authority, now)?;
-        tls::verifier(&authority)
-            .map_err(|source| IdentityError::Authority { path: path_of(files::CA), source })?
+        check_dates(&path_of(files::CERT_FILE), leaf, now)?;
+        check_dates(&path_of(files::CA_FILE), &ca_certificate, now)?;
+        tls::client_cert_verifier(&ca_certificate)
+            .map_err(|source| IdentityError::BadAuthority { path: path_of(files::CA_FILE), source })?
             .verify_client_cert(leaf, &chain[1..], unix_time(now))
             .map_err(|source| match source {
                 rustls::Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
                 ) => IdentityError::AuthorityMismatch { place: files.directory.clone() },
-                source => IdentityError::Invalid { path: path_of(files::CERT), source },
+                source => IdentityError::Invalid { path: path_of(files::CERT_FILE), source },
             })?;
         let certified =
-            CertifiedKey::from_der(chain, key, &tls::provider()).map_err(
+            CertifiedKey::from_der(chain, key, &tls::crypto_provider()).map_err(
                 |source| match source {
                     rustls::Error::InconsistentKeys(_) => {
                         IdentityError::KeyMismatch { place: files.directory.clone() }
                     }
-                    source => IdentityError::Invalid { path: path_of(files::KEY), source },
+                    source => IdentityError::Invalid { path: path_of(files::KEY_FILE), source },
                 },
             )?;
         let current = CurrentCertificate {
             cert_pem: files.cert_pem.clone(),
-            certified: Arc::new(certified),
-            validity: own.validity,
+            certified_key: Arc::new(certified),
+            validity: subject.validity,
             warning_throttle: LogThrottle::default(),
         };
         Ok(Self {
-            own,
+            subject,
             directory: files.directory.clone(),
-            current: Mutex::new(current),
-            authority,
+            current_certificate: Mutex::new(current),
+            ca_certificate,
             authority_pem: files.ca_pem.clone(),
             reset_key: files.reset_key,
             revocations: Revocations::default(),
@@ -201,27 +201,27 @@ impl IdentityInner {
     /// Loads the directory's certificate if it differs from `current_pem`.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     fn reload(&self, current_pem: &[u8]) -> Result<Option<CurrentCertificate>, IdentityError> {
-        match fs::read(self.directory.join(files::CERT)) {
+        match fs::read(self.directory.join(files::CERT_FILE)) {
             Ok(cert_pem) if cert_pem != current_pem => {}
             // If the directory is gone, keep the old certificate.
             Ok(_) | Err(_) => return Ok(None),
         }
         let new = Self::verify(&IdentityFiles::load(&self.directory)?, SystemTime::now())?;
-        let is_same = new.authority == self.authority && new.own.has_same_holder(&self.own);
+        let is_same = new.ca_certificate == self.ca_certificate && new.subject.has_same_holder(&self.subject);
         let another = || IdentityError::IdentityChanged {
             place: self.directory.clone(),
-            found: new.own.to_string(),
-            own: self.own.to_string(),
+            found: new.subject.to_string(),
+            own: self.subject.to_string(),
         };
         if !is_same {
             return Err(another());
         }
-        Ok(Some(new.current.into_inner().unwrap_or_else(PoisonError::into_inner)))
+        Ok(Some(new.current_certificate.into_inner().unwrap_or_else(PoisonError::into_inner)))
     }
 
     /// The current certificate, reloaded if the directory has a new one.
-    fn current(&self) -> MutexGuard<'_, CurrentCertificate> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+    fn current_certificate(&self) -> MutexGuard<'_, CurrentCertificate> {
+        let mut current = self.current_certificate.lock().unwrap_or_else(PoisonError::into_inner);
         match self.reload(&current.cert_pem) {
             Ok(None) => {}
             Ok(Some(new)) => {

@@ -18,20 +18,20 @@ use rcgen::{
 };
 
 use super::access::Role;
-use super::authority::{self, AUTHORITY_DAYS, AuthorityError, Validity};
+use super::authority::{self, AUTHORITY_VALID_DAYS, AuthorityError, Validity};
 use super::identity::{Identity, write_new};
 use super::peer::{self, PeerIdentity};
 use crate::id::{ClusterId, TokenId};
 use crate::trust::{JOINABLE_ROLES, Serial};
 
-const CERTIFICATE: &str = "issuer.pem";
-const KEY: &str = "issuer.key";
+const ISSUER_CERT_FILE: &str = "issuer.pem";
+const ISSUER_KEY_FILE: &str = "issuer.key";
 
 /// The extra files in a coordinator's identity directory.
-pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
+pub const ISSUER_FILES: [&str; 2] = [ISSUER_CERT_FILE, ISSUER_KEY_FILE];
 
 /// The file with the id of the standing join token, which admits any number of workers.
-pub const TOKEN_FILE: &str = "token-id";
+pub const TOKEN_ID_FILE: &str = "token-id";
 
 /// The intermediate authority, with its private key.
 pub struct IntermediateAuthority {
@@ -61,9 +61,9 @@ impl IntermediateAuthority {
         cluster: ClusterId,
         root: &Issuer<'_, KeyPair>,
     ) -> Result<Self, AuthorityError> {
-        let mut params = authority::params(
+        let mut params = authority::base_params(
             &format!("allhands {cluster} joining"),
-            Validity::days(SystemTime::now(), AUTHORITY_DAYS),
+            Validity::for_days(SystemTime::now(), AUTHORITY_VALID_DAYS),
         );
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -92,8 +92,8 @@ impl IntermediateAuthority {
     /// root authority.
     pub fn save(&self, directory: &Path) -> Result<(), AuthorityError> {
         for (name, content, mode) in [
-            (KEY, self.issuer.key().serialize_pem(), 0o600),
-            (CERTIFICATE, self.certificate_pem.clone(), 0o644),
+            (ISSUER_KEY_FILE, self.issuer.key().serialize_pem(), 0o600),
+            (ISSUER_CERT_FILE, self.certificate_pem.clone(), 0o644),
         ] {
             let path = directory.join(name);
             write_new(&path, content.as_bytes(), mode)
@@ -110,7 +110,7 @@ impl IntermediateAuthority {
             let path = directory.join(name);
             std::fs::read_to_string(&path).map_err(|source| AuthorityError::Read { path, source })
         };
-        let certificate_pem = match read(CERTIFICATE) {
+        let certificate_pem = match read(ISSUER_CERT_FILE) {
             Err(AuthorityError::Read { source, .. })
                 if source.kind() == io::ErrorKind::NotFound =>
             {
@@ -118,31 +118,31 @@ impl IntermediateAuthority {
             }
             read => read?,
         };
-        let key = KeyPair::from_pem(&read(KEY)?)
-            .map_err(|source| AuthorityError::Unusable { path: directory.join(KEY), source })?;
+        let key = KeyPair::from_pem(&read(ISSUER_KEY_FILE)?)
+            .map_err(|source| AuthorityError::MalformedFile { path: directory.join(ISSUER_KEY_FILE), source })?;
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key).map_err(|source| {
-            AuthorityError::Unusable { path: directory.join(CERTIFICATE), source }
+            AuthorityError::MalformedFile { path: directory.join(ISSUER_CERT_FILE), source }
         })?;
-        let path = directory.join(TOKEN_FILE);
+        let path = directory.join(TOKEN_ID_FILE);
         let standing_token = path.exists().then(|| {
-            read(TOKEN_FILE)?
+            read(TOKEN_ID_FILE)?
                 .trim()
                 .parse()
                 .map_err(|error| AuthorityError::Read { path, source: io::Error::other(error) })
         });
         let standing_token = standing_token.transpose()?;
         let issuing =
-            Self { cluster: identity.own().cluster, certificate_pem, issuer, standing_token };
+            Self { cluster: identity.subject().cluster, certificate_pem, issuer, standing_token };
         let now = SystemTime::now();
         let [role, ..] = JOINABLE_ROLES;
         let trial = issuing.certify(
             &signing_request(&new_key()?)?,
             role,
             "trial",
-            Validity::days(now, 1),
+            Validity::for_days(now, 1),
         )?;
         identity.verify_chain(trial.chain_pem.as_bytes(), now).map_err(|source| {
-            AuthorityError::Foreign { path: directory.join(CERTIFICATE), source }
+            AuthorityError::UntrustedIssuer { path: directory.join(ISSUER_CERT_FILE), source }
         })?;
         Ok(Some(issuing))
     }
@@ -161,7 +161,7 @@ impl IntermediateAuthority {
         validity: Validity,
     ) -> Result<IssuedCertificate, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&request.into())
-            .map_err(|source| AuthorityError::Request { source })?;
+            .map_err(|source| AuthorityError::BadSigningRequest { source })?;
         let certificate = authority::leaf_params(self.cluster, role, name, validity)?
             .signed_by(&request.public_key, &self.issuer)
             .map_err(AuthorityError::generation_failed)?;

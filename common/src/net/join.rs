@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::access::Role;
 use super::cause::{Cause, CloseCode};
-use super::endpoint::HANDSHAKE_DEADLINE;
+use super::endpoint::HANDSHAKE_TIMEOUT;
 use super::host_port::HostPort;
 use super::identity::{Identity, IdentityFiles, unix_time};
 use super::issuing::{new_key, signing_request};
@@ -47,7 +47,7 @@ pub use error::{ExchangeError, JoinError};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for the connection's close to be delivered.
-const CLOSE_DEADLINE: Duration = Duration::from_millis(50);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The pause before all coordinators are asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -59,30 +59,30 @@ const PLACEHOLDER_SERVER_NAME: &str = "join.allhands";
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct JoinToken {
     secret: TokenSecret,
-    authority: AuthorityHash,
+    authority_hash: AuthorityHash,
 }
 
 impl JoinToken {
     /// Generates a token for the cluster of `identity`. The cluster does not know it yet.
     pub fn generate(identity: &Identity) -> io::Result<Self> {
-        let authority = tls::hash(identity.authority());
-        Ok(Self { secret: TokenSecret(random::bytes()?), authority })
+        let authority_hash = tls::hash_certificate(identity.ca_certificate());
+        Ok(Self { secret: TokenSecret(random::bytes()?), authority_hash })
     }
 
     /// The id under which the cluster knows the token.
     pub fn id(&self) -> TokenId {
-        id_of(self.secret)
+        token_id_of(self.secret)
     }
 }
 
 /// Derives a token's id, which does not reveal the secret.
-fn id_of(secret: TokenSecret) -> TokenId {
+fn token_id_of(secret: TokenSecret) -> TokenId {
     TokenId::from_hash(blake3::hash(&secret.0))
 }
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.secret, self.authority)
+        write!(f, "{}.{}", self.secret, self.authority_hash)
     }
 }
 
@@ -98,7 +98,7 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let (secret, authority) = text.split_once('.').unwrap_or((text, ""));
-        Ok(Self { secret: secret.parse()?, authority: authority.parse()? })
+        Ok(Self { secret: secret.parse()?, authority_hash: authority.parse()? })
     }
 }
 
@@ -111,21 +111,21 @@ pub struct JoinRequest {
     /// The requested name.
     pub name: String,
     /// A request for a certificate (PKCS #10).
-    pub request: Vec<u8>,
+    pub signing_request: Vec<u8>,
     /// The joiner's wall clock.
-    pub clock: UnixSeconds,
+    pub sent_at: UnixSeconds,
 }
 
 impl JoinRequest {
     /// The id of the joiner's token.
-    pub fn token(&self) -> TokenId {
-        id_of(self.secret)
+    pub fn token_id(&self) -> TokenId {
+        token_id_of(self.secret)
     }
 }
 
 impl fmt::Debug for JoinRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "JoinRequest({} {} with token {})", self.role, self.name, self.token())
+        write!(f, "JoinRequest({} {} with token {})", self.role, self.name, self.token_id())
     }
 }
 
@@ -174,7 +174,7 @@ pub enum JoinRefusal {
         "the coordinator cannot read or sign the request for a certificate; see its log, and check \
          that both sides run the same release of allhands"
     )]
-    Unreadable,
+    BadRequest,
 }
 
 impl JoinRefusal {
@@ -194,24 +194,24 @@ fn encode<T: Message>(message: &T) -> Result<Vec<u8>, ExchangeError> {
 
 fn decode<T: Message>(bytes: &[u8]) -> Result<T, ExchangeError> {
     let (header, head) = bytes.split_first_chunk().ok_or(ExchangeError::Truncated)?;
-    Header::decode(header)?.expect(T::KIND)?;
+    Header::decode(header)?.expect_kind(T::KIND)?;
     Ok(codec::decode(head)?)
 }
 
-const fn bytes_max(kind: Kind) -> usize {
+const fn frame_bytes_max(kind: Kind) -> usize {
     HEADER_BYTES + kind.head_bytes_max() as usize
 }
 
 /// The connection of a machine without a certificate. It can request one certificate and do nothing
 /// else.
 #[derive(Debug)]
-pub struct Joiner {
+pub struct JoinerConnection {
     connection: quinn::Connection,
     /// A joiner counts as a handshake in progress.
     _permit: OwnedSemaphorePermit,
 }
 
-impl Joiner {
+impl JoinerConnection {
     pub(super) const fn new(connection: quinn::Connection, permit: OwnedSemaphorePermit) -> Self {
         Self { connection, _permit: permit }
     }
@@ -230,14 +230,14 @@ impl Joiner {
     ) -> Result<(), ExchangeError> {
         let receiving = async {
             let (send, mut receive) = self.connection.accept_bi().await?;
-            let bytes = receive.read_to_end(bytes_max(Kind::JoinRequest)).await?;
+            let bytes = receive.read_to_end(frame_bytes_max(Kind::JoinRequest)).await?;
             Ok::<_, ExchangeError>((send, bytes))
         };
-        let received = timeout(HANDSHAKE_DEADLINE, receiving).await;
+        let received = timeout(HANDSHAKE_TIMEOUT, receiving).await;
         let (mut send, bytes) = received.map_err(|_| ExchangeError::TimedOut)??;
         let (reply, read) = match decode(&bytes) {
             Ok(request) => (respond(request).await, Ok(())),
-            Err(error) => (JoinReply::Refused(JoinRefusal::Unreadable), Err(error)),
+            Err(error) => (JoinReply::Refused(JoinRefusal::BadRequest), Err(error)),
         };
         let reply = encode(&reply)?;
         let sending = async {
@@ -246,12 +246,12 @@ impl Joiner {
             }
         };
         // It is the joiner's problem if the reply does not arrive.
-        _ = timeout(HANDSHAKE_DEADLINE, sending).await;
+        _ = timeout(HANDSHAKE_TIMEOUT, sending).await;
         read
     }
 }
 
-impl Drop for Joiner {
+impl Drop for JoinerConnection {
     fn drop(&mut self) {
         self.connection.close(CloseCode::Done.to_wire(), b"");
     }
@@ -281,20 +281,20 @@ impl JoinClient {
         let deadline = Instant::now() + timeout;
         let key = new_key()?;
         let request = signing_request(&key)?;
-        let crypto = tls::joiner_client(self.token.authority)?;
+        let crypto = tls::joiner_client(self.token.authority_hash)?;
         let config = ClientConfig::new(Arc::new(crypto));
         loop {
             let mut tried = String::new();
             let mut all_permanent = true;
-            for at in coordinators {
-                match self.request_certificate(at, &config, &request).await {
+            for coordinator in coordinators {
+                match self.request_certificate(coordinator, &config, &request).await {
                     Ok((cert_pem, ca_pem)) => {
                         let files = IdentityFiles {
                             directory,
                             cert_pem: cert_pem.into_bytes(),
                             key_pem: key.serialize_pem().into_bytes(),
                             ca_pem,
-                            reset_key: authority::reset_key()?,
+                            reset_key: authority::generate_reset_key()?,
                         };
                         Identity::verify(&files, now())?;
                         return Ok(files);
@@ -304,7 +304,7 @@ impl JoinClient {
                     }
                     Err(error) => {
                         all_permanent &= !error.retry_can_help();
-                        tried += &format!("\n  {}: {}", at.name(), chain(&error));
+                        tried += &format!("\n  {}: {}", coordinator.name(), chain(&error));
                     }
                 }
             }
@@ -318,18 +318,18 @@ impl JoinClient {
     /// Asks one coordinator. Returns the certificate chain and the authority's certificate.
     async fn request_certificate(
         &self,
-        at: &HostPort,
+        coordinator: &HostPort,
         config: &ClientConfig,
         request: &[u8],
     ) -> Result<(String, Vec<u8>), JoinError> {
         let mut failed = None;
-        for address in at.addresses().await? {
+        for address in coordinator.addresses().await? {
             match connect(address, config).await {
                 Ok((endpoint, connection)) => {
                     let reply = timeout(RESPONSE_TIMEOUT, self.exchange(&connection, request));
                     let reply = reply.await.map_err(|_| ExchangeError::TimedOut)??;
                     connection.close(CloseCode::Done.to_wire(), b"");
-                    _ = timeout(CLOSE_DEADLINE, endpoint.wait_idle()).await;
+                    _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
                     return match reply {
                         JoinReply::Certified { chain_pem, authority_pem } => {
                             self.check_authority(&authority_pem)?;
@@ -353,21 +353,21 @@ impl JoinClient {
             secret: self.token.secret,
             role: self.role,
             name: self.name.clone(),
-            request: request.to_vec(),
-            clock: UnixSeconds(unix_time(now()).as_secs()),
+            signing_request: request.to_vec(),
+            sent_at: UnixSeconds(unix_time(now()).as_secs()),
         };
         let (mut send, mut receive) = connection.open_bi().await?;
         send.write_all(&encode(&message)?).await?;
         // If the peer is gone, the read below reports it.
         _ = send.finish();
-        decode(&receive.read_to_end(bytes_max(Kind::JoinReply)).await?)
+        decode(&receive.read_to_end(frame_bytes_max(Kind::JoinReply)).await?)
     }
 
     /// Checks that this is the authority named by the token, since this machine trusts it from now
     /// on.
     fn check_authority(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
         let authority = CertificateDer::from_pem_slice(authority_pem);
-        let is_expected = authority.is_ok_and(|one| tls::hash(&one) == self.token.authority);
+        let is_expected = authority.is_ok_and(|one| tls::hash_certificate(&one) == self.token.authority_hash);
         if is_expected { Ok(()) } else { Err(JoinError::OtherAuthority) }
     }
 }
@@ -384,9 +384,9 @@ async fn connect(
     let endpoint = Endpoint::client((any, 0).into())?;
     let connecting = endpoint
         .connect_with(config.clone(), address, PLACEHOLDER_SERVER_NAME)
-        .map_err(|source| JoinError::Invalid { address, source })?;
-    let failed = |source| JoinError::Failed { address, source };
-    let connected = timeout(HANDSHAKE_DEADLINE, connecting).await;
+        .map_err(|source| JoinError::ConnectSetup { address, source })?;
+    let failed = |source| JoinError::ConnectFailed { address, source };
+    let connected = timeout(HANDSHAKE_TIMEOUT, connecting).await;
     let connection = connected
         .map_err(|_| failed(Cause::NoResponse))?
         .map_err(|error| failed(Cause::from_error(&error)))?;

@@ -34,27 +34,27 @@ pub struct Link<Out, In> {
 #[derive(Debug)]
 pub struct LinkSender<Out> {
     writer: FrameWriter,
-    message: PhantomData<fn(Out)>,
+    message_type: PhantomData<fn(Out)>,
 }
 
 /// The half that receives.
 #[derive(Debug)]
 pub struct LinkReceiver<In> {
     reader: FrameReader,
-    message: PhantomData<fn() -> In>,
+    message_type: PhantomData<fn() -> In>,
 }
 
 impl<Out: Message, In: Message> Link<Out, In> {
     pub(super) fn new(writer: FrameWriter, reader: FrameReader) -> Self {
         Self {
-            sender: LinkSender { writer, message: PhantomData },
-            receiver: LinkReceiver { reader, message: PhantomData },
+            sender: LinkSender { writer, message_type: PhantomData },
+            receiver: LinkReceiver { reader, message_type: PhantomData },
         }
     }
 
     /// The protocol version that both ends speak. Newer messages must not be sent on this link.
     pub fn version(&self) -> u16 {
-        newest_version().min(self.receiver.reader.version())
+        newest_version().min(self.receiver.reader.peer_version())
     }
 
     /// The halves, for two tasks or two arms of a `select!`.
@@ -83,7 +83,7 @@ impl<Out: Message> LinkSender<Out> {
     /// [`Self::flush`]; this waits only when more than 1 MiB is queued already.
     pub async fn feed(&mut self, message: Out, bulk: Bytes) -> Result<(), LinkError> {
         self.writer.flush_if_full().await?;
-        self.writer.queue(&message, bulk)
+        self.writer.enqueue(&message, bulk)
     }
 
     /// Waits until everything fed has been handed to the transport (not: received by the peer).
@@ -108,6 +108,6 @@ impl<In: Message> LinkReceiver<In> {
     /// The next frame, or `None` once the peer has closed the link gracefully. After an error there
     /// is nothing more to receive: drop the link.
     pub async fn recv(&mut self) -> Result<Option<(In, Bytes)>, LinkError> {
-        self.reader.message().await
+        self.reader.read_message().await
     }
 }

@@ -17,7 +17,7 @@ use super::authority::Validity;
 use crate::id::ClusterId;
 use crate::trust::Serial;
 
-const SCHEME: &str = "allhands://";
+const ROLE_URI_SCHEME: &str = "allhands://";
 
 /// What a certificate says about its holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl PeerIdentity {
         let uri = names
             .iter()
             .find_map(|name| match name {
-                GeneralName::URI(uri) if uri.starts_with(SCHEME) => Some(*uri),
+                GeneralName::URI(uri) if uri.starts_with(ROLE_URI_SCHEME) => Some(*uri),
                 _ => None,
             })
             .ok_or(PeerIdentityError::NoRole)?;
@@ -71,7 +71,7 @@ impl PeerIdentity {
     }
 
     /// As [`Self::from_certificate`], for the other side of a QUIC connection.
-    pub(super) fn of_connection(connection: &quinn::Connection) -> Result<Self, PeerIdentityError> {
+    pub(super) fn from_connection(connection: &quinn::Connection) -> Result<Self, PeerIdentityError> {
         let chain = connection
             .peer_identity()
             .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok())
@@ -92,7 +92,7 @@ impl PeerIdentity {
 
 /// The URI of a certificate.
 pub(super) fn role_uri(cluster: ClusterId, role: Role, name: &str) -> String {
-    format!("{SCHEME}{cluster}/role/{role}/{name}")
+    format!("{ROLE_URI_SCHEME}{cluster}/role/{role}/{name}")
 }
 
 /// The DNS name in a certificate, which a dialler asks for. It names role and cluster but not the
@@ -102,7 +102,7 @@ pub(super) fn host_name(cluster: ClusterId, role: Role) -> String {
 }
 
 fn parse_uri(uri: &str) -> Option<(ClusterId, Role, String)> {
-    let mut parts = uri.strip_prefix(SCHEME)?.split('/');
+    let mut parts = uri.strip_prefix(ROLE_URI_SCHEME)?.split('/');
     let cluster = parts.next()?.parse().ok()?;
     let ("role", role) = (parts.next()?, parts.next()?.parse().ok()?) else {
         return None;

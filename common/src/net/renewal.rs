@@ -75,7 +75,7 @@ pub async fn serve(
             None => Err(JoinRefusal::NoIssuer { coordinator }),
             Some(certified) => certified.map_err(|error| {
                 tracing::warn!(%peer, error = chain(&error), "cannot renew a peer's certificate");
-                JoinRefusal::Unreadable
+                JoinRefusal::BadRequest
             }),
         };
         let reply = RenewalReply(certified.map(|certified| certified.chain_pem));
@@ -96,7 +96,7 @@ enum RenewalError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("cannot make a renewal request with this worker's private key")]
-    Key(#[from] AuthorityError),
+    SigningRequest(#[from] AuthorityError),
     #[error("cannot prepare a connection to the coordinators")]
     Socket(#[from] BindError),
     #[error("no coordinator renewed the certificate{tried}")]
@@ -109,7 +109,7 @@ enum RenewalError {
 #[derive(Debug, thiserror::Error)]
 enum RenewalRequestError {
     #[error(transparent)]
-    Down(#[from] LinkDown),
+    Unreachable(#[from] LinkDown),
     #[error("the coordinator did not answer in time")]
     TimedOut,
     #[error(transparent)]
@@ -141,7 +141,7 @@ pub async fn keep_renewed(identity: Identity, coordinators: Vec<HostPort>) {
 
 async fn renew(identity: &Identity, coordinators: &[HostPort]) -> Result<(), RenewalError> {
     let directory = identity.directory().to_owned();
-    let role = identity.own().role;
+    let role = identity.subject().role;
     if role != Role::Worker {
         return Err(RenewalError::ManualOnly { role, directory });
     }
@@ -156,7 +156,7 @@ async fn renew(identity: &Identity, coordinators: &[HostPort]) -> Result<(), Ren
             endpoint: endpoint.clone(),
             address: place.clone(),
             purpose: Purpose::Renewal,
-            build: "",
+            build_version: "",
         };
         match request_renewal(&dialler, RenewalRequest(request.clone())).await {
             Ok(chain_pem) => {

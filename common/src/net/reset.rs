@@ -15,13 +15,13 @@ use quinn::{ConnectionId, ConnectionIdGenerator};
 use rustls::crypto::SecureRandom;
 
 /// Keyed blake3 as quinn's MAC, its key derived from the bytes of `reset.key`.
-struct TokenKey([u8; 32]);
+struct ResetTokenKey([u8; 32]);
 
 pub(super) fn token_key(reset_key: &[u8; 32]) -> Arc<dyn HmacKey> {
-    Arc::new(TokenKey(blake3::derive_key("allhands 2026 stateless reset token", reset_key)))
+    Arc::new(ResetTokenKey(blake3::derive_key("allhands 2026 stateless reset token", reset_key)))
 }
 
-impl HmacKey for TokenKey {
+impl HmacKey for ResetTokenKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
         signature_out.copy_from_slice(blake3::keyed_hash(&self.0, data).as_bytes());
     }
@@ -38,14 +38,14 @@ impl HmacKey for TokenKey {
 }
 
 /// The length of a connection id: enough that ids never collide, yet negligible in each packet.
-const ID_BYTES: usize = 10;
+const CONNECTION_ID_BYTES: usize = 10;
 
 /// Generates purely random connection ids.
-pub(super) struct RandomIds(pub(super) &'static dyn SecureRandom);
+pub(super) struct RandomConnectionIds(pub(super) &'static dyn SecureRandom);
 
-impl ConnectionIdGenerator for RandomIds {
+impl ConnectionIdGenerator for RandomConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
-        let mut bytes = [0; ID_BYTES];
+        let mut bytes = [0; CONNECTION_ID_BYTES];
         // Without entropy the handshake fails before any id matters: TLS draws from the same
         // source.
         let filled = self.0.fill(&mut bytes);
@@ -54,7 +54,7 @@ impl ConnectionIdGenerator for RandomIds {
     }
 
     fn cid_len(&self) -> usize {
-        ID_BYTES
+        CONNECTION_ID_BYTES
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {

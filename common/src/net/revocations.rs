@@ -15,14 +15,14 @@ pub(super) struct Revocations(Mutex<RevocationState>);
 struct RevocationState {
     /// The revoked names, each with the serial of the one valid certificate that was issued since,
     /// if any.
-    names: BTreeMap<String, Option<Serial>>,
+    revoked_names: BTreeMap<String, Option<Serial>>,
     /// All open connections, and some closed ones that were not yet pruned.
     connections: Vec<Weak<ConnectionInner>>,
 }
 
 impl RevocationState {
     fn check(&self, peer: &PeerIdentity) -> Result<(), PeerIdentityError> {
-        match self.names.get(&peer.name) {
+        match self.revoked_names.get(&peer.name) {
             Some(good) if good.as_ref() != Some(&peer.serial) => Err(PeerIdentityError::Revoked {
                 name: peer.name.clone(),
                 serial: peer.serial.clone(),
@@ -35,7 +35,7 @@ impl RevocationState {
 impl Revocations {
     /// Tracks a connection, to close it when its peer is revoked. Closes it at once if the peer
     /// already is.
-    pub(super) fn admit(&self, connection: &Arc<ConnectionInner>) -> Result<(), PeerIdentityError> {
+    pub(super) fn check_and_track(&self, connection: &Arc<ConnectionInner>) -> Result<(), PeerIdentityError> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
         // Prune only when the vector is full, so the cost is amortised.
@@ -48,13 +48,13 @@ impl Revocations {
 
     /// Whether the name is revoked. One later certificate of that name may still be valid.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).names.contains_key(name)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).revoked_names.contains_key(name)
     }
 
     /// Adds revocations, and closes the connections of the revoked peers.
     pub(super) fn add(&self, revoked: impl IntoIterator<Item = RevokedName>) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.names.extend(revoked);
+        state.revoked_names.extend(revoked);
         // These may be the last references to connections, and must not be dropped under the lock.
         let connections: Vec<_> = state.connections.iter().filter_map(Weak::upgrade).collect();
         let refused =

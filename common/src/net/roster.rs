@@ -13,7 +13,7 @@ use crate::wire::members::Members;
 pub struct Roster {
     links: Vec<RosterLink>,
     /// Number of initial links. These are never ended as duplicates.
-    initial_links: usize,
+    initial_link_count: usize,
     /// The log entry of the last applied membership list.
     members_version: Option<(Term, LogIndex)>,
 }
@@ -37,22 +37,22 @@ pub struct RosterChanges {
 
 impl Roster {
     /// Starts with a link to each of `places`.
-    pub fn new(places: &[HostPort]) -> Self {
+    pub fn new(addresses: &[HostPort]) -> Self {
         let entry = |place: &HostPort| RosterLink::new(place.name());
         Self {
-            links: places.iter().map(entry).collect(),
-            initial_links: places.len(),
+            links: addresses.iter().map(entry).collect(),
+            initial_link_count: addresses.len(),
             members_version: None,
         }
     }
 
     /// The number of links that should exist.
-    pub fn count(&self) -> usize {
-        self.live().count()
+    pub fn active_count(&self) -> usize {
+        self.active_links().count()
     }
 
     /// Whether this link should exist.
-    pub fn has(&self, link: usize) -> bool {
+    pub fn is_active(&self, link: usize) -> bool {
         self.links.get(link).is_some_and(|entry| !entry.has_ended)
     }
 
@@ -61,41 +61,41 @@ impl Roster {
     pub fn record_coordinator(&mut self, link: usize, coordinator: CoordinatorId) -> Option<usize> {
         self.links.get_mut(link)?.coordinator = Some(coordinator);
         let same = |(_, entry): &(usize, &RosterLink)| entry.coordinator == Some(coordinator);
-        let theirs: Vec<usize> = self.live().filter(same).map(|(number, _)| number).collect();
-        let duplicate = theirs.into_iter().skip(1).find(|number| *number >= self.initial_links)?;
+        let theirs: Vec<usize> = self.active_links().filter(same).map(|(number, _)| number).collect();
+        let duplicate = theirs.into_iter().skip(1).find(|number| *number >= self.initial_link_count)?;
         self.links[duplicate].has_ended = true;
         Some(duplicate)
     }
 
     /// Applies a membership list. A list that is not newer than the last one changes nothing.
     pub fn apply_members(&mut self, members: &Members) -> RosterChanges {
-        if Some(members.since) <= self.members_version {
+        if Some(members.log_position) <= self.members_version {
             return RosterChanges::default();
         }
-        self.members_version = Some(members.since);
+        self.members_version = Some(members.log_position);
         let is_gone =
             |entry: &RosterLink| entry.coordinator.is_some_and(|id| members.get(id).is_none());
-        let gone = self.live().filter(|(_, entry)| is_gone(entry)).map(|(number, _)| number);
+        let gone = self.active_links().filter(|(_, entry)| is_gone(entry)).map(|(number, _)| number);
         let mut changes = RosterChanges { removed: gone.collect(), added: Vec::new() };
         for number in &changes.removed {
             self.links[*number].has_ended = true;
         }
-        for one in &members.all {
+        for member in &members.coordinators {
             let leads_there = |entry: &RosterLink| {
-                entry.coordinator.map_or(entry.address == one.address, |id| id == one.coordinator)
+                entry.coordinator.map_or(entry.address == member.address, |id| id == member.coordinator)
             };
-            if self.live().any(|(_, entry)| leads_there(entry)) {
+            if self.active_links().any(|(_, entry)| leads_there(entry)) {
                 continue;
             }
-            if let Ok(place) = HostPort::new(&one.address) {
+            if let Ok(place) = HostPort::new(&member.address) {
                 changes.added.push((self.links.len(), place));
-                self.links.push(RosterLink::new(&one.address));
+                self.links.push(RosterLink::new(&member.address));
             }
         }
         changes
     }
 
-    fn live(&self) -> impl Iterator<Item = (usize, &RosterLink)> {
+    fn active_links(&self) -> impl Iterator<Item = (usize, &RosterLink)> {
         self.links.iter().enumerate().filter(|(_, entry)| !entry.has_ended)
     }
 }
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
     use crate::wire::members::Member;
 
-    fn places(names: &[&str]) -> Vec<HostPort> {
+    fn addresses(names: &[&str]) -> Vec<HostPort> {
         names.iter().map(|name| HostPort::new(name).unwrap()).collect()
     }
 
@@ -121,7 +121,7 @@ mod tests {
             address: (*place).to_owned(),
             is_voter: true,
         };
-        Members { since: (Term(1), LogIndex(since)), all: all.iter().map(member).collect() }
+        Members { log_position: (Term(1), LogIndex(since)), coordinators: all.iter().map(member).collect() }
     }
 
     fn numbers(turnover: &RosterChanges) -> (Vec<usize>, &[usize]) {
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn coordinator_list_stays_current_even_after_all_original_members_are_replaced() {
-        let mut roster = Roster::new(&places(&["a:1", "b:1"]));
+        let mut roster = Roster::new(&addresses(&["a:1", "b:1"]));
         assert_eq!(roster.record_coordinator(0, CoordinatorId(1)), None);
         assert_eq!(roster.record_coordinator(1, CoordinatorId(2)), None);
         let founders = roster.apply_members(&members(0, &[(1, "10.0.0.1:1"), (2, "10.0.0.2:1")]));
@@ -151,16 +151,16 @@ mod tests {
         // The machine is the same, the coordinator another one.
         let all_others = roster.apply_members(&members(12, &[(3, "c:1"), (4, "a:1")]));
         assert_eq!(numbers(&all_others), (vec![3], &[0][..]));
-        assert_eq!(roster.count(), 2);
+        assert_eq!(roster.active_count(), 2);
     }
 
     #[test]
     fn second_link_is_closed_when_two_addresses_lead_to_the_same_coordinator() {
-        let mut roster = Roster::new(&places(&["a:1"]));
+        let mut roster = Roster::new(&addresses(&["a:1"]));
         let named = roster.apply_members(&members(0, &[(1, "10.0.0.1:1")]));
         assert_eq!(numbers(&named), (vec![1], &[][..]), "nobody has answered at a:1 yet");
         assert_eq!(roster.record_coordinator(1, CoordinatorId(1)), None);
         assert_eq!(roster.record_coordinator(0, CoordinatorId(1)), Some(1));
-        assert_eq!(roster.count(), 1);
+        assert_eq!(roster.active_count(), 1);
     }
 }

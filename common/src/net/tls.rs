@@ -43,7 +43,7 @@ pub(super) const JOIN_ALPN: &[u8] = b"allhands-join/1";
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("the cluster's CA certificate is malformed")]
-    Root { source: rustls::Error },
+    BadRootCertificate { source: rustls::Error },
     #[error("cannot set up certificate verification (this is a bug in allhands)")]
     Verifier { source: VerifierBuilderError },
     #[error("the built-in TLS library lacks TLS 1.3 (this is a bug in allhands)")]
@@ -51,37 +51,37 @@ pub enum TlsError {
     #[error(
         "the built-in TLS library lacks a cipher suite that QUIC needs (this is a bug in allhands)"
     )]
-    Suite { source: NoInitialCipherSuite },
+    MissingCipherSuite { source: NoInitialCipherSuite },
     #[error("the key cannot be used with the certificate")]
-    Key { source: rustls::Error },
+    UnusableKey { source: rustls::Error },
 }
 
 #[expect(
     deprecated,
     reason = "it has no key exchange that a quantum computer cannot break; aws-lc has, and takes a minute to build"
 )]
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn roots(authority: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsError> {
+fn root_store(authority: &CertificateDer<'static>) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    roots.add(authority.clone()).map_err(|source| TlsError::Root { source })?;
+    roots.add(authority.clone()).map_err(|source| TlsError::BadRootCertificate { source })?;
     Ok(Arc::new(roots))
 }
 
 /// Accepts a certificate that this authority signed for client authentication, within its dates.
-pub(super) fn verifier(
+pub(super) fn client_cert_verifier(
     authority: &CertificateDer<'static>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    WebPkiClientVerifier::builder_with_provider(roots(authority)?, provider())
+    WebPkiClientVerifier::builder_with_provider(root_store(authority)?, crypto_provider())
         .build()
         .map_err(|source| TlsError::Verifier { source })
 }
 
 /// A server that requires a client certificate.
 pub(super) fn server(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
-    quic_server(verifier(identity.authority())?, identity, &[ALPN])
+    quic_server(client_cert_verifier(identity.ca_certificate())?, identity, &[ALPN])
 }
 
 /// A server that also accepts joiners. TLS then requires no client certificate, but a peer that
@@ -95,22 +95,22 @@ pub(super) fn server_with_joiners(identity: &Identity) -> Result<QuicServerConfi
 ///
 /// # Errors
 /// The key is not that of the certificate.
-pub fn https(
+pub fn https_server(
     identity: &Identity,
-    own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    custom_certificate: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 ) -> Result<rustls::ServerConfig, TlsError> {
-    let resolver: Arc<dyn ResolvesServerCert> = match own {
+    let resolver: Arc<dyn ResolvesServerCert> = match custom_certificate {
         None => Arc::new(IdentityResolver(identity.clone())),
         Some((chain, key)) => {
-            let certified = CertifiedKey::from_der(chain, key, &provider());
-            Arc::new(SingleCertAndKey::from(certified.map_err(|source| TlsError::Key { source })?))
+            let certified = CertifiedKey::from_der(chain, key, &crypto_provider());
+            Arc::new(SingleCertAndKey::from(certified.map_err(|source| TlsError::UnusableKey { source })?))
         }
     };
     server_config(optional_cert_verifier(identity)?, resolver, &[b"http/1.1"])
 }
 
 fn optional_cert_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider())
+    WebPkiClientVerifier::builder_with_provider(root_store(identity.ca_certificate())?, crypto_provider())
         .allow_unauthenticated()
         .build()
         .map_err(|source| TlsError::Verifier { source })
@@ -124,7 +124,7 @@ impl ResolvesServerCert for IdentityResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let mut certified = self.0.certified_key();
         if hello.alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN)) {
-            Arc::make_mut(&mut certified).cert.push(self.0.authority().clone());
+            Arc::make_mut(&mut certified).cert.push(self.0.ca_certificate().clone());
         }
         Some(certified)
     }
@@ -146,7 +146,7 @@ fn quic_server(
     protocols: &[&[u8]],
 ) -> Result<QuicServerConfig, TlsError> {
     let config = server_config(verifier, Arc::new(IdentityResolver(identity.clone())), protocols)?;
-    QuicServerConfig::try_from(config).map_err(|source| TlsError::Suite { source })
+    QuicServerConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
 }
 
 fn server_config(
@@ -154,7 +154,7 @@ fn server_config(
     resolver: Arc<dyn ResolvesServerCert>,
     protocols: &[&[u8]],
 ) -> Result<rustls::ServerConfig, TlsError> {
-    let mut config = rustls::ServerConfig::builder_with_provider(provider())
+    let mut config = rustls::ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
         .with_client_cert_verifier(verifier)
@@ -167,21 +167,21 @@ fn server_config(
 }
 
 pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> {
-    let mut config = rustls::ClientConfig::builder_with_provider(provider())
+    let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
-        .with_root_certificates(roots(identity.authority())?)
+        .with_root_certificates(root_store(identity.ca_certificate())?)
         .with_client_cert_resolver(Arc::new(IdentityResolver(identity.clone())));
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    QuicClientConfig::try_from(config).map_err(|source| TlsError::Suite { source })
+    QuicClientConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
 }
 
 /// A client for a joiner, which has no certificate and knows only the authority's hash.
-pub(super) fn joiner_client(authority: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
-    let pinned = PinnedAuthorityVerifier { authority, provider: provider() };
-    let mut config = rustls::ClientConfig::builder_with_provider(provider())
+pub(super) fn joiner_client(authority_hash: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
+    let pinned = PinnedAuthorityVerifier { authority_hash, provider: crypto_provider() };
+    let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
         .dangerous()
@@ -190,14 +190,14 @@ pub(super) fn joiner_client(authority: AuthorityHash) -> Result<QuicClientConfig
     config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    QuicClientConfig::try_from(config).map_err(|source| TlsError::Suite { source })
+    QuicClientConfig::try_from(config).map_err(|source| TlsError::MissingCipherSuite { source })
 }
 
 /// Accepts only a coordinator whose chain ends at the authority with this hash. With any other
 /// peer, the handshake fails before data is sent.
 #[derive(Debug)]
 struct PinnedAuthorityVerifier {
-    authority: AuthorityHash,
+    authority_hash: AuthorityHash,
     provider: Arc<CryptoProvider>,
 }
 
@@ -212,10 +212,10 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let unknown = || rustls::Error::from(CertificateError::UnknownIssuer);
         let mut above = intermediates.iter();
-        let authority = above.find(|one| hash(one) == self.authority).ok_or_else(unknown)?;
+        let authority = above.find(|one| hash_certificate(one) == self.authority_hash).ok_or_else(unknown)?;
         let own = PeerIdentity::from_certificate(end_entity).map_err(|_| unknown())?;
         let name = ServerName::try_from(host_name(own.cluster, Role::Coordinator));
-        let roots = roots(&authority.clone().into_owned()).map_err(|_| unknown())?;
+        let roots = root_store(&authority.clone().into_owned()).map_err(|_| unknown())?;
         WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&self.provider))
             .build()
             .map_err(|_| unknown())?
@@ -252,6 +252,6 @@ impl ServerCertVerifier for PinnedAuthorityVerifier {
 }
 
 /// The hash by which a token names an authority.
-pub(super) fn hash(certificate: &CertificateDer<'_>) -> AuthorityHash {
+pub(super) fn hash_certificate(certificate: &CertificateDer<'_>) -> AuthorityHash {
     AuthorityHash::from_hash(blake3::hash(certificate))
 }

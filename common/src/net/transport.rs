@@ -22,11 +22,11 @@ use std::sync::Arc;
 
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 
-use super::congestion::Factory;
+use super::congestion::LossTolerantCubicFactory;
 
 /// Interval of keep-alives, so that an idle connection is known to be alive. It is longer than that
 /// of a worker's heartbeats, which would otherwise each be followed by one.
-const KEEP_ALIVE: Duration = Duration::from_millis(crate::limit::HEARTBEAT_MS + 150);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(crate::limit::HEARTBEAT_MS + 150);
 
 /// A connection that is silent for this long is dead. (quinn uses 3 × PTO if that is longer, which
 /// it is not on a LAN.) The death of a leader is announced sooner than this.
@@ -54,10 +54,10 @@ const SEND_WINDOW_BYTES: u64 = 8 << 20;
 /// default. A typical exchange is a request, its response, and the notice that the response is
 /// committed, so two packets in a row go the same way. By default the second would be acknowledged
 /// at once, although the next response could carry the acknowledgement.
-const UNACKNOWLEDGED_PACKETS: u32 = 2;
+const ACK_ELICITING_THRESHOLD: u32 = 2;
 
 /// A packet out of order is acknowledged at once, as by quinn's rule.
-const REORDERED_PACKETS: u32 = 1;
+const ACK_REORDERING_THRESHOLD: u32 = 1;
 
 /// Links that a peer may hold open on one connection; a worker needs a handful, chunk requests some
 /// dozens.
@@ -78,7 +78,7 @@ const _: () = assert!(UDP_PAYLOAD_BYTES_MAX as u32 * QUINN_PACKETS_PER_SEND <= 6
 
 /// The purpose of a connection, which determines its window sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Traffic {
+pub(super) enum TrafficClass {
     Control,
     Bulk,
 }
@@ -98,7 +98,7 @@ const BULK_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
 /// Starts with a small receive window. Authenticated peers then get [`widen_receive_window`].
 pub(super) fn config_for_joiners(idle: Duration) -> Arc<TransportConfig> {
-    let mut config = config(Traffic::Control, idle);
+    let mut config = config(TrafficClass::Control, idle);
     config.receive_window(VarInt::from_u32(UNAUTHENTICATED_WINDOW_BYTES));
     Arc::new(config)
 }
@@ -108,29 +108,29 @@ pub(super) fn widen_receive_window(connection: &quinn::Connection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));
 }
 
-pub(super) fn config(traffic: Traffic, idle: Duration) -> TransportConfig {
+pub(super) fn config(traffic: TrafficClass, idle: Duration) -> TransportConfig {
     let (stream, connection, send) = match traffic {
-        Traffic::Control => (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, SEND_WINDOW_BYTES),
-        Traffic::Bulk => {
+        TrafficClass::Control => (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES, SEND_WINDOW_BYTES),
+        TrafficClass::Bulk => {
             (BULK_STREAM_WINDOW_BYTES, BULK_CONNECTION_WINDOW_BYTES, BULK_SEND_WINDOW_BYTES)
         }
     };
-    let links = if traffic == Traffic::Bulk { BULK_LINKS_MAX } else { LINKS_MAX };
+    let links = if traffic == TrafficClass::Bulk { BULK_LINKS_MAX } else { LINKS_MAX };
     let mut mtu = MtuDiscoveryConfig::default();
     mtu.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_PACKETS))
-        .reordering_threshold(VarInt::from_u32(REORDERED_PACKETS));
+    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_ELICITING_THRESHOLD))
+        .reordering_threshold(VarInt::from_u32(ACK_REORDERING_THRESHOLD));
     let mut config = TransportConfig::default();
     config
-        .keep_alive_interval(Some(KEEP_ALIVE))
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
         // A timeout that is too long for QUIC to encode becomes infinite.
         .max_idle_timeout(idle.try_into().ok())
         .initial_rtt(INITIAL_RTT)
         .stream_receive_window(VarInt::from_u32(stream))
         .receive_window(VarInt::from_u32(connection))
         .send_window(send)
-        .congestion_controller_factory(Arc::new(Factory))
+        .congestion_controller_factory(Arc::new(LossTolerantCubicFactory))
         .mtu_discovery_config(Some(mtu))
         .ack_frequency_config(Some(acks))
         .max_concurrent_bidi_streams(VarInt::from_u32(links))

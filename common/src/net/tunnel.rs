@@ -24,8 +24,8 @@ mod socket;
 mod stream;
 
 pub use gateway::{GATEWAYS_FILE, Gateway};
-pub use login::LOGIN_DEADLINE;
-use login::Login;
+pub use login::LOGIN_TIMEOUT;
+use login::TunnelProcess;
 use stream::{Datagrams, Frame, FrameQueue, Outbox};
 
 /// The first and the longest pause after all gateways have failed. The longest is well within a
@@ -34,26 +34,26 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 
 /// The longest pause if no login has ever worked. The tunnel may be wanted only because one peer is
 /// dead, and SSH hosts ban clients that keep failing.
-const RETRY_UNPROVEN_MAX: Duration = Duration::from_secs(3600);
+const BACKOFF_MAX_BEFORE_FIRST_LOGIN: Duration = Duration::from_secs(3600);
 
 /// How long the exit may take to resolve a name.
-const LOOKUP_DEADLINE: Duration = Duration::from_secs(3);
+const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Received frames that QUIC has not taken yet, of at most 64 KiB each. Beyond it the stream is not
 /// read.
-const RECEIVED_MAX: usize = 64;
+const RECEIVE_QUEUE_FRAMES: usize = 64;
 
 /// The near end of a tunnel.
 #[derive(Debug)]
 pub(super) struct Tunnel {
     /// Dials through the tunnel.
-    pub(super) quic: quinn::Endpoint,
+    pub(super) quic_endpoint: quinn::Endpoint,
     /// Whether the latest successful dial went through the tunnel.
-    pub(super) is_needed: AtomicBool,
+    pub(super) was_last_dial_tunnelled: AtomicBool,
     outbox: Outbox,
-    open_sender: mpsc::Sender<()>,
+    open_request_sender: mpsc::Sender<()>,
     state: watch::Receiver<State>,
-    names: watch::Receiver<ResolvedNames>,
+    resolved_names: watch::Receiver<ResolvedNames>,
 }
 
 /// The host names that the exit has resolved, with their addresses.
@@ -71,27 +71,27 @@ impl Tunnel {
     /// Spawns the driver task, which logs in only when a dial needs the tunnel. Must be called
     /// inside a tokio runtime.
     pub(super) fn new(config: EndpointConfig, gateways: Vec<Gateway>) -> io::Result<Self> {
-        let (outbox, queued) = stream::queue();
-        let (received, inbox) = mpsc::channel(RECEIVED_MAX);
+        let (outbox, outgoing_frames) = stream::frame_queue();
+        let (incoming_datagrams, inbox) = mpsc::channel(RECEIVE_QUEUE_FRAMES);
         let socket = Arc::new(socket::Socket::new(outbox.clone(), inbox));
-        let quic = quinn::Endpoint::new_with_abstract_socket(
+        let quic_endpoint = quinn::Endpoint::new_with_abstract_socket(
             config,
             None,
             socket,
             Arc::new(TokioRuntime),
         )?;
-        let (open_sender, open_requests) = mpsc::channel(1);
+        let (open_request_sender, open_requests) = mpsc::channel(1);
         let state = watch::Sender::new(State::Closed);
-        let names = watch::Sender::default();
+        let resolved_names = watch::Sender::default();
         let tunnel = Self {
-            quic,
-            is_needed: AtomicBool::new(false),
+            quic_endpoint,
+            was_last_dial_tunnelled: AtomicBool::new(false),
             outbox,
-            open_sender,
+            open_request_sender,
             state: state.subscribe(),
-            names: names.subscribe(),
+            resolved_names: resolved_names.subscribe(),
         };
-        tokio::spawn(Driver { queued, received, state, names }.run(gateways, open_requests));
+        tokio::spawn(Driver { outgoing_frames, incoming_datagrams, state, resolved_names }.run(gateways, open_requests));
         Ok(tunnel)
     }
 
@@ -103,7 +103,7 @@ impl Tunnel {
                 State::Open { .. } => return Ok(()),
                 State::Failed(cause) => return Err(cause.clone()),
                 // If the channel is full, another dial has asked already.
-                State::Closed => _ = self.open_sender.try_send(()),
+                State::Closed => _ = self.open_request_sender.try_send(()),
                 State::Opening => {}
             }
             state.changed().await.map_err(|_| "the tunnel has ended")?;
@@ -123,30 +123,30 @@ impl Tunnel {
     /// Whether the tunnel is open, and its exit has resolved this name before.
     pub(super) fn has_resolved(&self, name: &str) -> bool {
         matches!(*self.state.borrow(), State::Open { .. })
-            && self.names.borrow().get(name).is_some_and(|found| !found.is_empty())
+            && self.resolved_names.borrow().get(name).is_some_and(|found| !found.is_empty())
     }
 
     /// Resolves `HOST:PORT` at the exit of the open tunnel. Empty if it is unknown there.
     pub(super) async fn lookup(&self, name: &str) -> Vec<SocketAddr> {
         self.outbox.send(Frame::Lookup(name.to_owned()));
-        let mut names = self.names.clone();
-        let found = timeout(LOOKUP_DEADLINE, names.wait_for(|names| names.contains_key(name)));
+        let mut names = self.resolved_names.clone();
+        let found = timeout(DNS_TIMEOUT, names.wait_for(|names| names.contains_key(name)));
         found.await.ok().and_then(Result::ok).map(|names| names[name].clone()).unwrap_or_default()
     }
 }
 
 /// The task that runs the gateway's process.
 struct Driver {
-    queued: FrameQueue,
-    received: mpsc::Sender<Datagrams>,
+    outgoing_frames: FrameQueue,
+    incoming_datagrams: mpsc::Sender<Datagrams>,
     state: watch::Sender<State>,
-    names: watch::Sender<ResolvedNames>,
+    resolved_names: watch::Sender<ResolvedNames>,
 }
 
 impl Driver {
     async fn run(mut self, mut gateways: Vec<Gateway>, mut open_requests: mpsc::Receiver<()>) {
         let mut pause = RETRY_BACKOFF.0;
-        let mut pause_max = RETRY_UNPROVEN_MAX;
+        let mut pause_max = BACKOFF_MAX_BEFORE_FIRST_LOGIN;
         while open_requests.recv().await.is_some() {
             self.state.send_replace(State::Opening);
             match log_in(&mut gateways).await {
@@ -164,18 +164,18 @@ impl Driver {
         }
     }
 
-    async fn forward(&mut self, mut login: Login, gateway: Gateway) {
+    async fn forward(&mut self, mut login: TunnelProcess, gateway: Gateway) {
         let name = gateway.name();
         tracing::info!(
             gateway = name,
             "UDP gets no answer, so the cluster is reached through a gateway"
         );
         self.state.send_replace(State::Open { since: Instant::now(), gateway });
-        let received = &self.received;
-        let names = &self.names;
+        let received = &self.incoming_datagrams;
+        let names = &self.resolved_names;
         let reading = async {
             loop {
-                match stream::read(&mut login.output, login::SILENCE_MAX).await? {
+                match stream::read_frame(&mut login.output, login::READ_TIMEOUT).await? {
                     // It fails once the endpoint is gone, which ends the writing too.
                     Frame::Datagrams(datagrams) => _ = received.send(datagrams).await,
                     Frame::Resolved(name, addresses) => {
@@ -187,7 +187,7 @@ impl Driver {
         };
         let ended: io::Result<()> = tokio::select! {
             ended = reading => ended,
-            ended = self.queued.write(&mut login.input) => ended,
+            ended = self.outgoing_frames.write_loop(&mut login.input) => ended,
         };
         if let Err(error) = ended {
             tracing::info!(gateway = name, %error, "the tunnel has broken");
@@ -197,12 +197,12 @@ impl Driver {
 
 /// Tries each gateway once. One that was tried moves to the end, so that after a break the next one
 /// comes first.
-async fn log_in(gateways: &mut [Gateway]) -> Result<(Login, Gateway), String> {
+async fn log_in(gateways: &mut [Gateway]) -> Result<(TunnelProcess, Gateway), String> {
     let mut causes = Vec::new();
     for _ in 0..gateways.len() {
         let gateway = gateways[0].clone();
         gateways.rotate_left(1);
-        match Login::start(&gateway).await {
+        match TunnelProcess::start(&gateway).await {
             Ok(login) => return Ok((login, gateway)),
             Err(cause) => causes.push(format!("`{}` fails: {cause}", gateway.name())),
         }

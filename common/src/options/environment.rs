@@ -4,14 +4,14 @@
 //! The leader reads none of them.
 
 /// The program's working directory at the time of the call.
-pub const DIRECTORY: &str = "ALLHANDS_DIRECTORY";
+pub const WORKING_DIRECTORY: &str = "ALLHANDS_DIRECTORY";
 
 /// The working directory in hexadecimal, if its path is not UTF-8.
-pub const DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
+pub const WORKING_DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
 
 /// A fingerprint of the working directory, so that a worker can tell whether it sees the same one.
 /// A program that does not set it gets no workspace.
-pub const DIRECTORY_STAMP: &str = "ALLHANDS_DIRECTORY_STAMP";
+pub const DIRECTORY_FINGERPRINT: &str = "ALLHANDS_DIRECTORY_STAMP";
 
 /// The other directories with modules of the program: a list of paths, in hexadecimal.
 pub const MODULE_DIRECTORIES: &str = "ALLHANDS_MODULE_FOLDERS";
@@ -26,7 +26,7 @@ pub const SESSION: &str = "ALLHANDS_SESSION";
 
 /// How often the program has removed directories that its tasks had created. Executors keep such
 /// directories, so a changed count makes workers start new executors.
-pub const REMOVALS: &str = "ALLHANDS_REMOVALS";
+pub const DIRECTORY_REMOVAL_COUNT: &str = "ALLHANDS_REMOVALS";
 
 /// The suffix of the value of [`SESSION`] if the job goes on without its program.
 pub const DETACHED_SUFFIX: &str = " detached";
@@ -40,25 +40,25 @@ pub const WORKSPACE_ROOT: &str = "root";
 
 /// A file in the workspace that lists the directories in which a task's new files would be lost.
 /// Each path ends with a zero byte.
-pub const WORKSPACE_PRIVATE: &str = "private";
+pub const PRIVATE_DIRECTORIES_LIST: &str = "private";
 
 /// A file in the workspace that lists the worker's own files in the private directories.
-pub const WORKSPACE_FOREIGN: &str = "foreign";
+pub const WORKER_FILES_LIST: &str = "foreign";
 
 /// A file in the workspace that lists the copies of the program's files and directories.
-pub const WORKSPACE_COPIES: &str = "copies";
+pub const COPIED_FILES_LIST: &str = "copies";
 
 /// Set by the worker to the directory that describes the mounts which put the program's files at
 /// their original paths.
-pub const VIEW: &str = "ALLHANDS_VIEW";
+pub const MOUNT_SETUP_DIRECTORY: &str = "ALLHANDS_VIEW";
 
 /// Set by the worker to the reason why the program's files are not at their original paths.
-pub const RELOCATES: &str = "ALLHANDS_RELOCATES";
+pub const RELOCATION_REASON: &str = "ALLHANDS_RELOCATES";
 
 /// From the worker: the part of the executor's `LD_LIBRARY_PATH` that the commands of its tasks
 /// need.
-pub const COMMAND_LIBRARIES: &str = "ALLHANDS_COMMAND_LIBRARIES";
+pub const SUBPROCESS_LIBRARY_PATH: &str = "ALLHANDS_COMMAND_LIBRARIES";
 
 /// Set by the worker to the location of its own package directories, which the program's
 /// environment hides.
-pub const COVERED_PACKAGES: &str = "ALLHANDS_COVERED_PACKAGES";
+pub const SHADOWED_PACKAGES: &str = "ALLHANDS_COVERED_PACKAGES";

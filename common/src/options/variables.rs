@@ -20,10 +20,10 @@ pub const MANY_THREADS: &str = "ALLHANDS_MANY_THREADS";
 pub const PYTHON_TREE: &str = "ALLHANDS_PYTHON_TREE";
 pub const FILES_TREE: &str = "ALLHANDS_FILES_TREE";
 pub const LIBRARIES_TREE: &str = "ALLHANDS_LIBRARIES_TREE";
-pub const OUTPUTS: &str = "ALLHANDS_OUTPUT_PATHS";
-const PYTHON_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
-const FILES_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
-const LIBRARIES_LISTING: &str = "ALLHANDS_LIBRARIES_TREE_LISTING";
+pub const OUTPUT_PATHS: &str = "ALLHANDS_OUTPUT_PATHS";
+const PYTHON_TREE_LISTING: &str = "ALLHANDS_PYTHON_TREE_LISTING";
+const FILES_TREE_LISTING: &str = "ALLHANDS_FILES_TREE_LISTING";
+const LIBRARIES_TREE_LISTING: &str = "ALLHANDS_LIBRARIES_TREE_LISTING";
 const AFFINITY: &str = "ALLHANDS_AFFINITY";
 const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 const SPECULATE: &str = "ALLHANDS_SPECULATE";
@@ -33,46 +33,46 @@ const OPTION_BYTES_MAX: usize = 128;
 
 /// The variable in which a worker tells an executor where a tree is. It is empty if the files are
 /// at their own paths.
-pub fn root_variable(tree: &str) -> String {
+pub fn tree_root_variable(tree: &str) -> String {
     format!("{tree}_ROOT")
 }
 
 /// The variable with the directory of the worker's copy of a tree, whichever paths its files have.
-pub fn copy_variable(tree: &str) -> String {
+pub fn tree_copy_variable(tree: &str) -> String {
     format!("{tree}_COPY")
 }
 
 /// The variable with what a tree's executables need in `LD_LIBRARY_PATH`.
-pub fn libraries_variable(tree: &str) -> String {
+pub fn tree_libraries_variable(tree: &str) -> String {
     format!("{tree}_LIBRARIES")
 }
 
 /// The variable that says why the worker has no copy of a tree, and uses its own files.
-pub fn error_variable(tree: &str) -> String {
+pub fn tree_error_variable(tree: &str) -> String {
     format!("{tree}_ERROR")
 }
 
 impl BatchOptions {
     /// The value of a variable in `env`.
-    pub fn variable(&self, name: &str) -> Option<&str> {
+    pub fn env_value(&self, name: &str) -> Option<&str> {
         self.env.iter().rfind(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
     /// An upper bound on the length of the encoding.
-    pub fn bytes_max(&self) -> usize {
+    pub fn encoded_bytes_max(&self) -> usize {
         let env = self.env.iter().map(|(name, value)| 16 + name.len() + value.len());
         let Trees { python, files, libraries } = &self.trees;
-        let texts = [&python.stamp, &files.stamp, &libraries.stamp, &self.outputs];
+        let texts = [&python.id_and_fingerprints, &files.id_and_fingerprints, &libraries.id_and_fingerprints, &self.output_paths_hex];
         let stamps = texts.into_iter().flatten().map(|it| OPTION_BYTES_MAX + it.len());
         let others = [
             self.isolation.is_some(),
             self.affinity.is_some(),
             self.cache_step.is_some(),
-            self.has_many_threads,
+            self.supports_many_threads,
             self.speculates,
-            python.listing.is_some(),
-            files.listing.is_some(),
-            libraries.listing.is_some(),
+            python.listing_blob.is_some(),
+            files.listing_blob.is_some(),
+            libraries.listing_blob.is_some(),
         ];
         let others = others.map(|is_set| usize::from(is_set) * OPTION_BYTES_MAX);
         env.chain(stamps).chain(others).sum::<usize>() + 8
@@ -85,7 +85,7 @@ impl BatchOptions {
             *option = value;
             option.is_some()
         }
-        fn flag(option: &mut bool, value: &str) -> bool {
+        fn set_flag(option: &mut bool, value: &str) -> bool {
             *option = value == "1";
             *option
         }
@@ -93,15 +93,15 @@ impl BatchOptions {
             ISOLATION => set(&mut self.isolation, parse_isolation(value)),
             AFFINITY => set(&mut self.affinity, u64::from_str_radix(value, 16).ok()),
             CACHE_STEP => set(&mut self.cache_step, parse_cache_step(value)),
-            PYTHON_TREE => set(&mut self.trees.python.stamp, Some(value.into())),
-            FILES_TREE => set(&mut self.trees.files.stamp, Some(value.into())),
-            PYTHON_LISTING => set(&mut self.trees.python.listing, parse_listing(value)),
-            FILES_LISTING => set(&mut self.trees.files.listing, parse_listing(value)),
-            LIBRARIES_TREE => set(&mut self.trees.libraries.stamp, Some(value.into())),
-            LIBRARIES_LISTING => set(&mut self.trees.libraries.listing, parse_listing(value)),
-            OUTPUTS => set(&mut self.outputs, Some(value.into())),
-            MANY_THREADS => flag(&mut self.has_many_threads, value),
-            SPECULATE => flag(&mut self.speculates, value),
+            PYTHON_TREE => set(&mut self.trees.python.id_and_fingerprints, Some(value.into())),
+            FILES_TREE => set(&mut self.trees.files.id_and_fingerprints, Some(value.into())),
+            PYTHON_TREE_LISTING => set(&mut self.trees.python.listing_blob, parse_listing(value)),
+            FILES_TREE_LISTING => set(&mut self.trees.files.listing_blob, parse_listing(value)),
+            LIBRARIES_TREE => set(&mut self.trees.libraries.id_and_fingerprints, Some(value.into())),
+            LIBRARIES_TREE_LISTING => set(&mut self.trees.libraries.listing_blob, parse_listing(value)),
+            OUTPUT_PATHS => set(&mut self.output_paths_hex, Some(value.into())),
+            MANY_THREADS => set_flag(&mut self.supports_many_threads, value),
+            SPECULATE => set_flag(&mut self.speculates, value),
             _ => false,
         }
     }
@@ -132,10 +132,10 @@ impl From<BatchOptions> for Variables {
             isolation,
             affinity,
             cache_step,
-            has_many_threads,
+            supports_many_threads,
             trees,
             speculates,
-            outputs,
+            output_paths_hex,
         } = options;
         let Trees { python, files, libraries } = trees;
         let listing = |BlobRef { id, bytes }| format!("{id} {bytes}");
@@ -143,15 +143,15 @@ impl From<BatchOptions> for Variables {
             (ISOLATION, isolation.map(|isolation| isolation_text(isolation).into())),
             (AFFINITY, affinity.map(|number| format!("{number:016x}"))),
             (CACHE_STEP, cache_step.map(cache_step_text)),
-            (PYTHON_TREE, python.stamp),
-            (FILES_TREE, files.stamp),
-            (PYTHON_LISTING, python.listing.map(listing)),
-            (FILES_LISTING, files.listing.map(listing)),
-            (MANY_THREADS, has_many_threads.then(|| "1".into())),
+            (PYTHON_TREE, python.id_and_fingerprints),
+            (FILES_TREE, files.id_and_fingerprints),
+            (PYTHON_TREE_LISTING, python.listing_blob.map(listing)),
+            (FILES_TREE_LISTING, files.listing_blob.map(listing)),
+            (MANY_THREADS, supports_many_threads.then(|| "1".into())),
             (SPECULATE, speculates.then(|| "1".into())),
-            (LIBRARIES_TREE, libraries.stamp),
-            (LIBRARIES_LISTING, libraries.listing.map(listing)),
-            (OUTPUTS, outputs),
+            (LIBRARIES_TREE, libraries.id_and_fingerprints),
+            (LIBRARIES_TREE_LISTING, libraries.listing_blob.map(listing)),
+            (OUTPUT_PATHS, output_paths_hex),
         ];
         env.extend(
             all.into_iter()
@@ -237,20 +237,20 @@ mod tests {
             ("ALLHANDS_LIBRARIES_TREE_LISTING", &listing_text),
             ("ALLHANDS_OUTPUT_PATHS", "2f61"),
         ]));
-        let tree = |stamp: &str| Tree { stamp: Some(stamp.into()), listing: Some(listing) };
+        let tree = |stamp: &str| Tree { id_and_fingerprints: Some(stamp.into()), listing_blob: Some(listing) };
         let options = BatchOptions {
             env: variables(&[("OWN", "1")]),
             isolation: Some(Isolation::Task),
             affinity: Some(0x7f),
             cache_step: Some(CacheStep::Upload { task_us: u32::MAX }),
-            has_many_threads: true,
+            supports_many_threads: true,
             speculates: true,
             trees: Trees { python: tree("a"), files: tree("b"), libraries: tree("c") },
-            outputs: Some("2f61".into()),
+            output_paths_hex: Some("2f61".into()),
         };
         assert_eq!(encoded(&options), released);
         assert_eq!(codec::decode::<BatchOptions>(&released).unwrap(), options);
-        assert!(released.len() <= options.bytes_max());
+        assert!(released.len() <= options.encoded_bytes_max());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Resident, ValueId};
+use super::{ResidentRef, ValueId};
 use crate::id::WorkerId;
 use crate::time::Instant;
 
@@ -19,18 +19,18 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a replica with outstanding requests may be silent. A dead replica is noticed sooner,
 /// because its link fails.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a worker that was out of reach is dialled again. Nothing waits for that.
-const REDIAL_EVERY: Duration = Duration::from_secs(5);
+const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A message that the owner of a [`Fetcher`] must send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FetchAction {
     /// Ask the leader for a worker's address, and dial it.
-    Link(WorkerId),
-    Replica(WorkerId, Vec<ValueId>),
-    Leader(Vec<ValueId>),
+    DialWorker(WorkerId),
+    RequestFromReplica(WorkerId, Vec<ValueId>),
+    RequestFromLeader(Vec<ValueId>),
 }
 
 /// Whether a worker can be asked.
@@ -45,36 +45,36 @@ pub enum Reachability {
 #[derive(Debug, Default)]
 pub struct Fetcher {
     /// Values that wait until fewer bytes are in flight.
-    queued: BTreeMap<ValueId, Resident>,
+    queued: BTreeMap<ValueId, ResidentRef>,
     /// The order in which to fetch the queued values. It may still list ids that have left
     /// `queued`.
-    order: VecDeque<ValueId>,
-    fetches: BTreeMap<ValueId, Fetch>,
+    queue_order: VecDeque<ValueId>,
+    active_fetches: BTreeMap<ValueId, Fetch>,
     fetching_bytes: usize,
     /// The fetches whose source was not asked yet.
     unrequested: Vec<ValueId>,
-    links: BTreeMap<WorkerId, Link>,
+    links: BTreeMap<WorkerId, LinkState>,
     /// The deadline of each link that is being dialled or has outstanding requests.
-    deadlines: BTreeMap<WorkerId, Instant>,
+    link_deadlines: BTreeMap<WorkerId, Instant>,
 }
 
 #[derive(Debug)]
 struct Fetch {
-    value: Resident,
+    value: ResidentRef,
     /// How many replicas have failed to deliver the value.
-    failures: usize,
+    failed_replicas: usize,
     is_requested: bool,
 }
 
 impl Fetch {
     /// The replica to fetch from, or `None` for the leader.
     fn source(&self) -> Option<WorkerId> {
-        self.value.replicas.get(self.failures).map(|replica| replica.worker)
+        self.value.replicas.get(self.failed_replicas).map(|replica| replica.worker)
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Link {
+enum LinkState {
     Dialling,
     Up { outstanding: usize },
     Down { redial_at: Instant },
@@ -82,12 +82,12 @@ enum Link {
 
 impl Fetcher {
     /// Starts to fetch a value. An urgent one overtakes those that wait for room.
-    pub fn want(&mut self, value: Resident, is_urgent: bool) {
-        if !self.fetches.contains_key(&value.id) {
+    pub fn enqueue(&mut self, value: ResidentRef, is_urgent: bool) {
+        if !self.active_fetches.contains_key(&value.id) {
             self.queued.insert(value.id, value);
             match is_urgent {
-                true => self.order.push_front(value.id),
-                false => self.order.push_back(value.id),
+                true => self.queue_order.push_front(value.id),
+                false => self.queue_order.push_back(value.id),
             }
         }
     }
@@ -98,45 +98,45 @@ impl Fetcher {
     }
 
     /// Drops all fetches, and returns their values.
-    pub fn cancel_all(&mut self) -> Vec<Resident> {
-        let fetching = core::mem::take(&mut self.fetches).into_values().map(|fetch| fetch.value);
+    pub fn cancel_all(&mut self) -> Vec<ResidentRef> {
+        let fetching = core::mem::take(&mut self.active_fetches).into_values().map(|fetch| fetch.value);
         self.fetching_bytes = 0;
         fetching.chain(core::mem::take(&mut self.queued).into_values()).collect()
     }
 
     pub fn is_idle(&self) -> bool {
-        self.fetches.is_empty() && self.queued.is_empty()
+        self.active_fetches.is_empty() && self.queued.is_empty()
     }
 
     /// When [`Self::poll`] must be called at the latest.
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.deadlines.values().min().copied()
+        self.link_deadlines.values().min().copied()
     }
 
     /// Appends the requests that are due to `out`.
     pub fn poll(&mut self, now: Instant, out: &mut Vec<FetchAction>) {
-        while let Some((&worker, _)) = self.deadlines.iter().find(|(_, at)| **at <= now) {
-            self.links.insert(worker, Link::Dialling);
-            self.link_down(now, worker);
+        while let Some((&worker, _)) = self.link_deadlines.iter().find(|(_, at)| **at <= now) {
+            self.links.insert(worker, LinkState::Dialling);
+            self.on_link_down(now, worker);
         }
         while self.fetching_bytes < IN_FLIGHT_BYTES_MAX
-            && let Some(id) = self.order.pop_front()
+            && let Some(id) = self.queue_order.pop_front()
         {
             if let Some(value) = self.queued.remove(&id) {
-                self.fetching_bytes += value.bytes as usize;
-                self.fetches.insert(id, Fetch { value, failures: 0, is_requested: false });
+                self.fetching_bytes += value.value_bytes as usize;
+                self.active_fetches.insert(id, Fetch { value, failed_replicas: 0, is_requested: false });
                 self.unrequested.push(id);
             }
         }
         let mut requests = BTreeMap::<Option<WorkerId>, Vec<ValueId>>::new();
         for id in core::mem::take(&mut self.unrequested) {
-            let Some(mut fetch) = self.fetches.remove(&id) else { continue };
+            let Some(mut fetch) = self.active_fetches.remove(&id) else { continue };
             let reach = loop {
                 match fetch
                     .source()
                     .map_or(Reachability::Connected, |worker| self.ensure_link(now, worker, out))
                 {
-                    Reachability::Unreachable => fetch.failures += 1,
+                    Reachability::Unreachable => fetch.failed_replicas += 1,
                     reach => break reach,
                 }
             };
@@ -145,15 +145,15 @@ impl Fetcher {
                 true => requests.entry(fetch.source()).or_default().push(id),
                 false => self.unrequested.push(id),
             }
-            self.fetches.insert(id, fetch);
+            self.active_fetches.insert(id, fetch);
         }
         for (source, ids) in requests {
             out.push(match source {
                 Some(worker) => {
                     self.expect_responses(now, worker, ids.len());
-                    FetchAction::Replica(worker, ids)
+                    FetchAction::RequestFromReplica(worker, ids)
                 }
-                None => FetchAction::Leader(ids),
+                None => FetchAction::RequestFromLeader(ids),
             });
         }
     }
@@ -167,53 +167,53 @@ impl Fetcher {
         out: &mut Vec<FetchAction>,
     ) -> Reachability {
         match self.links.get_mut(&worker) {
-            Some(Link::Up { .. }) => Reachability::Connected,
-            Some(Link::Dialling) => Reachability::Connecting,
-            Some(Link::Down { redial_at }) => {
+            Some(LinkState::Up { .. }) => Reachability::Connected,
+            Some(LinkState::Dialling) => Reachability::Connecting,
+            Some(LinkState::Down { redial_at }) => {
                 if *redial_at <= now {
-                    *redial_at = now + REDIAL_EVERY;
-                    out.push(FetchAction::Link(worker));
+                    *redial_at = now + REDIAL_INTERVAL;
+                    out.push(FetchAction::DialWorker(worker));
                 }
                 Reachability::Unreachable
             }
             None => {
-                self.links.insert(worker, Link::Dialling);
-                self.deadlines.insert(worker, now + DIAL_TIMEOUT);
-                out.push(FetchAction::Link(worker));
+                self.links.insert(worker, LinkState::Dialling);
+                self.link_deadlines.insert(worker, now + DIAL_TIMEOUT);
+                out.push(FetchAction::DialWorker(worker));
                 Reachability::Connecting
             }
         }
     }
 
-    pub fn is_up(&self, worker: WorkerId) -> bool {
-        matches!(self.links.get(&worker), Some(Link::Up { .. }))
+    pub fn is_link_up(&self, worker: WorkerId) -> bool {
+        matches!(self.links.get(&worker), Some(LinkState::Up { .. }))
     }
 
-    pub fn link_up(&mut self, worker: WorkerId) {
-        if !self.is_up(worker) {
-            self.links.insert(worker, Link::Up { outstanding: 0 });
-            self.deadlines.remove(&worker);
+    pub fn on_link_up(&mut self, worker: WorkerId) {
+        if !self.is_link_up(worker) {
+            self.links.insert(worker, LinkState::Up { outstanding: 0 });
+            self.link_deadlines.remove(&worker);
         }
     }
 
     /// Notes that a link has ended, or cannot be opened.
-    pub fn link_down(&mut self, now: Instant, worker: WorkerId) {
+    pub fn on_link_down(&mut self, now: Instant, worker: WorkerId) {
         match self.links.get(&worker) {
             // Idle links are closed, which says nothing about the worker.
-            Some(Link::Up { outstanding: 0 }) | None => self.links.remove(&worker),
-            Some(_) => self.links.insert(worker, Link::Down { redial_at: now + REDIAL_EVERY }),
+            Some(LinkState::Up { outstanding: 0 }) | None => self.links.remove(&worker),
+            Some(_) => self.links.insert(worker, LinkState::Down { redial_at: now + REDIAL_INTERVAL }),
         };
-        self.deadlines.remove(&worker);
+        self.link_deadlines.remove(&worker);
         self.requeue_requests(Some(worker));
     }
 
     /// Repeats the requests that an earlier leader has not answered.
-    pub fn leader_changed(&mut self) {
+    pub fn on_leader_changed(&mut self) {
         self.requeue_requests(None);
     }
 
     fn requeue_requests(&mut self, source: Option<WorkerId>) {
-        for (id, fetch) in &mut self.fetches {
+        for (id, fetch) in &mut self.active_fetches {
             if fetch.source() == source && core::mem::take(&mut fetch.is_requested) {
                 self.unrequested.push(*id);
             }
@@ -222,19 +222,19 @@ impl Fetcher {
 
     /// Records that this many more responses are expected from a worker.
     pub fn expect_responses(&mut self, now: Instant, worker: WorkerId, responses: usize) {
-        if let Some(Link::Up { outstanding }) = self.links.get_mut(&worker) {
+        if let Some(LinkState::Up { outstanding }) = self.links.get_mut(&worker) {
             *outstanding += responses;
-            self.deadlines.entry(worker).or_insert(now + SILENCE_MAX);
+            self.link_deadlines.entry(worker).or_insert(now + RESPONSE_TIMEOUT);
         }
     }
 
     /// Records that one expected response has arrived from a worker.
-    pub fn count_response(&mut self, now: Instant, worker: WorkerId) {
-        if let Some(Link::Up { outstanding }) = self.links.get_mut(&worker) {
+    pub fn record_response(&mut self, now: Instant, worker: WorkerId) {
+        if let Some(LinkState::Up { outstanding }) = self.links.get_mut(&worker) {
             *outstanding = outstanding.saturating_sub(1);
             match outstanding {
-                0 => self.deadlines.remove(&worker),
-                _ => self.deadlines.insert(worker, now + SILENCE_MAX),
+                0 => self.link_deadlines.remove(&worker),
+                _ => self.link_deadlines.insert(worker, now + RESPONSE_TIMEOUT),
             };
         }
     }
@@ -246,17 +246,17 @@ impl Fetcher {
         from: Option<WorkerId>,
         id: ValueId,
         has_bytes: bool,
-    ) -> Option<Resident> {
-        let fetch = self.fetches.get_mut(&id)?;
+    ) -> Option<ResidentRef> {
+        let fetch = self.active_fetches.get_mut(&id)?;
         if !has_bytes && from.is_some() {
             if fetch.source() == from && core::mem::take(&mut fetch.is_requested) {
-                fetch.failures += 1;
+                fetch.failed_replicas += 1;
                 self.unrequested.push(id);
             }
             return None;
         }
-        self.fetching_bytes -= fetch.value.bytes as usize;
-        self.fetches.remove(&id).map(|fetch| fetch.value)
+        self.fetching_bytes -= fetch.value.value_bytes as usize;
+        self.active_fetches.remove(&id).map(|fetch| fetch.value)
     }
 }
 
@@ -271,10 +271,10 @@ mod tests {
     const REPLICAS: [WorkerId; 2] = [WorkerId(1), WorkerId(2)];
     const START: Instant = Instant(0);
 
-    fn value(index: u32) -> Resident {
+    fn value(index: u32) -> ResidentRef {
         let task = TaskId { batch: BatchId([1; 16]), index };
         let replicas = REPLICAS.map(|worker| Replica { worker, boot: BootId([0; 16]) });
-        Resident { id: ValueId { task, attempt: AttemptId::default() }, bytes: 1 << 20, replicas }
+        ResidentRef { id: ValueId { task, attempt: AttemptId::default() }, value_bytes: 1 << 20, replicas }
     }
 
     fn poll(fetcher: &mut Fetcher, now: Instant) -> Vec<FetchAction> {
@@ -287,15 +287,15 @@ mod tests {
     fn leader_is_asked_after_an_unreachable_replica_and_a_silent_one() {
         let mut fetcher = Fetcher::default();
         let id = value(0).id;
-        fetcher.want(value(0), false);
-        fetcher.link_up(REPLICAS[1]);
-        assert_eq!(poll(&mut fetcher, START), [FetchAction::Link(REPLICAS[0])]);
+        fetcher.enqueue(value(0), false);
+        fetcher.on_link_up(REPLICAS[1]);
+        assert_eq!(poll(&mut fetcher, START), [FetchAction::DialWorker(REPLICAS[0])]);
         let now = fetcher.next_deadline().unwrap();
-        assert_eq!(poll(&mut fetcher, now), [FetchAction::Replica(REPLICAS[1], vec![id])]);
+        assert_eq!(poll(&mut fetcher, now), [FetchAction::RequestFromReplica(REPLICAS[1], vec![id])]);
         let now = fetcher.next_deadline().unwrap();
-        assert_eq!(poll(&mut fetcher, now), [FetchAction::Leader(vec![id])]);
-        fetcher.leader_changed();
-        assert_eq!(poll(&mut fetcher, now), [FetchAction::Leader(vec![id])]);
+        assert_eq!(poll(&mut fetcher, now), [FetchAction::RequestFromLeader(vec![id])]);
+        fetcher.on_leader_changed();
+        assert_eq!(poll(&mut fetcher, now), [FetchAction::RequestFromLeader(vec![id])]);
 
         assert_eq!(
             fetcher.on_response(Some(REPLICAS[1]), id, false),
@@ -309,18 +309,18 @@ mod tests {
     #[test]
     fn urgent_value_overtakes_those_that_wait_for_room() {
         let mut fetcher = Fetcher::default();
-        fetcher.link_up(REPLICAS[0]);
+        fetcher.on_link_up(REPLICAS[0]);
         for index in 0..20 {
-            fetcher.want(value(index), false);
+            fetcher.enqueue(value(index), false);
         }
         let first = (0..8).map(|index| value(index).id).collect();
-        assert_eq!(poll(&mut fetcher, START), [FetchAction::Replica(REPLICAS[0], first)]);
-        fetcher.want(value(19), true);
+        assert_eq!(poll(&mut fetcher, START), [FetchAction::RequestFromReplica(REPLICAS[0], first)]);
+        fetcher.enqueue(value(19), true);
         assert_eq!(poll(&mut fetcher, START), []);
         fetcher.on_response(Some(REPLICAS[0]), value(0).id, true);
         assert_eq!(
             poll(&mut fetcher, START),
-            [FetchAction::Replica(REPLICAS[0], vec![value(19).id])]
+            [FetchAction::RequestFromReplica(REPLICAS[0], vec![value(19).id])]
         );
     }
 }

@@ -17,14 +17,14 @@ use crate::id::{AttemptId, BlobId};
 use crate::range::TaskRange;
 
 /// The codec byte of a stub.
-const CODEC: u8 = u8::MAX;
+const STUB_CODEC: u8 = u8::MAX;
 
 /// The codec byte of [`dropped`]. No executor knows it.
-pub const DROPPED_CODEC: u8 = CODEC - 1;
+pub const DROPPED_CODEC: u8 = STUB_CODEC - 1;
 
 /// Stands for arguments that the client no longer has, because their tasks have ended elsewhere.
 /// Executors fail such tasks at once.
-pub fn dropped(tasks: u32) -> Bytes {
+pub fn dropped_arguments(tasks: u32) -> Bytes {
     SegmentBuilder::repeated(DROPPED_CODEC, DONE, &[&[]], tasks)
 }
 
@@ -34,9 +34,9 @@ pub fn dropped(tasks: u32) -> Bytes {
 pub struct Stub {
     pub origin: Origin,
     /// The index, in its batch, of the real segment's first task.
-    pub first: u32,
+    pub first_task_index: u32,
     /// The real segment's bytes per task.
-    task_bytes: u32,
+    bytes_per_task: u32,
 }
 
 /// Identifies the real segment, which the client has in either case.
@@ -56,38 +56,38 @@ impl Origin {
 
 impl Stub {
     /// Builds the stub for a segment of `bytes` bytes that holds the tasks `range`.
-    pub fn segment(origin: Origin, range: TaskRange, bytes: usize) -> Bytes {
+    pub fn build_segment(origin: Origin, range: TaskRange, bytes: usize) -> Bytes {
         let task_bytes = bytes.div_ceil(range.len().max(1) as usize);
-        let task_bytes = u32::try_from(task_bytes).unwrap_or(u32::MAX);
+        let bytes_per_task = u32::try_from(task_bytes).unwrap_or(u32::MAX);
         let mut string = Vec::new();
         // Encoding plain numbers cannot fail.
-        _ = codec::encode(&Self { origin, first: range.start, task_bytes }, &mut string);
-        SegmentBuilder::repeated(CODEC, DONE, &[&string], range.len())
+        _ = codec::encode(&Self { origin, first_task_index: range.start, bytes_per_task }, &mut string);
+        SegmentBuilder::repeated(STUB_CODEC, DONE, &[&string], range.len())
     }
 
     /// Reads a stub. Returns `None` for any other segment.
     #[inline]
     pub fn from_segment(segment: &Segment) -> Option<Self> {
-        if segment.codec() != CODEC {
+        if segment.codec() != STUB_CODEC {
             return None;
         }
-        codec::decode(segment.value(0)?.1).ok()
+        codec::decode(segment.tag_and_value(0)?.1).ok()
     }
 
     /// Like [`Self::from_segment`], for a segment that is not parsed yet. Also returns its number
     /// of tasks.
-    pub fn read(bytes: &Bytes) -> Option<(Self, u32)> {
-        if bytes.get(1) != Some(&CODEC) {
+    pub fn from_segment_bytes(bytes: &Bytes) -> Option<(Self, u32)> {
+        if bytes.get(1) != Some(&STUB_CODEC) {
             return None;
         }
         let segment = Segment::parse(bytes.clone()).ok()?;
-        Some((Self::from_segment(&segment)?, segment.tasks()))
+        Some((Self::from_segment(&segment)?, segment.task_count()))
     }
 
     /// The length of a segment or, for a stub, of the real segment that it replaces.
     pub fn real_bytes(bytes: &Bytes) -> usize {
-        Self::read(bytes).map_or(bytes.len(), |(stub, tasks)| {
-            (stub.task_bytes as usize).saturating_mul(tasks as usize)
+        Self::from_segment_bytes(bytes).map_or(bytes.len(), |(stub, tasks)| {
+            (stub.bytes_per_task as usize).saturating_mul(tasks as usize)
         })
     }
 }
@@ -101,29 +101,29 @@ mod tests {
 
     #[test]
     fn placeholder_segments_for_directly_sent_data_cannot_be_concatenated() {
-        let stubs = [0, 5].map(|first| Stub::segment(ORIGIN, TaskRange::new(first, first + 5), 99));
+        let stubs = [0, 5].map(|first| Stub::build_segment(ORIGIN, TaskRange::new(first, first + 5), 99));
         assert_eq!(Segment::concat(&stubs), None);
     }
 
     #[test]
     fn slice_of_a_placeholder_for_results_has_the_same_source_and_a_proportional_size() {
-        let whole = Stub::segment(ORIGIN, TaskRange::new(10, 20), 1000);
+        let whole = Stub::build_segment(ORIGIN, TaskRange::new(10, 20), 1000);
         let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
-        let stub = Stub { origin: ORIGIN, first: 10, task_bytes: 100 };
-        assert_eq!((Stub::read(&whole), Stub::read(&part)), (Some((stub, 10)), Some((stub, 3))));
+        let stub = Stub { origin: ORIGIN, first_task_index: 10, bytes_per_task: 100 };
+        assert_eq!((Stub::from_segment_bytes(&whole), Stub::from_segment_bytes(&part)), (Some((stub, 10)), Some((stub, 3))));
         assert_eq!((Stub::real_bytes(&whole), Stub::real_bytes(&part)), (1000, 300));
     }
 
     #[test]
     fn ordinary_results_are_not_mistaken_for_a_placeholder() {
         let plain = SegmentBuilder::repeated(1, DONE, &[b"abc"], 5);
-        assert_eq!((Stub::read(&plain), Stub::real_bytes(&plain)), (None, plain.len()));
+        assert_eq!((Stub::from_segment_bytes(&plain), Stub::real_bytes(&plain)), (None, plain.len()));
     }
 
     /// Stubs are in logs and snapshots.
     #[test]
     fn placeholder_for_directly_transferred_data_matches_golden_bytes() {
-        let stub = Stub::segment(ORIGIN, TaskRange::new(10, 12), 200);
+        let stub = Stub::build_segment(ORIGIN, TaskRange::new(10, 12), 200);
         assert_eq!(stub[..2], [1, 255]);
         assert_eq!(stub[28..], [1, 2, 3, 10, 100]);
     }

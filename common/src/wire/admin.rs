@@ -16,7 +16,7 @@ use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::role::Role;
 use crate::trust::{IssuedIdentity, Token, TrustChange};
-use crate::wire::history::{Excerpt, LiveJob, Summaries, Summary};
+use crate::wire::history::{HistoryPage, LiveJob, Summaries, Summary};
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
@@ -48,19 +48,19 @@ pub enum AdminRequest {
     /// The blobs that have a known holder.
     Blobs,
     /// One page of a job's record of attempts.
-    Record {
+    AttemptRecord {
         job: JobId,
-        /// 0 for the first page, then [`Page::next`].
-        from: u64,
+        /// 0 for the first page, then [`Page::next_page`].
+        cursor: u64,
     },
     /// The latest log lines and the progress of a job's tasks.
-    Notes(JobId),
+    LogsAndProgress(JobId),
     /// A request to the result cache.
     Cache(CacheRequest),
     /// The status of the asked coordinator itself. Any coordinator answers.
     NodeStatus,
     /// Adds or removes a token, or revokes an identity.
-    Trust(TrustChange),
+    ChangeTrust(TrustChange),
     /// The join tokens.
     Tokens,
     /// The identities that are connected, have joined with a token, or are revoked.
@@ -79,13 +79,13 @@ pub enum AdminRequest {
     /// One excerpt of a job's history.
     History {
         job: JobId,
-        /// 0 for the first excerpt, then [`Excerpt::next`].
-        from: u64,
+        /// 0 for the first excerpt, then [`HistoryPage::next_page`].
+        cursor: u64,
     },
     /// The URL of the asked coordinator's dashboard. Any coordinator answers.
     Dashboard {
         /// Whether the URL should include a one-time login.
-        login: bool,
+        include_login: bool,
     },
     /// The batches whose ids have this prefix.
     Batches(BatchPrefix),
@@ -105,11 +105,11 @@ pub enum AdminRequest {
     DismissWorkers,
     /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until
     /// it is done.
-    Drain { worker: WorkerId, now: bool },
+    Drain { worker: WorkerId, immediately: bool },
     /// Protocol 18's form of [`InspectRequest::workers`], which gives only their paths.
-    Paths,
+    PathModes,
     /// Like [`Self::Demand`], for workers with this CPU architecture.
-    DemandForArch { offer: Resources, arch: String },
+    DemandForArch { worker_resources: Resources, arch: String },
     /// The facts about the cluster that its fields select. New facts are added here.
     Inspect(InspectRequest),
 }
@@ -140,7 +140,7 @@ pub enum AdminResponse {
     /// The command was carried out, or had nothing to change.
     Done(String),
     /// The subject of the request was not found. The text says what and why.
-    Unknown(String),
+    NotFound(String),
     /// This coordinator is not the leader.
     NotLeader {
         /// The leader to ask instead, if known.
@@ -149,9 +149,9 @@ pub enum AdminResponse {
     /// To [`AdminRequest::Blobs`].
     Blobs(Blobs),
     /// To [`AdminRequest::Record`].
-    Record(Box<Page>),
+    AttemptRecord(Box<Page>),
     /// To [`AdminRequest::Notes`].
-    Notes(NotesView),
+    LogsAndProgress(NotesView),
     /// To [`AdminRequest::Cache`].
     Cache(CacheResponse),
     /// To [`AdminRequest::NodeStatus`].
@@ -173,9 +173,9 @@ pub enum AdminResponse {
     /// To [`AdminRequest::LiveJob`].
     LiveJob(Box<LiveJob>),
     /// To [`AdminRequest::History`].
-    History(Box<Excerpt>),
+    History(Box<HistoryPage>),
     /// To [`AdminRequest::Dashboard`]. `link` is `None` if the coordinator serves no dashboard.
-    Dashboard { coordinator: CoordinatorId, link: Option<String> },
+    Dashboard { coordinator: CoordinatorId, url: Option<String> },
     /// To [`AdminRequest::Batches`].
     Batches(Vec<BatchId>),
     /// A response with the report of each of its summaries. This form is used only on the wire: see
@@ -188,7 +188,7 @@ pub enum AdminResponse {
     /// To [`AdminRequest::Demand`]. `None` after [`AdminRequest::DismissWorkers`].
     Demand(Option<Demand>),
     /// To [`AdminRequest::Paths`]. A worker that has not said it is left out.
-    Paths(Vec<(WorkerId, super::measurement::PathMode)>),
+    PathModes(Vec<(WorkerId, super::measurement::PathMode)>),
     /// To [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
 }
@@ -210,7 +210,7 @@ pub struct Demand {
 pub enum SummaryResponse {
     Summaries(Summaries),
     Live(Box<LiveJob>),
-    History(Box<Excerpt>),
+    History(Box<HistoryPage>),
 }
 
 impl SummaryResponse {
@@ -254,7 +254,7 @@ impl AdminResponse {
     }
 
     /// The job, if this is the response to [`AdminRequest::LiveJob`] and the leader has it.
-    pub fn into_live(self) -> Option<LiveJob> {
+    pub fn into_live_job(self) -> Option<LiveJob> {
         match self {
             Self::LiveJob(live) => Some(*live),
             _ => None,
@@ -328,10 +328,10 @@ pub struct Blobs {
 pub const BLOBS_SHOWN_MAX: usize = 1024;
 
 /// Most worker names, and most client names, in one [`BlobView`].
-pub const BLOB_NAMES_SHOWN_MAX: usize = 8;
+pub const HOLDER_NAMES_SHOWN_MAX: usize = 8;
 
 /// The names in a [`BlobView`] are truncated to this length.
-pub const BLOB_NAME_BYTES_MAX: usize = 48;
+pub const HOLDER_NAME_BYTES_MAX: usize = 48;
 
 /// One blob and its holders.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -521,7 +521,7 @@ mod tests {
 
     #[test]
     fn job_listing_keeps_exit_status_and_task_total_on_a_link() {
-        let report = Report { total: Some(7), exit: Some(Exit::Interrupted), ..Report::default() };
+        let report = Report { total_tasks: Some(7), exit: Some(Exit::Interrupted), ..Report::default() };
         let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
         let response = AdminResponse::Summaries(Summaries { jobs, omitted: 0 });
         let mut bytes = Vec::new();

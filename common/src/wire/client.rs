@@ -76,7 +76,7 @@ pub enum FromClient {
         sequence: u32,
         /// The `sequence` of the first batch of the same call, usually this one. `n_jobs` limits
         /// the call as a whole.
-        call: u32,
+        call_sequence: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
         /// The encoded context of `map_with`; empty if there is none.
@@ -98,7 +98,7 @@ pub enum FromClient {
     Append {
         batch: BatchId,
         /// Index of the segment's first task. Deduplicates the append.
-        first: u32,
+        first_task: u32,
         tasks: u32,
         /// The argument segment.
         segment: Bulk,
@@ -134,7 +134,7 @@ pub enum FromClient {
     Withdraw { blobs: Vec<BlobId> },
     /// Asks who holds a blob that a task has left on its worker. Answered by [`ToClient::Holders`],
     /// possibly more than once. Resent after each attach. At most
-    /// [`crate::limit::SESSION_WANTS_MAX`] at a time.
+    /// [`crate::limit::SESSION_BLOB_REQUESTS_MAX`] at a time.
     WantBlob {
         blob: BlobRef,
         /// Set if the named holders are unreachable. A coordinator then relays the chunks.
@@ -144,7 +144,7 @@ pub enum FromClient {
     UnwantBlob { blob: BlobId },
     /// Asks for outcomes of tasks outside the client's own batches. Each comes in a
     /// [`ToClient::AwaitedOutcomes`] once it exists. Resent after each attach. At most
-    /// [`crate::limit::AWAITED_MAX`], per message and in total.
+    /// [`crate::limit::AWAITED_OUTCOMES_MAX`], per message and in total.
     Await(Vec<Awaited>),
     /// Undoes `Await`.
     Unawait(Vec<Awaited>),
@@ -194,7 +194,7 @@ pub enum FromClient {
     Needs {
         batch: BatchId,
         /// Index of the first of these tasks.
-        first: u32,
+        first_task: u32,
         needs: SegmentNeeds,
     },
     /// Calls of a detached job refer to these blobs, so workers must keep them while the job needs
@@ -367,7 +367,7 @@ pub enum ToClient {
         /// The outcomes of exactly the tasks in `range`.
         segment: Bulk,
         /// Whether this ends the batch, with an outcome for every task. No `Ended` follows then.
-        last: bool,
+        is_last: bool,
     },
     /// A batch is over. Sent unless its last `Outcomes` had `last` set.
     Ended {
@@ -411,7 +411,7 @@ pub enum ToClient {
     BlobWanted {
         blob: BlobId,
         /// The worker and its addresses.
-        by: Holder,
+        requester: Holder,
     },
     /// The response to [`FromClient::WantBlob`].
     Holders {
@@ -483,7 +483,7 @@ pub enum ToClient {
     WantArguments(WorkerId, WantArguments),
     /// A worker's [`FromWorker::Tree`](super::worker::FromWorker::Tree).
     Tree(WorkerId, ToProgram),
-    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::outputs) of that
+    /// Precedes [`Self::JobAttached`]: the [outputs](crate::options::BatchOptions::output_paths_hex) of that
     /// job's batches.
     JobOutputs(Vec<String>),
     Reader(ToReader),
@@ -515,9 +515,9 @@ impl HasBulk for ToClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Outcomes { segment, .. } | Self::CacheHits { segment, .. } => visit(segment),
-            Self::AwaitedOutcomes(given) => {
-                for given in given.iter_mut() {
-                    visit(&mut given.outcome);
+            Self::AwaitedOutcomes(reply) => {
+                for reply in reply.iter_mut() {
+                    visit(&mut reply.outcome);
                 }
             }
             Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),

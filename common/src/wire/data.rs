@@ -23,10 +23,10 @@ use crate::role::Role;
 pub const MANIFEST_PAGE_IDS_MAX: u32 = 1 << 15;
 
 /// Most ranges in one [`DataResponse::Have`], about 30 KiB. The rest goes into the next one.
-pub const HAVE_RUNS_MAX: usize = 1 << 12;
+pub const HAVE_RANGES_MAX: usize = 1 << 12;
 
 /// Most nodes in one [`DataResponse::Have`]. This is more than a node asks at once.
-pub const HAVE_OTHERS_MAX: usize = 16;
+pub const HAVE_NODES_MAX: usize = 16;
 
 /// Most failed holders that one [`DataRequest::Chunk`] may list.
 pub const FAILED_HOLDERS_MAX: usize = 8;
@@ -73,7 +73,7 @@ pub enum DataRequest {
         request: u64,
         blob: BlobId,
         /// Index of the page's first chunk.
-        first: u32,
+        first_chunk: u32,
     },
     /// Asks for one chunk.
     Chunk {
@@ -81,7 +81,7 @@ pub enum DataRequest {
         blob: BlobId,
         chunk: u32,
         /// Holders that failed to deliver it. The requester is not redirected to them again.
-        failed: Vec<Node>,
+        failed_holders: Vec<Node>,
     },
     /// Withdraws a request.
     Cancel { request: u64 },
@@ -99,9 +99,9 @@ pub enum DataResponse {
     Manifest {
         request: u64,
         /// The blob's length.
-        bytes: u64,
+        blob_bytes: u64,
         /// Index of the first chunk in `ids`.
-        first: u32,
+        first_chunk: u32,
         /// The ids, 32 bytes each.
         ids: Bulk,
     },
@@ -119,7 +119,7 @@ pub enum DataResponse {
         blob: BlobId,
         chunks: Vec<ChunkRange>,
         /// Other nodes that want the blob.
-        others: Vec<Holder>,
+        other_requesters: Vec<Holder>,
     },
 }
 
@@ -179,10 +179,10 @@ mod tests {
         let golden = |head: &[u8], tail: &[u8]| [head, &seven, tail].concat();
         let here = DataRequest::Hello { addresses: vec!["127.0.0.1:7100".parse().unwrap()] };
         assert_eq!(bytes_of(&here), [0, 1, 0, 127, 0, 0, 1, 251, 188, 27]);
-        let manifest = DataRequest::Manifest { request: 1, blob: blob(), first: 2 };
+        let manifest = DataRequest::Manifest { request: 1, blob: blob(), first_chunk: 2 };
         assert_eq!(bytes_of(&manifest), golden(&[1, 1], &[2]));
         let chunk =
-            DataRequest::Chunk { request: 3, blob: blob(), chunk: 300, failed: vec![node("w")] };
+            DataRequest::Chunk { request: 3, blob: blob(), chunk: 300, failed_holders: vec![node("w")] };
         assert_eq!(bytes_of(&chunk), golden(&[2, 3], &[251, 44, 1, 1, 1, 1, b'w']));
         assert_eq!(bytes_of(&DataRequest::Cancel { request: 4 }), [3, 4]);
         assert_eq!(bytes_of(&DataRequest::Follow { blob: blob() }), golden(&[4], &[]));
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn responses_of_the_chunk_protocol_encode_to_golden_bytes() {
         let bulk = || Bulk::from(Bytes::from_static(b"abc"));
-        let manifest = DataResponse::Manifest { request: 1, bytes: 9, first: 2, ids: bulk() };
+        let manifest = DataResponse::Manifest { request: 1, blob_bytes: 9, first_chunk: 2, ids: bulk() };
         assert_eq!(bytes_of(&manifest), [0, 1, 9, 2, 3]);
         assert_eq!(bytes_of(&DataResponse::Chunk { request: 5, bytes: bulk() }), [1, 5, 3]);
         let holder = Holder { node: node("w"), addresses: vec!["[::1]:80".parse().unwrap()] };
@@ -207,7 +207,7 @@ mod tests {
         let have = DataResponse::Have {
             blob: blob(),
             chunks: vec![ChunkRange::new(0, 4), ChunkRange::new(9, 10)],
-            others: vec![holder],
+            other_requesters: vec![holder],
         };
         let golden = [&[5][..], &[7; 32], &[2, 0, 4, 9, 10, 1], &named].concat();
         assert_eq!(bytes_of(&have), golden);
@@ -240,8 +240,8 @@ mod tests {
         let run = ChunkRange::new(u32::MAX - 1, u32::MAX);
         let have = DataResponse::Have {
             blob: blob(),
-            chunks: vec![run; HAVE_RUNS_MAX],
-            others: vec![holder; HAVE_OTHERS_MAX],
+            chunks: vec![run; HAVE_RANGES_MAX],
+            other_requesters: vec![holder; HAVE_NODES_MAX],
         };
         assert!(bytes_of(&have).len() <= Kind::ChunkReply.head_bytes_max() as usize);
         let page = MANIFEST_PAGE_IDS_MAX as usize * 32;

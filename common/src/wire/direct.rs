@@ -32,7 +32,7 @@ pub struct WantArguments {
 /// The response to [`WantArguments`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Arguments {
-    pub wanted: WantArguments,
+    pub request: WantArguments,
     /// If the client no longer has them: [`dropped`](crate::segment::stub::dropped).
     pub segment: Bulk,
 }
@@ -44,7 +44,7 @@ pub struct PrintedOutput {
     pub stream: u64,
     /// The piece's sequence number in its stream. A piece is resent if its link closes before it is
     /// acknowledged.
-    pub number: u64,
+    pub sequence: u64,
     pub is_stderr: bool,
     /// Whether an unfinished line is to be printed too, because no task is left to finish it.
     pub is_last: bool,
@@ -83,7 +83,7 @@ pub enum ClientToWorker {
     Received {
         attempt: AttemptId,
         /// The first task of the outcomes.
-        first: u32,
+        first_task: u32,
         /// Whether the client keeps the outcomes until their stub arrives. If not, they go through
         /// the log.
         is_kept: bool,

@@ -11,7 +11,7 @@
 //! The executor maps blobs and files itself. The welcome also passes the *blob socket*, a
 //! message-oriented socket on which any of the executor's threads can request descriptors to map,
 //! or hand over large results. Each request is one [`BlobRequest`], sent with a socket on which the
-//! [`Reply`] and its descriptor come back. Both are encoded by the codec.
+//! [`BlobReply`] and its descriptor come back. Both are encoded by the codec.
 //!
 //! ```text
 //! frame     head bytes u32 | bulk bytes u32 | head | bulk
@@ -55,7 +55,7 @@ pub const OLDEST_WORKER_VERSION: u16 = 13;
 
 /// The oldest supported version of an executor. Detached jobs store their executables, so this does
 /// not follow the releases.
-pub const OLDEST_VERSION: u16 = 10;
+pub const OLDEST_EXECUTOR_VERSION: u16 = 10;
 
 /// The environment variable that tells an executor where its worker is: `PID:PATH`, the worker's
 /// process id and socket. It applies only to a process whose parent has that id.
@@ -110,7 +110,7 @@ pub enum ToExecutor {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StartedTaskRef {
     /// The [`Load::sequence`] of its load. Valid until the task ends, even if the load is over.
-    pub sequence: u32,
+    pub load_sequence: u32,
     /// Its index in the load, from 0.
     pub position: u32,
 }
@@ -126,7 +126,7 @@ pub struct BatchData {
     pub functions: Vec<Function>,
     /// See [`Policy::retry_when`](crate::policy::Policy::retry_when).
     pub retry_when: Option<FunctionName>,
-    /// See [`Policy::recurs`](crate::policy::Policy::recurs).
+    /// See [`Policy::repeat_until`](crate::policy::Policy::repeat_until).
     pub recurs: Option<FunctionName>,
     /// Whether a task may run again. If so, outcomes may be buffered and sent together.
     pub idempotent: bool,
@@ -138,7 +138,7 @@ pub struct BatchData {
     /// Extra environment variables of its executors. Calls made by its tasks inherit them.
     pub env: Vec<(String, String)>,
     /// Whether the history records the text of its calls and errors.
-    pub recorded: bool,
+    pub is_recorded: bool,
 }
 
 /// A range of tasks to run. The cell says which of them are not yet taken.
@@ -153,7 +153,7 @@ pub struct Load {
     /// Argument segments that together hold exactly these tasks, in order.
     pub segments: Vec<Bulk>,
     /// Whether the executor writes each task's start time into the cell.
-    pub timed: bool,
+    pub records_start_times: bool,
     /// Whether each task after the first takes the previous task's value. If one has no value, the
     /// rest are not started.
     pub chained: bool,
@@ -182,9 +182,9 @@ pub enum FromExecutor {
     /// task.
     Blocked {
         task: StartedTaskRef,
-        /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Further ones go in a
+        /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_OUTCOMES_MAX`]. Further ones go in a
         /// `Watch`.
-        on: Vec<Awaited>,
+        awaited: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
     },
@@ -202,7 +202,7 @@ pub enum FromExecutor {
     Cancel { batch: BatchId, tasks: TaskRange },
     /// A task cancels its job, or one group of it.
     CancelJob {
-        by: StartedTaskRef,
+        requester: StartedTaskRef,
         /// Only this group.
         group: Option<String>,
         /// Shown to users.
@@ -214,7 +214,7 @@ pub enum FromExecutor {
     /// [`ToExecutor::AwaitedOutcome`] once it exists.
     Watch {
         task: StartedTaskRef,
-        /// At most [`crate::limit::WATCHED_MAX`].
+        /// At most [`crate::limit::WATCHED_OUTCOMES_MAX`].
         awaited: Vec<Awaited>,
     },
     /// From now on the executor reads its socket while tasks run, so they can be notified of
@@ -239,7 +239,7 @@ pub struct SubmittedBatch {
     pub parent: StartedTaskRef,
     pub batch: BatchId,
     /// Batches of one parent with the same number share one `n_jobs` limit.
-    pub call: u32,
+    pub call_number: u32,
     /// Function, policy, environment.
     pub spec: BatchSpec,
     /// The context of `map_with`; empty if there is none.
@@ -258,7 +258,7 @@ pub struct SubmittedBatch {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Outcomes {
     /// The [`Load::sequence`] of the load.
-    pub sequence: u32,
+    pub load_sequence: u32,
     /// Their outcomes, in order.
     pub parts: Vec<OutcomePart>,
     /// Whether the load is over.
@@ -312,7 +312,7 @@ pub enum BlobRequest {
 
 /// The response to a [`BlobRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub enum BlobReply {
     /// Comes with a descriptor from which bytes `start..end` of the content may be mapped. They
     /// include the requested bytes.
     Lent {
@@ -338,11 +338,11 @@ impl HasBulk for ToExecutor {
                 for segment in &mut load.segments {
                     visit(segment);
                 }
-                for given in &mut load.input_outcomes {
-                    visit(&mut given.outcome);
+                for reply in &mut load.input_outcomes {
+                    visit(&mut reply.outcome);
                 }
             }
-            Self::AwaitedOutcome(given) => visit(&mut given.outcome),
+            Self::AwaitedOutcome(reply) => visit(&mut reply.outcome),
             Self::Welcome { .. }
             | Self::Forget { .. }
             | Self::Stop
@@ -390,7 +390,7 @@ pub enum FrameError {
         "oversized message: {head} header bytes (limit {HEAD_BYTES_MAX}), {bulk} payload bytes \
          (limit {BULK_BYTES_MAX})"
     )]
-    TooLong {
+    TooLarge {
         /// Bytes of the head.
         head: usize,
         /// Bytes of the bulk.
@@ -398,10 +398,10 @@ pub enum FrameError {
     },
     /// Its head is not a message.
     #[error("malformed message header")]
-    Head(#[from] DecodeError),
+    MalformedHead(#[from] DecodeError),
     /// Its bulk is not what its head announces.
     #[error("wrong message length")]
-    Bulk(#[from] BulkMismatch),
+    WrongBulkLength(#[from] BulkMismatch),
 }
 
 /// Returns the lengths of a frame's head and bulk.
@@ -413,7 +413,7 @@ pub fn read_header(header: [u8; HEADER_BYTES]) -> Result<(usize, usize), FrameEr
     let head = u32::from_le_bytes([a, b, c, d]) as usize;
     let bulk = u32::from_le_bytes([e, f, g, h]) as usize;
     if head > HEAD_BYTES_MAX || bulk > BULK_BYTES_MAX {
-        return Err(FrameError::TooLong { head, bulk });
+        return Err(FrameError::TooLarge { head, bulk });
     }
     Ok((head, bulk))
 }
@@ -431,9 +431,9 @@ pub fn write_frame<T: Serialize + HasBulk>(
     let start = head.len();
     head.extend_from_slice(&[0; HEADER_BYTES]);
     codec::encode(message, head)?;
-    let mut carried = 0;
+    let mut bulk_bytes = 0;
     message.each_bulk(&mut |piece| {
-        carried += piece.bytes.len();
+        bulk_bytes += piece.bytes.len();
         if !piece.bytes.is_empty() {
             bulk.push(piece.bytes.clone());
         }
@@ -441,7 +441,7 @@ pub fn write_frame<T: Serialize + HasBulk>(
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes();
     let announced = length(head.len() - start - HEADER_BYTES);
     head[start..start + 4].copy_from_slice(&announced);
-    head[start + 4..start + HEADER_BYTES].copy_from_slice(&length(carried));
+    head[start + 4..start + HEADER_BYTES].copy_from_slice(&length(bulk_bytes));
     Ok(())
 }
 
@@ -470,7 +470,7 @@ mod tests {
             dependencies: Vec::new(),
         };
         let parts = [part(4, b"ab"), part(9, b"c")].into();
-        FromExecutor::Outcomes([Outcomes { sequence: 3, parts, finished: true }].into())
+        FromExecutor::Outcomes([Outcomes { load_sequence: 3, parts, finished: true }].into())
     }
 
     #[test]

@@ -75,8 +75,8 @@ impl Summary {
 
     /// The job's total number of tasks, including those not yet submitted. `None` while that is
     /// unknown.
-    pub fn total(&self) -> Option<u64> {
-        let total = self.report.total.or_else(|| self.ended_ms.map(|_| 0))?;
+    pub fn total_tasks(&self) -> Option<u64> {
+        let total = self.report.total_tasks.or_else(|| self.ended_ms.map(|_| 0))?;
         Some(total.max(self.counts.tasks))
     }
 
@@ -96,7 +96,7 @@ impl Summary {
         });
         let [name, program, owner] = [&self.name, &self.program, &self.owner].map(String::clone);
         let exit = self.report.exit.as_ref().map(|exit| exit.cut(120));
-        let report = Report { exit, used: Vec::new(), ..self.report };
+        let report = Report { exit, function_usage: Vec::new(), ..self.report };
         Self { name, program, owner, functions: Vec::new(), first_error, report, ..*self }
     }
 }
@@ -139,7 +139,7 @@ pub struct Error {
 impl Error {
     /// A key that groups similar errors: the function, and the cause's first line without words
     /// that contain digits.
-    pub fn kind(&self) -> String {
+    pub fn grouping_key(&self) -> String {
         let function = self.call.split('(').next();
         let words = self.cause.lines().take(1).flat_map(|line| line.split(' '));
         let words = words.filter(|word| !word.bytes().any(|byte| byte.is_ascii_digit()));
@@ -173,7 +173,7 @@ impl From<Page> for Details {
         let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
             let batch = (0..).zip(&page.batches).find(|(_, one)| one.batch == stretch.batch);
             let (function, parent) = batch.map_or((u32::MAX, None), |(at, one)| (at, one.parent));
-            Span { stretch, function, parent, queued_for: QueueReason::Slot, slots: 0 }
+            Span { stretch, function, parent, queue_reason: QueueReason::Slot, slots: 0 }
         });
         Self {
             job: page.job,
@@ -193,7 +193,7 @@ pub struct Span {
     pub function: u32,
     /// The calling task.
     pub parent: Option<TaskId>,
-    pub queued_for: QueueReason,
+    pub queue_reason: QueueReason,
     /// Slots that it occupies.
     pub slots: u32,
 }
@@ -228,7 +228,7 @@ pub enum Event {
     },
     Observed {
         attempt: AttemptId,
-        what: Observation,
+        observation: Observation,
     },
     /// A task has returned an execution.
     Returned {
@@ -249,7 +249,7 @@ pub enum Observation {
     /// A task starts. `text` is its function and arguments.
     Call { task: TaskId, text: String },
     /// The attempt has waited until now for data that its worker did not have.
-    Fetch { us: u64 },
+    Fetch { wait_us: u64 },
 }
 
 /// A job that the leader still has.
@@ -273,10 +273,10 @@ pub struct Summaries {
 
 /// One page of a job's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Excerpt {
+pub struct HistoryPage {
     /// Set only for a finished job.
     pub summary: Option<Summary>,
     pub details: Vec<Details>,
     /// The start of the next page, if there is one.
-    pub next: Option<u64>,
+    pub next_page: Option<u64>,
 }

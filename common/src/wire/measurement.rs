@@ -25,7 +25,7 @@ pub enum Measurement {
     /// The bytes of memory that a task needs, for the batches of these attempts.
     MemoryNeeds(Vec<(AttemptId, u64)>),
     /// The resources that each function has used since the last heartbeat.
-    Used(Vec<(JobId, String, FunctionUsage)>),
+    ResourcesUsed(Vec<(JobId, String, FunctionUsage)>),
     /// The total load of all executors, and the oldest running tasks. Sent every second while tasks
     /// run.
     Running(Load, Vec<TaskSample>),
@@ -61,7 +61,7 @@ pub struct Measurements(Vec<Vec<u8>>);
 
 impl Measurements {
     /// Decodes the measurements, and skips those that this release does not know.
-    pub fn known(&self) -> impl Iterator<Item = Measurement> + '_ {
+    pub fn decode_known(&self) -> impl Iterator<Item = Measurement> + '_ {
         self.0.iter().filter_map(|bytes| codec::decode(bytes).ok())
     }
 }
@@ -89,7 +89,7 @@ mod tests {
         // Three entries, each after its length. The first and the last have the tags 200 and 201.
         let sent = [3, 2, 200, 9, 4, 0, 1, 3, 7, 1, 201];
         let read: Measurements = codec::decode(&sent).unwrap();
-        assert!(read.known().eq([starting.clone()]));
+        assert!(read.decode_known().eq([starting.clone()]));
         assert_eq!(Measurements::from_iter([starting]).0, read.0[1..2]);
     }
 }

@@ -13,9 +13,9 @@ use crate::id::{CoordinatorId, LogIndex, Term};
 pub struct Members {
     /// The term and index of that entry; 0 for the founding members. Of two lists, the later one is
     /// valid.
-    pub since: (Term, LogIndex),
+    pub log_position: (Term, LogIndex),
     /// Sorted by id. Empty while the log is empty.
-    pub all: Vec<Member>,
+    pub coordinators: Vec<Member>,
 }
 
 /// One coordinator.
@@ -31,6 +31,6 @@ pub struct Member {
 impl Members {
     /// Looks up a member by id.
     pub fn get(&self, coordinator: CoordinatorId) -> Option<&Member> {
-        self.all.iter().find(|one| one.coordinator == coordinator)
+        self.coordinators.iter().find(|one| one.coordinator == coordinator)
     }
 }

@@ -20,10 +20,10 @@ use crate::wire::data::ChunkRange;
 
 /// Most runs in one [`SegmentNeeds`]; neighbours are merged to stay within it. A segment is
 /// dispatched in about 64 ranges or fewer, so finer runs would not change placement.
-pub const RUNS_MAX: usize = 64;
+pub const TASK_RUNS_MAX: usize = 64;
 
 /// Most blobs in one run. Those with the most mapped chunks are kept.
-pub const PARTS_MAX: usize = 4;
+pub const BLOB_PARTS_MAX: usize = 4;
 
 /// Smaller blobs are not listed: transferring one takes less time than a message about it.
 pub const BLOB_BYTES_MIN: u64 = 256 << 10;
@@ -34,12 +34,12 @@ pub struct SegmentNeeds {
     /// The table that [`BlobPart::blob`] indexes.
     pub blobs: Vec<BlobId>,
     /// Consecutive, starting at the segment's first task.
-    pub runs: Vec<Run>,
+    pub task_runs: Vec<TaskRun>,
 }
 
 /// Consecutive tasks that map the same chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct TaskRun {
     pub tasks: u32,
     /// Empty if they map nothing.
     pub parts: Vec<BlobPart>,
@@ -63,12 +63,12 @@ impl SegmentNeeds {
     pub fn is_valid(&self) -> bool {
         let part_is_valid =
             |part: &BlobPart| !part.chunks.is_empty() && usize::from(part.blob) < self.blobs.len();
-        let run_is_valid = |run: &Run| {
-            run.tasks > 0 && run.parts.len() <= PARTS_MAX && run.parts.iter().all(part_is_valid)
+        let run_is_valid = |run: &TaskRun| {
+            run.tasks > 0 && run.parts.len() <= BLOB_PARTS_MAX && run.parts.iter().all(part_is_valid)
         };
-        self.runs.len() <= RUNS_MAX
-            && self.blobs.len() <= RUNS_MAX * PARTS_MAX
-            && self.runs.iter().all(run_is_valid)
+        self.task_runs.len() <= TASK_RUNS_MAX
+            && self.blobs.len() <= TASK_RUNS_MAX * BLOB_PARTS_MAX
+            && self.task_runs.iter().all(run_is_valid)
     }
 }
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     fn needs(parts: Vec<BlobPart>, tasks: u32) -> SegmentNeeds {
-        SegmentNeeds { blobs: [BlobId([1; 32])].into(), runs: [Run { tasks, parts }].into() }
+        SegmentNeeds { blobs: [BlobId([1; 32])].into(), task_runs: [TaskRun { tasks, parts }].into() }
     }
 
     #[test]
@@ -88,9 +88,9 @@ mod tests {
         assert!(!needs([part(1, 3, 4)].into(), 1).is_valid(), "no such blob");
         assert!(!needs([part(0, 4, 4)].into(), 1).is_valid(), "no chunk");
         assert!(!needs([part(0, 3, 4)].into(), 0).is_valid(), "no task");
-        assert!(!needs([part(0, 3, 4); PARTS_MAX + 1].into(), 1).is_valid());
+        assert!(!needs([part(0, 3, 4); BLOB_PARTS_MAX + 1].into(), 1).is_valid());
         let one = needs([part(0, 3, 4)].into(), 1);
-        let many = SegmentNeeds { runs: alloc::vec![one.runs[0].clone(); RUNS_MAX + 1], ..one };
+        let many = SegmentNeeds { task_runs: alloc::vec![one.task_runs[0].clone(); TASK_RUNS_MAX + 1], ..one };
         assert!(!many.is_valid());
     }
 }

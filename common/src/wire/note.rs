@@ -13,7 +13,7 @@ use crate::id::{AttemptId, TaskId};
 pub const LINE_BYTES_MAX: usize = 4 << 10;
 
 /// Size of a note without its line.
-const NOTE_BYTES: usize = 48;
+const NOTE_OVERHEAD_BYTES: usize = 48;
 
 /// Most fields of a line. The rest are dropped.
 pub const FIELDS_MAX: usize = 16;
@@ -71,8 +71,8 @@ impl Note {
     /// The approximate size of the note.
     pub fn bytes(&self) -> usize {
         match &self.said {
-            TaskMessage::Line(line) => NOTE_BYTES + line.bytes(),
-            TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => NOTE_BYTES,
+            TaskMessage::Line(line) => NOTE_OVERHEAD_BYTES + line.bytes(),
+            TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => NOTE_OVERHEAD_BYTES,
         }
     }
 }
@@ -165,11 +165,11 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
-        let mut own = self
+        let mut user_fields = self
             .fields
             .iter()
             .filter(|(name, _)| name != PRINTED_FIELD && name != WARNING_TOPIC_FIELD);
-        own.try_for_each(|(name, value)| write!(f, " {name}={value}"))
+        user_fields.try_for_each(|(name, value)| write!(f, " {name}={value}"))
     }
 }
 

@@ -61,7 +61,7 @@ pub struct Page {
     /// Number of older stretches that were dropped.
     pub dropped_stretches: u64,
     /// Where the next page begins, if there is one.
-    pub next: Option<u64>,
+    pub next_page: Option<u64>,
 }
 
 /// The data of a batch that is needed to show its stretches.
@@ -82,25 +82,25 @@ pub struct Stretch {
     /// `None` if no attempt was made.
     pub attempt: Option<(AttemptId, WorkerId)>,
     /// When the first task was submitted, to the millisecond.
-    pub submitted: Moment,
+    pub submitted_at: Moment,
     /// When they became ready, if not at `submitted`: their last dependency arrived, or an earlier
     /// attempt ended.
-    pub ready: Option<Moment>,
+    pub ready_at: Option<Moment>,
     /// When they were given to the worker.
-    pub assigned: Option<Moment>,
+    pub assigned_at: Option<Moment>,
     /// When the first task started.
-    pub started: Option<Moment>,
+    pub started_at: Option<Moment>,
     /// Waits for other tasks. Only a stretch of a single task has any.
     pub pauses: Vec<Pause>,
     /// When the last task ended or was given up.
-    pub finished: Option<Moment>,
-    pub end: Option<EndReason>,
+    pub finished_at: Option<Moment>,
+    pub end_reason: Option<EndReason>,
     /// When the last outcome was committed.
-    pub committed: Option<Moment>,
+    pub committed_at: Option<Moment>,
     /// Number of tasks that ran and ended without a value.
-    pub failed: u32,
+    pub failed_tasks: u32,
     /// Number of recurring tasks that finished a round and will run again.
-    pub rounds: u32,
+    pub finished_rounds: u32,
     /// Their total run time.
     pub run_us: u64,
     /// Their references to other tasks; at most [`STRETCH_EDGES_MAX`].
@@ -111,21 +111,21 @@ pub struct Stretch {
 
 impl Stretch {
     /// Creates a stretch of tasks for which only the time of submission is known.
-    pub const fn new(batch: BatchId, range: TaskRange, submitted: Moment) -> Self {
+    pub const fn new(batch: BatchId, range: TaskRange, submitted_at: Moment) -> Self {
         Self {
             batch,
             range,
             attempt: None,
-            submitted,
-            ready: None,
-            assigned: None,
-            started: None,
+            submitted_at,
+            ready_at: None,
+            assigned_at: None,
+            started_at: None,
             pauses: Vec::new(),
-            finished: None,
-            end: None,
-            committed: None,
-            failed: 0,
-            rounds: 0,
+            finished_at: None,
+            end_reason: None,
+            committed_at: None,
+            failed_tasks: 0,
+            finished_rounds: 0,
             run_us: 0,
             edges: Vec::new(),
             omitted_edges: 0,
@@ -133,14 +133,14 @@ impl Stretch {
     }
 
     /// The first of its tasks.
-    pub const fn first(&self) -> TaskId {
+    pub const fn first_task(&self) -> TaskId {
         TaskId { batch: self.batch, index: self.range.start }
     }
 
     /// Whether it counts as a try. Tasks that were given back unstarted continue in another
     /// stretch.
-    pub const fn is_try(&self) -> bool {
-        !matches!(self.end, Some(EndReason::Returned))
+    pub const fn counts_as_try(&self) -> bool {
+        !matches!(self.end_reason, Some(EndReason::Returned))
     }
 }
 

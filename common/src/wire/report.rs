@@ -16,12 +16,12 @@ use crate::wire::usage::FunctionUsage;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The job's total number of tasks, including those not yet submitted. `None` if unknown.
-    pub total: Option<u64>,
+    pub total_tasks: Option<u64>,
     /// How the program ended. `None` if it is still running, exited without reporting, or is not
     /// needed by its job.
     pub exit: Option<Exit>,
     /// The resources that each function has used since the latest leader took over.
-    pub used: Vec<(String, FunctionUsage)>,
+    pub function_usage: Vec<(String, FunctionUsage)>,
     /// The run time so far of a task that takes far longer than its peers, or 0 if there is no such
     /// task.
     pub straggler_ms: u64,

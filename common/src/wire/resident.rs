@@ -49,7 +49,7 @@ pub enum FromReplica {
     /// The response to a `Keep`. `by` is the process that keeps the copy, or `None` if it declined.
     Kept {
         id: ValueId,
-        by: Option<BootId>,
+        replica: Option<BootId>,
     },
 }
 

@@ -13,7 +13,7 @@ use crate::blob::BlobRef;
 use crate::id::{PackId, TreeId};
 
 /// Stands for a tree's listing, which names its packs.
-pub const LISTING: PackId = PackId([0; 16]);
+pub const LISTING_PACK_ID: PackId = PackId([0; 16]);
 
 /// What a worker says to a program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

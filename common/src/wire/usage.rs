@@ -64,18 +64,18 @@ pub struct TaskSample {
 
 /// A running task as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunningView {
-    pub running: TaskSample,
+pub struct RunningTaskView {
+    pub sample: TaskSample,
     pub worker: String,
     /// The run time of its peers in microseconds, if it takes far longer than they did.
-    pub peers_us: Option<u64>,
+    pub peer_run_us: Option<u64>,
 }
 
 /// The running tasks of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTasks {
     /// The oldest first; at most [`TASKS_SHOWN_MAX`].
-    pub tasks: Vec<RunningView>,
+    pub tasks: Vec<RunningTaskView>,
     /// Whether there may be more.
     pub is_truncated: bool,
 }
@@ -84,7 +84,7 @@ impl RunningTasks {
     /// Drops the stacks that are older than `age_ms`.
     pub fn drop_stacks_older_than(&mut self, age_ms: u64) {
         for task in &mut self.tasks {
-            task.running.stack.take_if(|(age, _)| *age > age_ms);
+            task.sample.stack.take_if(|(age, _)| *age > age_ms);
         }
     }
 }

@@ -47,15 +47,15 @@ pub enum FromWorker {
         /// Increases within a registration. A heartbeat that arrives out of order is dropped.
         number: u64,
         /// The number of the last `Orders` processed.
-        processed: u64,
+        last_processed_orders: u64,
         /// The inventory.
         inventory: Vec<InventoryEntry>,
     },
     /// Reports tasks that have ended, blocked or resumed.
     Report {
         /// The number of the last `Orders` processed.
-        processed: u64,
-        ended: Vec<RangeReport>,
+        last_processed_orders: u64,
+        ranges: Vec<RangeReport>,
     },
     /// Asks for a [`ToWorker::ProgramPiece`].
     WantProgram { program: ProgramId, piece: Piece },
@@ -108,7 +108,7 @@ pub enum FromWorker {
     Notes(Vec<Note>),
     /// Subscribes tasks to outcomes without blocking them. Each comes in an
     /// [`Order::AwaitedOutcome`] once it exists. Resent until answered. At most
-    /// [`crate::limit::WATCHED_MAX`].
+    /// [`crate::limit::WATCHED_OUTCOMES_MAX`].
     Watch {
         /// The owner of the tasks' executor.
         owner: String,
@@ -144,7 +144,7 @@ pub enum FromWorker {
     HoldsResults(Vec<BatchId>),
     /// A short form of [`Self::Heartbeat`] that lists only the running attempts. A worker sends it
     /// if it has many blocked tasks and has missed no order.
-    ShortHeartbeat { number: u64, processed: u64, running: Vec<AttemptId> },
+    ShortHeartbeat { number: u64, last_processed_orders: u64, running: Vec<AttemptId> },
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -156,7 +156,7 @@ pub struct ChildCall {
     /// Derived from the parent and the call ([`BatchId::of_task`]).
     pub batch: BatchId,
     /// Batches of one parent with the same number share one `n_jobs` limit.
-    pub call: u32,
+    pub call_number: u32,
     /// Function, policy, environment.
     pub spec: Arc<BatchSpec>,
     /// The context of `map_with`; empty if there is none.
@@ -174,7 +174,7 @@ pub struct ChildCall {
 impl ChildCall {
     /// The bytes that its dependencies and arrays add to a message's head.
     pub const fn reference_bytes(&self) -> usize {
-        Dependency::BYTES * self.dependencies.len() + (BlobRef::LEN + 2) * self.arrays.len()
+        Dependency::ENCODED_BYTES_MAX * self.dependencies.len() + (BlobRef::ENCODED_LEN + 2) * self.arrays.len()
     }
 }
 
@@ -205,7 +205,7 @@ pub struct Registration {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreInfo {
     /// The name in the worker's certificate. The receiving coordinator overwrites it.
-    pub node: String,
+    pub node_name: String,
     /// Addresses of its bulk endpoint; at most [`ADDRESSES_MAX`].
     pub addresses: Vec<SocketAddr>,
     /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At
@@ -213,13 +213,13 @@ pub struct StoreInfo {
     pub blobs: Vec<(BlobRef, bool)>,
     /// The batches whose results it stores, or that its executors know. The leader sends
     /// [`Order::Forget`] when one is over. At most [`crate::limit::WORKER_RESULTS_MAX`].
-    pub results: Vec<BatchId>,
+    pub result_batches: Vec<BatchId>,
 }
 
 impl StoreInfo {
     /// The worker as a holder of chunks; `None` if it cannot be dialled.
     pub fn holder(&self) -> Option<Holder> {
-        let node = Node { role: Role::Worker, name: self.node.clone() };
+        let node = Node { role: Role::Worker, name: self.node_name.clone() };
         let addresses: Vec<_> = self.addresses.iter().copied().take(ADDRESSES_MAX).collect();
         (!addresses.is_empty()).then_some(Holder { node, addresses })
     }
@@ -231,7 +231,7 @@ pub struct InventoryEntry {
     pub attempt: AttemptId,
     pub batch: BatchId,
     /// Tasks that are waiting or running.
-    pub open: Vec<TaskRange>,
+    pub unfinished: Vec<TaskRange>,
     /// Whether an executor has any of the open tasks.
     pub running: bool,
     /// Tasks whose outcomes were reported but are not yet known to be committed.
@@ -247,7 +247,7 @@ pub struct InventoryEntry {
 pub struct Blocked {
     /// Its index in the batch.
     pub index: u32,
-    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Each is answered by an
+    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_OUTCOMES_MAX`]. Each is answered by an
     /// [`Order::AwaitedOutcome`], even if the task needs only one of them.
     pub awaited: Vec<Awaited>,
     /// How long it has waited.
@@ -260,7 +260,7 @@ pub struct RangeReport {
     pub attempt: AttemptId,
     pub batch: BatchId,
     pub range: TaskRange,
-    pub how: RangeEnd,
+    pub end: RangeEnd,
 }
 
 /// How tasks of an attempt ended.
@@ -278,7 +278,7 @@ pub enum RangeEnd {
     /// Not an end: the single task in `range` waits for other tasks' outcomes, and occupies no slot
     /// until `Resumed`. Unstarted tasks of its attempt are given back separately.
     Blocked {
-        on: Vec<Awaited>,
+        awaited: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
     },
@@ -325,18 +325,18 @@ impl FromWorker {
 
 impl InventoryEntry {
     /// An upper bound of its encoded size.
-    pub fn bytes(&self) -> usize {
-        let on: usize = self.blocked.iter().map(|blocked| blocked.awaited.len()).sum();
-        let ranges = self.open.len() + self.unacknowledged.len() + 2 * self.blocked.len();
-        64 + 10 * ranges + Awaited::BYTES * on
+    pub fn max_encoded_bytes(&self) -> usize {
+        let awaited_count: usize = self.blocked.iter().map(|blocked| blocked.awaited.len()).sum();
+        let ranges = self.unfinished.len() + self.unacknowledged.len() + 2 * self.blocked.len();
+        64 + 10 * ranges + Awaited::ENCODED_BYTES_MAX * awaited_count
     }
 }
 
 impl HasBulk for FromWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
-            Self::Report { ended, .. } => {
-                for ended in ended.iter_mut() {
+            Self::Report { ranges, .. } => {
+                for ended in ranges.iter_mut() {
                     ended.each_bulk(visit);
                 }
             }
@@ -376,12 +376,12 @@ impl HasBulk for FromWorker {
 impl RangeReport {
     /// Its weight in a bundle: the bytes of its outcomes, plus four times the bytes of its task
     /// references. The factor keeps a bundle's head within a quarter of the bulk limit.
-    pub fn bytes(&self) -> usize {
-        match &self.how {
+    pub fn weighted_bytes(&self) -> usize {
+        match &self.end {
             RangeEnd::Ran { segment, dependencies, .. } => {
-                segment.bytes.len() + 4 * Dependency::BYTES * dependencies.len()
+                segment.bytes.len() + 4 * Dependency::ENCODED_BYTES_MAX * dependencies.len()
             }
-            RangeEnd::Blocked { on, .. } => 4 * Awaited::BYTES * on.len(),
+            RangeEnd::Blocked { awaited, .. } => 4 * Awaited::ENCODED_BYTES_MAX * awaited.len(),
             RangeEnd::Returned
             | RangeEnd::Resumed
             | RangeEnd::Delivering
@@ -396,7 +396,7 @@ impl RangeReport {
 
 impl HasBulk for RangeReport {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
-        match &mut self.how {
+        match &mut self.end {
             RangeEnd::Ran { segment, .. } => visit(segment),
             RangeEnd::Returned
             | RangeEnd::Blocked { .. }
@@ -449,7 +449,7 @@ pub enum ToWorker {
     /// which then requests chunks over that connection.
     BlobWanted {
         /// The node and its addresses.
-        by: Holder,
+        requester: Holder,
     },
     /// The response to [`FromWorker::WantBlob`].
     Holders {
@@ -497,7 +497,7 @@ pub enum ToWorker {
     /// An operator takes the worker out: it drains, as after SIGTERM.
     Drain {
         /// Whether it leaves at once, without its running tasks.
-        now: bool,
+        immediately: bool,
     },
     Reader(ToReader),
     /// Names the worker that keeps the second copies of this job's values. With `None`, the values
@@ -542,7 +542,7 @@ pub enum Order {
         /// The owner whose executors may receive it. `None` if the response is that the task is
         /// unknown.
         owner: Option<String>,
-        given: OutcomeReply,
+        reply: OutcomeReply,
     },
     /// The response to [`FromWorker::Submit`]: the batch is committed, or never can be.
     SubmitAcknowledged {
@@ -618,7 +618,7 @@ pub struct Run {
     /// executor, until one has no value.
     pub chained: bool,
     /// The expected run time of one task, if there is an estimate.
-    pub task_ns: Option<u64>,
+    pub estimated_task_ns: Option<u64>,
     /// The outcomes that the tasks take as arguments, and of the executions whose end they have
     /// waited for.
     pub input_outcomes: Vec<OutcomeReply>,
@@ -639,11 +639,11 @@ impl HasBulk for ToWorker {
                             for segment in &mut run.segments {
                                 visit(segment);
                             }
-                            for given in &mut run.input_outcomes {
-                                visit(&mut given.outcome);
+                            for reply in &mut run.input_outcomes {
+                                visit(&mut reply.outcome);
                             }
                         }
-                        Order::AwaitedOutcome { given, .. } => visit(&mut given.outcome),
+                        Order::AwaitedOutcome { reply, .. } => visit(&mut reply.outcome),
                         Order::Retract { .. }
                         | Order::Cancel { .. }
                         | Order::Committed { .. }

@@ -177,7 +177,7 @@ impl FileInPlace {
     /// The file was changed, or cannot be read.
     pub fn read_chunk(&self, manifest: &Manifest, index: u32) -> Result<Bytes, InPlaceError> {
         let (Some(range), Some(id)) =
-            (manifest.range_of(index), manifest.chunks().get(index as usize))
+            (manifest.chunk_byte_range(index), manifest.chunks().get(index as usize))
         else {
             let at = u64::from(index) * u64::from(CHUNK_BYTES);
             return Err(InPlaceError::OutOfRange {

@@ -26,7 +26,7 @@ fn dialler(authority: &Authority, address: SocketAddr) -> Dialler {
     let identity = identity(authority, Role::Client, "alice");
     let endpoint = Endpoint::bind_to_dial(identity, std::slice::from_ref(&place)).unwrap();
     let endpoint = endpoint.with_idle_timeout(DEADLINE).unwrap();
-    Dialler { endpoint, address: place, purpose: Purpose::Client, build: "test" }
+    Dialler { endpoint, address: place, purpose: Purpose::Client, build_version: "test" }
 }
 
 /// Dials until somebody is heard: a machine may stall for longer than one attempt takes.
@@ -54,7 +54,7 @@ async fn outgoing_link_exchanges_messages_until_its_event_handler_returns_false(
     let dialler = dialler(&authority, server.address);
     let (events, mut heard) = unbounded_channel();
     let out: Mutex<Option<UnboundedSender<Up>>> = Mutex::default();
-    let kept = dialler.maintain(|event: Event<Up, Back>| {
+    let kept = dialler.keep_connected(|event: Event<Up, Back>| {
         let goes_on = match event {
             Event::Up { coordinator, out: new, .. } => {
                 new.send(Up("hello".into())).unwrap();

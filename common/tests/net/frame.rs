@@ -44,15 +44,15 @@ fn frame_header_with_a_length_over_the_limit_is_rejected() {
         let head = kind.head_bytes_max() as usize;
         let bulk = kind.bulk_bytes_max() as usize;
         assert!(Header::new(kind, head, bulk).is_ok());
-        assert!(matches!(Header::new(kind, head + 1, 0), Err(FrameError::HeadTooLong { .. })));
-        assert!(matches!(Header::new(kind, 0, bulk + 1), Err(FrameError::BulkTooLong { .. })));
+        assert!(matches!(Header::new(kind, head + 1, 0), Err(FrameError::HeadTooLarge { .. })));
+        assert!(matches!(Header::new(kind, 0, bulk + 1), Err(FrameError::BulkTooLarge { .. })));
         let mut bytes = Header::new(kind, head, bulk).unwrap().encode();
         bytes[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert!(matches!(Header::decode(&bytes), Err(FrameError::HeadTooLong { .. })));
+        assert!(matches!(Header::decode(&bytes), Err(FrameError::HeadTooLarge { .. })));
     }
     assert!(matches!(
         Header::new(Kind::PeerRequest, 1 << 40, 0),
-        Err(FrameError::HeadTooLong { bytes: 0x100_0000_0000, .. })
+        Err(FrameError::HeadTooLarge { bytes: 0x100_0000_0000, .. })
     ));
 }
 
@@ -78,7 +78,7 @@ fn outdated_protocol_version_is_reported_even_if_the_frame_kind_is_also_unknown(
 fn frame_of_an_unexpected_kind_is_refused() {
     let header = Header::new(Kind::WorkerToCoordinator, 0, 0).unwrap();
     assert_eq!(
-        header.expect(Kind::ClientToCoordinator),
+        header.expect_kind(Kind::ClientToCoordinator),
         Err(FrameError::UnexpectedKind {
             expected: Kind::ClientToCoordinator,
             got: Kind::WorkerToCoordinator

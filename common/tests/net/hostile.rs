@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use allhands_common::frame::{Header, Kind};
 use allhands_common::net::access::Role;
-use allhands_common::net::cause::{Cause, CloseCode, PeerCode};
+use allhands_common::net::cause::{Cause, CloseCode, PeerCloseCode};
 use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::link::LinkError;
 
@@ -103,7 +103,7 @@ async fn link_is_closed_on_malformed_input() {
     let cause = Cause::from_error(&soon(connection.closed()).await);
     assert!(matches!(
         cause,
-        Cause::ClosedByPeer { code: PeerCode::Known(CloseCode::Protocol), .. }
+        Cause::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::ProtocolViolation), .. }
     ));
 }
 
@@ -115,7 +115,7 @@ async fn raw_hello(
     let hello = allhands_common::net::handshake::Hello {
         cluster: ca.cluster(),
         purpose: allhands_common::net::access::Purpose::Client,
-        build: String::new(),
+        build_version: String::new(),
     };
     let mut head = Vec::new();
     allhands_common::codec::encode(&hello, &mut head).unwrap();
@@ -140,7 +140,7 @@ async fn peer_learns_why_its_connection_was_closed() {
     assert_eq!(
         cause,
         Cause::ClosedByPeer {
-            code: PeerCode::Known(CloseCode::Refused),
+            code: PeerCloseCode::Known(CloseCode::Refused),
             reason: "certificate revoked".to_owned()
         }
     );
@@ -280,7 +280,7 @@ async fn connection_to_a_killed_peer_times_out() {
     server.kill().await;
     let cause = soon(connection.closed()).await;
     assert_eq!(cause, Cause::Unresponsive);
-    let error = LinkError::Lost { peer: connection.label().clone(), source: cause };
+    let error = LinkError::Lost { peer: connection.peer_label().clone(), source: cause };
     assert!(error.retry_can_help());
 }
 

@@ -8,13 +8,13 @@ use std::time::{Duration, SystemTime};
 
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
-use allhands_common::net::authority::{Authority, IDENTITY_DAYS, Validity};
+use allhands_common::net::authority::{Authority, IDENTITY_VALID_DAYS, Validity};
 use allhands_common::net::identity::{Identity, IdentityError, IdentityFiles};
 
 use crate::support::*;
 
 fn year() -> Validity {
-    Validity::days(SystemTime::now(), IDENTITY_DAYS)
+    Validity::for_days(SystemTime::now(), IDENTITY_VALID_DAYS)
 }
 
 fn mode(path: &Path) -> u32 {
@@ -61,9 +61,9 @@ fn identity_directory_loads_without_the_rest_of_the_cluster_directory() {
     fs::rename(dir.path().join("w-1"), &moved).unwrap();
     drop(dir);
     let identity = Identity::load(&moved).unwrap();
-    assert_eq!(identity.own().cluster, ClusterId([1; 16]));
-    assert_eq!(identity.own().role, Role::Worker);
-    assert_eq!(identity.own().to_string(), "worker w-1");
+    assert_eq!(identity.subject().cluster, ClusterId([1; 16]));
+    assert_eq!(identity.subject().role, Role::Worker);
+    assert_eq!(identity.subject().to_string(), "worker w-1");
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn reloaded_certificate_authority_issues_identities_of_the_same_cluster() {
     later.save().unwrap();
     let bob = Identity::load(&dir.path().join("bob")).unwrap();
     let worker = Identity::load(&dir.path().join("w-1")).unwrap();
-    assert_ne!(bob.own().serial, worker.own().serial);
+    assert_ne!(bob.subject().serial, worker.subject().serial);
     let ca_of = |name: &str| fs::read(dir.path().join(name).join("ca.pem")).unwrap();
     assert_eq!(ca_of("bob"), ca_of("w-1"));
 }

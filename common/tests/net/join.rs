@@ -42,17 +42,17 @@ fn open_door(ca: &Authority) -> Door {
     let authority_pem = identity.authority_pem().to_vec();
     tokio::spawn(async move {
         while let Some(arriving) = endpoint.accept().await {
-            match arriving.handshake().await {
+            match arriving.establish_or_join().await {
                 Ok(AcceptedConnection::Peer(connection)) => {
                     _ = tell.send(Ok(connection.peer().to_string()));
                     tokio::spawn(async move { connection.closed().await });
                 }
                 Ok(AcceptedConnection::Joiner(joiner)) => {
                     let response = async |request: allhands_common::net::join::JoinRequest| {
-                        let validity = Validity::days(SystemTime::now(), 1);
+                        let validity = Validity::for_days(SystemTime::now(), 1);
                         let role = request.role;
                         let name = &request.name;
-                        let certified = issuing.certify(&request.request, role, name, validity);
+                        let certified = issuing.certify(&request.signing_request, role, name, validity);
                         let chain_pem = certified.unwrap().chain_pem;
                         let authority_pem = authority_pem.clone();
                         JoinReply::Certified { chain_pem, authority_pem }
@@ -78,7 +78,7 @@ async fn joining_machine_gets_a_trusted_identity() {
     let mut door = open_door(&ca);
     let files = join(&door, Role::Worker, door.token).await.unwrap();
     let own = Identity::verify(&files, SystemTime::now()).unwrap();
-    assert_eq!(own.own().to_string(), "worker rack-7");
+    assert_eq!(own.subject().to_string(), "worker rack-7");
     let endpoint = bind(own.clone());
     let address = door.places[0].addresses().await.unwrap()[0];
     soon(dial(&endpoint, address)).await.unwrap();
@@ -148,7 +148,7 @@ async fn join_request_sent_to_a_worker_instead_of_a_coordinator_is_rejected() {
     let ca = authority(1);
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
     let at = endpoint.local_address().unwrap().to_string();
-    let accepting = tokio::spawn(async move { endpoint.accept().await.unwrap().handshake().await });
+    let accepting = tokio::spawn(async move { endpoint.accept().await.unwrap().establish_or_join().await });
     let mut door = open_door(&ca);
     door.places = vec![HostPort::new(&at).unwrap()];
     let error = join(&door, Role::Worker, door.token).await.unwrap_err();
@@ -178,7 +178,7 @@ async fn revoked_peer_is_disconnected_until_it_has_a_new_certificate() {
     assert!(soon(door.came.recv()).await.unwrap().is_err());
 
     let new = identity(&ca, Role::Client, "alice");
-    door.identity.add_revocations([("alice".to_owned(), Some(new.own().serial.clone()))]);
+    door.identity.add_revocations([("alice".to_owned(), Some(new.subject().serial.clone()))]);
     let new = dialled(&bind(new)).await;
     assert_eq!(soon(door.came.recv()).await.unwrap().unwrap(), "client alice");
     assert_eq!((new.close_cause(), friend.close_cause()), (None, None));

@@ -97,7 +97,7 @@ async fn link_refuses_to_send_an_oversized_message_and_stays_usable() {
     assert!(text.contains(&max.to_string()), "{text}");
     let error = soon(link.send(Up("x".to_owned()), pattern(BULK_BYTES_MAX + 1))).await.unwrap_err();
     assert!(
-        matches!(&error, LinkError::Oversized { source: FrameError::BulkTooLong { .. }, .. }),
+        matches!(&error, LinkError::Oversized { source: FrameError::BulkTooLarge { .. }, .. }),
         "{error:?}"
     );
     assert!(!error.retry_can_help());
@@ -132,7 +132,7 @@ async fn sender_detects_a_dropped_receiver() {
         }
     });
     let error = error.await;
-    assert!(matches!(error, LinkError::Stopped { .. }), "{error:?}");
+    assert!(matches!(error, LinkError::PeerStoppedReading { .. }), "{error:?}");
 }
 
 const TINY_FRAMES: usize = 200_000;

@@ -186,7 +186,7 @@ async fn wrong_message_types_for_a_link_are_reported_as_a_bug() {
     let connection = soon(dial(&endpoint, server.address)).await.unwrap();
     let error =
         soon(open_link::<Down, Up>(&connection, Purpose::Client, "test")).await.unwrap_err();
-    assert!(matches!(error, OpenError::WrongKinds { .. }));
+    assert!(matches!(error, OpenError::WrongFrameKinds { .. }));
 }
 
 /// One that this build does not speak any more.
@@ -238,7 +238,7 @@ async fn error_for_an_outdated_server_names_both_protocol_versions() {
     assert!(
         matches!(
             &error,
-            OpenError::Link { source: LinkError::Frame { source, .. } } if *source == expected
+            OpenError::Link { source: LinkError::BadFrame { source, .. } } if *source == expected
         ),
         "{error:?}"
     );

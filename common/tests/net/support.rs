@@ -56,7 +56,7 @@ pub(crate) fn authority(seed: u8) -> Authority {
 
 /// The files of an identity that is valid now.
 pub(crate) fn files(authority: &Authority, role: Role, name: &str) -> IdentityFiles {
-    let validity = Validity::days(SystemTime::now(), 1);
+    let validity = Validity::for_days(SystemTime::now(), 1);
     authority.issue(role, name, validity, PathBuf::from(name)).unwrap()
 }
 
@@ -106,7 +106,7 @@ async fn serve_connection(connection: Connection, tell: mpsc::UnboundedSender<St
     loop {
         match accept_link(&connection).await {
             Ok(Some(applicant)) => {
-                let link = applicant.welcome("echo").await.unwrap();
+                let link = applicant.accept("echo").await.unwrap();
                 tokio::spawn(echo(link, tell.clone()));
             }
             Ok(None) => return,
@@ -161,7 +161,7 @@ pub(crate) async fn both_ends() -> (Link<Up, Down>, Link<Down, Up>, impl Sized) 
     let far = async {
         let connection = server.accept().await.unwrap().establish().await.unwrap();
         let applicant = accept_link(&connection).await.unwrap().unwrap();
-        (applicant.welcome("test").await.unwrap(), connection)
+        (applicant.accept("test").await.unwrap(), connection)
     };
     let (near, (far, connection)) = tokio::join!(near, far);
     (near, far, (server, client, connection))

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use allhands_common::limit::BLOB_TIMEOUT_MS;
+use allhands_common::limit::BLOB_HOLDER_TIMEOUT_MS;
 use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 /// How long one leader may keep reporting that a blob has no holder. Holders announce themselves at
 /// once, and again to a new leader. Time without a response does not count: the leader is then
 /// dead, or waits for a program that may have the blob.
-pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_TIMEOUT_MS);
+pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_HOLDER_TIMEOUT_MS);
 
 /// How long to wait for a response from a leader. This is longer than any failover.
 pub const LEADERLESS_MAX: Duration = Duration::from_secs(30);

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use allhands_common::blob::{BlobId, BlobRef, ChunkId, Manifest, chunks_of};
+use allhands_common::blob::{BlobId, BlobRef, ChunkId, Manifest, chunks_covering};
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
 use allhands_os::fd_passing;
@@ -230,7 +230,7 @@ fn request_blob(
     let Some((stored, bytes)) = head.split_first() else { return Ok(None) };
     let is_right = bytes == blob.bytes.to_le_bytes();
     let file = files.into_iter().next().filter(|_| is_right).ok_or_else(wrong)?;
-    let chunks = chunks_of(0..blob.bytes).len();
+    let chunks = chunks_covering(0..blob.bytes).len();
     let mut ids = vec![0; chunks * CHUNK_ID_BYTES];
     lender.read_exact(&mut ids)?;
     let (ids, _) = ids.as_chunks::<CHUNK_ID_BYTES>();

@@ -46,14 +46,14 @@ pub(crate) async fn stream(
 /// The dashboard URLs of the other coordinators, which a browser can switch to if this one stops.
 async fn other_dashboards(site: &Site) -> Vec<String> {
     let Some(observer) = site.observer() else { return Vec::new() };
-    let mut others = observer.members().all;
+    let mut others = observer.members().coordinators;
     others.retain(|one| one.coordinator != observer.id());
     let links = others.iter().map(async |one| {
         let asked =
-            observer.ask_coordinator(one.coordinator, "", AdminRequest::Dashboard { login: false });
-        let AdminResponse::Dashboard { link, .. } = asked.await? else { return None };
+            observer.ask_coordinator(one.coordinator, "", AdminRequest::Dashboard { include_login: false });
+        let AdminResponse::Dashboard { url, .. } = asked.await? else { return None };
         // The loopback of another machine is of no use.
-        link.filter(|link| link.starts_with("https") || one.address.starts_with("127."))
+        url.filter(|link| link.starts_with("https") || one.address.starts_with("127."))
     });
     join_all(links).await.into_iter().flatten().collect()
 }

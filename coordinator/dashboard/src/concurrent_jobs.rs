@@ -44,7 +44,7 @@ impl ConcurrentJobs {
                 site.ask(viewer, AdminRequest::LiveJob(other.job))
                     .await
                     .ok()
-                    .and_then(AdminResponse::into_live),
+                    .and_then(AdminResponse::into_live_job),
             );
         }
         if !lives.is_empty() {

@@ -79,7 +79,7 @@ pub enum ServeError {
 pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(), ServeError> {
     let Config { listener, identity, host, certificate, needs_login } = config;
     let certificate = certificate.map(|(chain, key)| read_certificate(chain, key));
-    let tls = tls::https(&identity, certificate.transpose()?)?;
+    let tls = tls::https_server(&identity, certificate.transpose()?)?;
     let address = listener.local_addr()?;
     observer.set_dashboard_url(match address.ip() {
         ip if ip.is_loopback() => format!("http://{address}"),

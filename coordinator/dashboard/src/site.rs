@@ -151,7 +151,7 @@ impl Site {
         let stored = self.history().locate_job(job).await;
         let made = spawn_blocking(move || {
             let _permit = permit;
-            let run = stored.run(response.ok().and_then(AdminResponse::into_live));
+            let run = stored.run(response.ok().and_then(AdminResponse::into_live_job));
             run.filter(|run| viewer.can_see(&run.summary))
                 .map(|run| make(&run, &viewer))
                 .ok_or(missing)

@@ -120,7 +120,7 @@ fn is_queued(now: &BTreeMap<Cause, i64>) -> bool {
 
 /// The mean run time of the attempts that have run to their end.
 fn mean_attempt_us(run: &Run) -> Option<u64> {
-    let ran = run.spans.iter().filter(|span| span.stretch.end == Some(EndReason::Ran));
+    let ran = run.spans.iter().filter(|span| span.stretch.end_reason == Some(EndReason::Ran));
     let (us, attempts) = ran.fold((0, 0), |(us, all), span| (us + span.stretch.run_us, all + 1));
     u64::checked_div(us, attempts)
 }
@@ -130,7 +130,7 @@ fn mean_attempt_us(run: &Run) -> Option<u64> {
 fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64>)> {
     let mut given = BTreeMap::<WorkerId, u64>::new();
     for stretch in run.spans.iter().map(|span| &span.stretch) {
-        if let Some(((_, worker), at)) = stretch.attempt.zip(stretch.assigned) {
+        if let Some(((_, worker), at)) = stretch.attempt.zip(stretch.assigned_at) {
             given.entry(worker).and_modify(|first| *first = at.0.min(*first)).or_insert(at.0);
         }
     }
@@ -191,7 +191,7 @@ fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
 
 impl Cause {
     const fn of(bar: &Bar<'_>) -> Self {
-        match (bar.phase, bar.span.queued_for) {
+        match (bar.phase, bar.span.queue_reason) {
             (Phase::Running, _) => Self::Work,
             (Phase::Failing, _) => Self::Failures,
             (Phase::Killed, _) => Self::Killed,
@@ -301,7 +301,7 @@ impl Cause {
             Self::Killed => {
                 let killed = bars().find(|bar| bar.phase == Phase::Killed).map(|bar| bar.span);
                 let error = run.errors().find(|(error, _)| {
-                    killed.is_some_and(|span| span.stretch.first() == error.task)
+                    killed.is_some_and(|span| span.stretch.first_task() == error.task)
                 });
                 error.map_or("See the errors page for the causes.", |(error, _)| &error.cause)
             }
@@ -367,7 +367,7 @@ mod tests {
     fn late() -> Run {
         let mut spans = vec![ran(0, 1, 8..10), ran(1, 2, 8..10)];
         for span in &mut spans {
-            span.stretch.assigned = Some(at(0));
+            span.stretch.assigned_at = Some(at(0));
         }
         run(details(spans))
     }
@@ -400,7 +400,7 @@ mod tests {
     fn time_breakdown_identifies_very_short_tasks() {
         let mut spans: Vec<_> = (0..10).map(|n| ran(n, 1, n.into()..n.into())).collect();
         for span in &mut spans {
-            span.stretch.finished = span.stretch.started.map(|at| Moment(at.0 + 50));
+            span.stretch.finished_at = span.stretch.started_at.map(|at| Moment(at.0 + 50));
         }
         assert_eq!(percent(spans, vec![])[0], (Cause::ShortTasks, 90));
     }
@@ -416,24 +416,24 @@ mod tests {
         let first = ran(0, 1, 0..9);
         let mut next = ran(1, 2, 9..10);
         next.stretch.edges.push(Dependency {
-            index: 1,
-            on: first.stretch.first(),
-            need: DependencyKind::Value,
+            dependent_index: 1,
+            target: first.stretch.first_task(),
+            kind: DependencyKind::Value,
         });
-        next.stretch.ready = Some(at(9));
+        next.stretch.ready_at = Some(at(9));
         assert_eq!(percent(vec![first, next], vec![])[1], (Cause::Dependencies, 45));
     }
 
     #[test]
     fn time_breakdown_identifies_a_memory_shortage() {
-        let queued = Span { queued_for: QueueReason::Memory, ..ran(1, 1, 8..10) };
+        let queued = Span { queue_reason: QueueReason::Memory, ..ran(1, 1, 8..10) };
         assert_eq!(percent(vec![ran(0, 1, 0..8), queued], vec![])[1], (Cause::Memory, 40));
     }
 
     #[test]
     fn time_breakdown_identifies_a_lost_worker() {
         let mut lost = ran(1, 2, 0..3);
-        lost.stretch.end = Some(EndReason::GivenUp);
+        lost.stretch.end_reason = Some(EndReason::GivenUp);
         let loss = (at(3), Event::WorkerLost { worker: WorkerId(2) });
         let found = percent(vec![ran(0, 1, 0..10), lost], vec![loss]);
         assert_eq!(found, [(Cause::Work, 50), (Cause::LostWorker, 50)]);
@@ -443,8 +443,8 @@ mod tests {
     fn time_breakdown_identifies_waits_for_data_transfer() {
         let late = ran(1, 2, 0..10);
         let attempt = late.stretch.attempt.unwrap().0;
-        let what = Observation::Fetch { us: at(8).0 };
-        let fetch = (at(8), Event::Observed { attempt, what });
+        let observation = Observation::Fetch { wait_us: at(8).0 };
+        let fetch = (at(8), Event::Observed { attempt, observation });
         assert_eq!(percent(vec![ran(0, 1, 0..2), late], vec![fetch])[0], (Cause::FetchingData, 70));
     }
 }

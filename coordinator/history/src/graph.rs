@@ -30,16 +30,16 @@ pub fn edges(run: &Run) -> Vec<Edge> {
     let edge = |from, to, relation| Edge { from, to, tasks: 1, relation, is_handle: false };
     let mut edges = Vec::new();
     let mut counted = None;
-    for Span { stretch, parent, .. } in run.spans_by_task().filter(|span| span.stretch.is_try()) {
+    for Span { stretch, parent, .. } in run.spans_by_task().filter(|span| span.stretch.counts_as_try()) {
         let task = |index| TaskId { batch: stretch.batch, index };
-        let first = counted.unwrap_or_else(|| stretch.first()).max(stretch.first());
+        let first = counted.unwrap_or_else(|| stretch.first_task()).max(stretch.first_task());
         let tasks = stretch.range.end.saturating_sub(first.index);
         counted = Some(task(first.index + tasks));
         let parent = parent.filter(|_| tasks > 0);
         edges.extend(parent.map(|parent| Edge { tasks, ..edge(parent, first, Relation::Child) }));
-        edges.extend(stretch.edges.iter().filter(|one| one.index >= first.index).map(|one| Edge {
-            is_handle: one.need == DependencyKind::Handle,
-            ..edge(one.on, task(one.index), Relation::Argument)
+        edges.extend(stretch.edges.iter().filter(|one| one.dependent_index >= first.index).map(|one| Edge {
+            is_handle: one.kind == DependencyKind::Handle,
+            ..edge(one.target, task(one.dependent_index), Relation::Argument)
         }));
     }
     edges.extend(run.events.iter().filter_map(|(_, event)| match event {
@@ -61,11 +61,11 @@ mod tests {
         let caller = ran(9, 1, 0..4);
         let mut range = ran(0, 2, 1..2);
         let mut retry = ran(5, 2, 2..3);
-        let on = caller.stretch.first();
+        let target = caller.stretch.first_task();
         range.stretch.range.end = 8;
         for span in [&mut range, &mut retry] {
-            span.parent = Some(on);
-            span.stretch.edges.push(Dependency { index: 5, on, need: DependencyKind::Handle });
+            span.parent = Some(target);
+            span.stretch.edges.push(Dependency { dependent_index: 5, target, kind: DependencyKind::Handle });
         }
         let edges = edges(&run(details(vec![retry, caller, range])));
         let edges = edges.iter().map(|one| (one.relation, one.to.index, one.tasks, one.is_handle));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use allhands_common::codec;
 use allhands_common::id::{BatchId, CoordinatorId, JobId};
-use allhands_common::wire::history::{Details, Excerpt, LiveJob, Summaries, Summary};
+use allhands_common::wire::history::{Details, HistoryPage, LiveJob, Summaries, Summary};
 use allhands_common::wire::report::Report;
 use allhands_store::frames::{DETAILS, Frame, SUMMARY};
 use serde::de::DeserializeOwned;
@@ -205,12 +205,12 @@ impl StoredJob {
     }
 
     /// As many details as fit into a reply, starting with number `from`.
-    pub fn excerpt(&self, from: u64) -> Excerpt {
-        let mut excerpt = Excerpt { summary: self.summary(), details: Vec::new(), next: None };
+    pub fn excerpt(&self, from: u64) -> HistoryPage {
+        let mut excerpt = HistoryPage { summary: self.summary(), details: Vec::new(), next_page: None };
         let mut bytes = 0;
         for (number, extent) in (0..).zip(&self.details).filter(|(number, _)| *number >= from) {
             if bytes > EXCERPT_BYTES {
-                return Excerpt { next: Some(number), ..excerpt };
+                return HistoryPage { next_page: Some(number), ..excerpt };
             }
             bytes += extent.bytes;
             excerpt.details.extend(decode(extent));

@@ -74,8 +74,8 @@ impl Bar<'_> {
         let (verb, on, more) = match (self.phase, pause) {
             (Phase::Blocked, Some(pause)) => ("blocked on", pause.awaited.clone(), pause.omitted),
             (Phase::Waiting, _) => {
-                let edges = stretch.edges.iter().filter(|edge| edge.need.waits());
-                ("waits for", edges.map(|edge| edge.on).collect(), stretch.omitted_edges)
+                let edges = stretch.edges.iter().filter(|edge| edge.kind.delays_start());
+                ("waits for", edges.map(|edge| edge.target).collect(), stretch.omitted_edges)
             }
             _ => return self.phase.text().into(),
         };
@@ -90,33 +90,33 @@ impl Bar<'_> {
 /// The phases of a span, in order and without a gap.
 pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     let stretch = &span.stretch;
-    let end = stretch.finished.map_or(run.end, |at| at.0);
+    let end = stretch.finished_at.map_or(run.end, |at| at.0);
     let mut bars = Vec::new();
-    let mut at = stretch.submitted.0.min(end);
+    let mut at = stretch.submitted_at.0.min(end);
     let mut until = |phase, moment: Option<Moment>| {
         let to = moment.map_or(end, |moment| moment.0).clamp(at, end);
         bars.extend((to > at).then_some(Bar { span, phase, during: at..to }));
         at = to;
     };
-    let depends = stretch.edges.iter().any(|edge| edge.need.waits());
-    match (stretch.ready, depends) {
-        (Some(_), true) => until(Phase::Waiting, stretch.ready),
-        (Some(_), false) => until(Phase::Delayed, stretch.ready),
+    let depends = stretch.edges.iter().any(|edge| edge.kind.delays_start());
+    match (stretch.ready_at, depends) {
+        (Some(_), true) => until(Phase::Waiting, stretch.ready_at),
+        (Some(_), false) => until(Phase::Delayed, stretch.ready_at),
         (None, true) if stretch.attempt.is_none() => until(Phase::Waiting, None),
         (None, _) => {}
     }
-    until(Phase::Queued(span.queued_for), stretch.assigned);
-    let runs = match stretch.end {
+    until(Phase::Queued(span.queue_reason), stretch.assigned_at);
+    let runs = match stretch.end_reason {
         Some(EndReason::Killed | EndReason::Bystander) => Phase::Killed,
         Some(EndReason::GivenUp | EndReason::Cancelled) => Phase::GivenUp,
-        _ if stretch.failed > stretch.range.len() / 2 => Phase::Failing,
+        _ if stretch.failed_tasks > stretch.range.len() / 2 => Phase::Failing,
         _ => Phase::Running,
     };
-    let has_begun = stretch.end == Some(EndReason::Killed) || !stretch.pauses.is_empty();
-    let started = stretch.started.or_else(|| stretch.assigned.filter(|_| has_begun));
+    let has_begun = stretch.end_reason == Some(EndReason::Killed) || !stretch.pauses.is_empty();
+    let started = stretch.started_at.or_else(|| stretch.assigned_at.filter(|_| has_begun));
     // The tasks of a chain are assigned together, and wait for each other on their worker.
     let is_link =
-        stretch.ready.is_none() && stretch.edges.iter().any(|edge| edge.on.batch == stretch.batch);
+        stretch.ready_at.is_none() && stretch.edges.iter().any(|edge| edge.target.batch == stretch.batch);
     until(if depends && is_link { Phase::Waiting } else { Phase::Assigned }, started);
     let fetches = stretch.attempt.and_then(|(attempt, _)| run.fetches.get(&attempt));
     let fetches = fetches.into_iter().flatten();

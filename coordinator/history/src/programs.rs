@@ -71,23 +71,23 @@ impl LocalPrograms {
             AdminRequest::FinishedJobs => {
                 AdminResponse::Summaries(self.0.finished_jobs(JOBS_SHOWN_MAX, |_| true).await)
             }
-            AdminRequest::History { job, from } => {
-                AdminResponse::History(Box::new(self.0.locate_job(*job).await.excerpt(*from)))
+            AdminRequest::History { job, cursor } => {
+                AdminResponse::History(Box::new(self.0.locate_job(*job).await.excerpt(*cursor)))
             }
             AdminRequest::Job(job)
-            | AdminRequest::Notes(job)
+            | AdminRequest::LogsAndProgress(job)
             | AdminRequest::LiveJob(job)
-            | AdminRequest::Record { job, .. }
+            | AdminRequest::AttemptRecord { job, .. }
             | AdminRequest::Tasks { job, .. }
             | AdminRequest::CancelJob(job) => {
                 let job = std::mem::replace(job, OWN_JOB);
                 let Some((_, socket)) = running.iter().find(|(number, _)| *number == job) else {
-                    return AdminResponse::Unknown(format!(
+                    return AdminResponse::NotFound(format!(
                         "job {job} is not running on this machine: `allhands jobs` lists the jobs"
                     ));
                 };
                 let silent =
-                    || AdminResponse::Unknown(format!("the program of job {job} does not answer"));
+                    || AdminResponse::NotFound(format!("the program of job {job} does not answer"));
                 ask(job, socket, &own).await.unwrap_or_else(silent)
             }
             AdminRequest::Batches(prefix) => {
@@ -105,13 +105,13 @@ impl LocalPrograms {
                 let is_explain = matches!(request, AdminRequest::Explain(_));
                 match of_all(request)
                     .await
-                    .find(|response| !matches!(response, AdminResponse::Unknown(_)))
+                    .find(|response| !matches!(response, AdminResponse::NotFound(_)))
                 {
                     Some(found) => found,
                     None if is_explain && let Some(lines) = self.explain(*task, &running).await => {
                         AdminResponse::Explanation(lines)
                     }
-                    None => AdminResponse::Unknown(format!(
+                    None => AdminResponse::NotFound(format!(
                         "task {task} is over, or was never submitted"
                     )),
                 }
@@ -126,7 +126,7 @@ impl LocalPrograms {
         let (job, _) = self.0.find(task.batch.0).await?;
         let live = match running.iter().find(|(number, _)| *number == job) {
             Some((_, socket)) => {
-                ask(job, socket, &AdminRequest::LiveJob(OWN_JOB)).await?.into_live()
+                ask(job, socket, &AdminRequest::LiveJob(OWN_JOB)).await?.into_live_job()
             }
             None => None,
         };
@@ -161,8 +161,8 @@ async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminR
         }
         AdminResponse::Job(view) => view.summary.job = job,
         AdminResponse::LiveJob(live) => (live.summary.job, live.details.job) = (job, job),
-        AdminResponse::Record(page) => page.job = job,
-        AdminResponse::Done(text) | AdminResponse::Unknown(text) => {
+        AdminResponse::AttemptRecord(page) => page.job = job,
+        AdminResponse::Done(text) | AdminResponse::NotFound(text) => {
             *text = text.replace(&format!("job {OWN_JOB} "), &format!("job {job} "));
         }
         _ => {}

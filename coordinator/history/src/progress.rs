@@ -8,7 +8,7 @@ use allhands_common::wire::report::Exit;
 /// or the pace is unknown, or if a straggler has already run for longer than the estimate.
 pub fn remaining_us(job: &Summary, now_ms: u64) -> Option<u64> {
     let ended = job.counts.ended();
-    let left = job.total()?.saturating_sub(ended);
+    let left = job.total_tasks()?.saturating_sub(ended);
     let us = (job.duration_ms(now_ms) * 1000) as f64 * left as f64 / ended as f64;
     let is_implausible = us < job.report.straggler_ms as f64 * 1000.0;
     (job.state() == "running" && ended > 0 && left > 0 && !is_implausible).then_some(us as u64)
@@ -38,11 +38,11 @@ mod tests {
 
     use super::*;
 
-    fn job(total: Option<u64>, exit: Option<Exit>) -> Summary {
+    fn job(total_tasks: Option<u64>, exit: Option<Exit>) -> Summary {
         let counts = Counts { tasks: 139, done: 99, failed: 1, ..Counts::default() };
         Summary {
             counts,
-            report: Report { total, exit, ..Report::default() },
+            report: Report { total_tasks, exit, ..Report::default() },
             ..Summary::default()
         }
     }

@@ -78,7 +78,7 @@ impl Run {
             let term = details.term;
             let before = run.spans.len();
             run.add(details);
-            for Moment(at) in run.spans[before..].iter().filter_map(|span| span.stretch.finished) {
+            for Moment(at) in run.spans[before..].iter().filter_map(|span| span.stretch.finished_at) {
                 terms
                     .entry(term)
                     .and_modify(|first: &mut u64| *first = at.min(*first))
@@ -94,7 +94,7 @@ impl Run {
         run.leader_changes = terms.into_values().skip(1).collect();
         run.events.sort_by_key(|(at, _)| *at);
         run.index = run.spans.iter().map(|span| span.stretch.range.end).enumerate().collect();
-        let first = |(place, _): &(usize, u32)| run.spans[*place].stretch.first();
+        let first = |(place, _): &(usize, u32)| run.spans[*place].stretch.first_task();
         run.index.sort_by_cached_key(first);
         for batch in run.index.chunk_by_mut(|one, next| first(one).batch == first(next).batch) {
             for at in 1..batch.len() {
@@ -129,13 +129,13 @@ impl Run {
     /// The spans that contain a task, newest last. A span that was given back unstarted is not a
     /// try.
     pub fn tries(&self, task: TaskId) -> Vec<&Span> {
-        let end = self.index.partition_point(|(at, _)| self.spans[*at].stretch.first() <= task);
+        let end = self.index.partition_point(|(at, _)| self.spans[*at].stretch.first_task() <= task);
         let before = self.index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
         let near = before
             .take_while(|(span, reach)| span.stretch.batch == task.batch && *reach > task.index);
         let mut tries: Vec<&Span> = near.map(|(span, _)| span).collect();
-        tries.retain(|span| span.stretch.range.contains(task.index) && span.stretch.is_try());
-        tries.sort_by_key(|span| span.stretch.finished.unwrap_or(Moment(u64::MAX)));
+        tries.retain(|span| span.stretch.range.contains(task.index) && span.stretch.counts_as_try());
+        tries.sort_by_key(|span| span.stretch.finished_at.unwrap_or(Moment(u64::MAX)));
         tries
     }
 
@@ -157,7 +157,7 @@ impl Run {
     /// The display name of a span.
     pub fn title(&self, span: &Span) -> String {
         match span.stretch.range.len() {
-            1 => self.call(span.stretch.first()).unwrap_or_else(|| self.function(span)).into(),
+            1 => self.call(span.stretch.first_task()).unwrap_or_else(|| self.function(span)).into(),
             tasks => format!("{} × {}", self.function(span), count(tasks.into())),
         }
     }
@@ -193,7 +193,7 @@ impl Run {
         let mut groups: BTreeMap<String, (ErrorGroup<'_>, BTreeMap<TaskId, usize>)> =
             BTreeMap::new();
         for (error, count) in self.errors() {
-            let (group, places) = groups.entry(error.kind()).or_default();
+            let (group, places) = groups.entry(error.grouping_key()).or_default();
             group.count += count;
             let place = *places.entry(error.task).or_insert(group.errors.len());
             match group.errors.get_mut(place) {
@@ -219,27 +219,27 @@ impl Run {
     pub fn explain(&self, task: TaskId) -> Option<Vec<String>> {
         let tries = self.tries(task);
         let last = tries.last()?;
-        let Stretch { end, failed, range, run_us, .. } = last.stretch;
+        let Stretch { end_reason, failed_tasks, range, run_us, .. } = last.stretch;
         let mut since =
-            self.events.iter().rev().take_while(|(at, _)| Some(*at) > last.stretch.assigned);
+            self.events.iter().rev().take_while(|(at, _)| Some(*at) > last.stretch.assigned_at);
         let error = since.find_map(|(_, event)| match event {
             Event::Failed { error, .. } if error.task == task => Some(error),
             _ => None,
         });
-        let how = match (end, error) {
+        let how = match (end_reason, error) {
             (None, _) => "the task has not ended".into(),
-            (Some(EndReason::Ran), _) if failed == 0 => {
+            (Some(EndReason::Ran), _) if failed_tasks == 0 => {
                 "the task has ended and returned a value".into()
             }
             (_, Some(error)) => format!("the task has ended without a value: {}", error.cause),
             (Some(EndReason::Ran), None) => {
                 format!(
                     "the task has ended; it is one of {} tasks that ran together, of which \
-                     {failed} failed, and the job history does not say whether this one did",
+                     {failed_tasks} failed, and the job history does not say whether this one did",
                     range.len()
                 )
             }
-            _ if last.queued_for == QueueReason::Cache => {
+            _ if last.queue_reason == QueueReason::Cache => {
                 "the task has ended, reusing the result of an identical call".into()
             }
             (Some(EndReason::DependencyFailed), None) => {
@@ -249,7 +249,7 @@ impl Run {
         };
         let Summary { job, name, .. } = &self.summary;
         let mut lines = vec![how];
-        if self.is_truncated && (failed > 0 || end != Some(EndReason::Ran)) {
+        if self.is_truncated && (failed_tasks > 0 || end_reason != Some(EndReason::Ran)) {
             lines.push(
                 "a later attempt of the task may be missing: the job is only partly recorded"
                     .into(),
@@ -303,12 +303,12 @@ impl Run {
         for mut span in details.spans {
             span.function = functions.get(span.function as usize).copied().unwrap_or(u32::MAX);
             let Stretch {
-                submitted, ready, assigned, started, finished, committed, pauses, ..
+                submitted_at, ready_at, assigned_at, started_at, finished_at, committed_at, pauses, ..
             } = &mut span.stretch;
             let pauses =
                 pauses.iter_mut().flat_map(|one| one.until.iter_mut().chain([&mut one.since]));
-            let moments = [ready, assigned, started, finished, committed].into_iter().flatten();
-            for moment in moments.chain(pauses).chain([submitted]) {
+            let moments = [ready_at, assigned_at, started_at, finished_at, committed_at].into_iter().flatten();
+            for moment in moments.chain(pauses).chain([submitted_at]) {
                 shift(moment);
             }
             self.spans.push(span);
@@ -316,11 +316,11 @@ impl Run {
         for (mut at, event) in details.events {
             shift(&mut at);
             match event {
-                Event::Observed { what: Observation::Call { task, text }, .. } => {
+                Event::Observed { observation: Observation::Call { task, text }, .. } => {
                     self.calls.insert(task, text);
                 }
-                Event::Observed { attempt, what: Observation::Fetch { us } } => {
-                    self.fetches.entry(attempt).or_default().push(at.before(us).0..at.0);
+                Event::Observed { attempt, observation: Observation::Fetch { wait_us } } => {
+                    self.fetches.entry(attempt).or_default().push(at.before(wait_us).0..at.0);
                 }
                 Event::Failed { ref error, .. } if error.call.contains('(') => {
                     self.calls.insert(error.task, error.call.clone());
@@ -343,9 +343,9 @@ mod tests {
     fn history_of_a_retried_task_has_both_attempts() {
         let mut range = ran(0, 1, 0..2);
         range.stretch.range.end = 100;
-        range.stretch.failed = 2;
+        range.stretch.failed_tasks = 2;
         let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
-        let task = |index| TaskId { index, ..run.spans[0].stretch.first() };
+        let task = |index| TaskId { index, ..run.spans[0].stretch.first_task() };
         assert_eq!([0, 7, 99, 100].map(|index| run.tries(task(index)).len()), [1, 2, 1, 0]);
         let explanation = run.explain(task(7)).unwrap();
         assert_eq!(
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn every_task_that_has_failed_is_listed_once() {
         let failed = |index: u32| {
-            let task = TaskId { index: index % 83, ..ran(0, 1, 0..1).stretch.first() };
+            let task = TaskId { index: index % 83, ..ran(0, 1, 0..1).stretch.first_task() };
             let error = Error { task, call: "f".into(), cause: format!("no line {index}") };
             (at(1), Event::Failed { error, count: 1 })
         };
@@ -376,7 +376,7 @@ mod tests {
             Details { term: Term(2), clock_offset_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(
-            (run.spans[0].stretch.started, run.leader_changes),
+            (run.spans[0].stretch.started_at, run.leader_changes),
             (Some(at(6)), vec![at(7).0])
         );
     }

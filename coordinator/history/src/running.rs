@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::usage::{RunningTasks, RunningView};
+use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
 use tokio::time::{Instant, sleep};
 
 use crate::formatting::duration;
@@ -37,8 +37,8 @@ pub async fn fetch_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
         let waited = began.elapsed();
         running.drop_stacks_older_than(waited.as_millis() as u64);
         // No stack will come for a task that started after the request.
-        let is_awaited = |task: &RunningView| {
-            task.running.stack.is_none() && u128::from(task.running.age_ms) > waited.as_millis()
+        let is_awaited = |task: &RunningTaskView| {
+            task.sample.stack.is_none() && u128::from(task.sample.age_ms) > waited.as_millis()
         };
         if waited > STACKS_TIMEOUT || !running.tasks.iter().any(is_awaited) {
             return Ok(running);
@@ -49,6 +49,6 @@ pub async fn fetch_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
 }
 
 /// For a straggler, a note on how long its peers took.
-pub fn straggler_note(task: &RunningView) -> Option<String> {
-    Some(format!("others took {}", duration(task.peers_us?)))
+pub fn straggler_note(task: &RunningTaskView) -> Option<String> {
+    Some(format!("others took {}", duration(task.peer_run_us?)))
 }

@@ -54,9 +54,9 @@ impl State {
     }
 
     pub fn of(stretch: &Stretch) -> Self {
-        match stretch.end {
-            Some(EndReason::Ran) if stretch.failed > 0 => Self::Failed,
-            Some(EndReason::Ran) if stretch.rounds > 0 => Self::Round,
+        match stretch.end_reason {
+            Some(EndReason::Ran) if stretch.failed_tasks > 0 => Self::Failed,
+            Some(EndReason::Ran) if stretch.finished_rounds > 0 => Self::Round,
             Some(EndReason::Ran) => Self::Done,
             Some(EndReason::Returned) => Self::Returned,
             Some(EndReason::Cancelled) => Self::Cancelled,
@@ -67,9 +67,9 @@ impl State {
             Some(EndReason::DependencyFailed) => Self::DependencyFailed,
             Some(EndReason::NotRun) => Self::NotRun,
             None if stretch.pauses.last().is_some_and(|last| last.until.is_none()) => Self::Blocked,
-            None if stretch.started.is_some() || !stretch.pauses.is_empty() => Self::Running,
-            None if stretch.assigned.is_some() => Self::Assigned,
-            None if stretch.ready.is_some() => Self::Queued,
+            None if stretch.started_at.is_some() || !stretch.pauses.is_empty() => Self::Running,
+            None if stretch.assigned_at.is_some() => Self::Assigned,
+            None if stretch.ready_at.is_some() => Self::Queued,
             None => Self::Waiting,
         }
     }

@@ -17,14 +17,14 @@ pub(crate) const fn at(seconds: u64) -> Moment {
 pub(crate) fn ran(index: u32, worker: u64, during: Range<u64>) -> Span {
     let stretch = Stretch {
         attempt: Some((AttemptId { term: Term(1), number: index.into() }, WorkerId(worker))),
-        assigned: Some(at(during.start)),
-        started: Some(at(during.start)),
-        finished: Some(at(during.end)),
-        end: Some(EndReason::Ran),
+        assigned_at: Some(at(during.start)),
+        started_at: Some(at(during.start)),
+        finished_at: Some(at(during.end)),
+        end_reason: Some(EndReason::Ran),
         run_us: at(during.end - during.start).0,
         ..Stretch::new(BatchId([1; 16]), TaskRange::new(index, index + 1), at(0))
     };
-    Span { stretch, function: 0, parent: None, queued_for: QueueReason::Slot, slots: 1 }
+    Span { stretch, function: 0, parent: None, queue_reason: QueueReason::Slot, slots: 1 }
 }
 
 pub(crate) fn details(spans: Vec<Span>) -> Details {

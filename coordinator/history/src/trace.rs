@@ -43,15 +43,15 @@ pub fn trace(run: &Run) -> Vec<u8> {
     let mut earlier: BTreeMap<TaskId, Vec<usize>> = BTreeMap::new();
     for (place, (_, bar)) in slices.iter().enumerate() {
         let stretch = &bar.span.stretch;
-        let parent = bar.span.parent.filter(|_| !earlier.contains_key(&stretch.first()));
-        let caller = parent.and_then(|task| earlier.get(&run.tries(task).pop()?.stretch.first()));
+        let parent = bar.span.parent.filter(|_| !earlier.contains_key(&stretch.first_task()));
+        let caller = parent.and_then(|task| earlier.get(&run.tries(task).pop()?.stretch.first_task()));
         if let Some(theirs) = caller {
             let before =
-                theirs.partition_point(|one| slices[*one].1.during.start <= stretch.submitted.0);
+                theirs.partition_point(|one| slices[*one].1.during.start <= stretch.submitted_at.0);
             begins[theirs[before.saturating_sub(1)]].flows.push(place as u64);
             begins[place].ending_flows.push(place as u64);
         }
-        earlier.entry(stretch.first()).or_default().push(place);
+        earlier.entry(stretch.first_task()).or_default().push(place);
     }
     for ((track, bar), begin) in slices.into_iter().zip(begins) {
         write(Some(bar.during.start), None, Some(begin));
@@ -76,7 +76,7 @@ fn begin(run: &Run, track: u64, bar: &Bar<'_>) -> Event {
         phase => format!("{}: {}", run.function(bar.span), phase.text()),
     };
     let annotations =
-        [("call", run.title(bar.span)), ("task", bar.span.stretch.first().to_string())];
+        [("call", run.title(bar.span)), ("task", bar.span.stretch.first_task().to_string())];
     let annotations = annotations.map(|(name, text)| Annotation { name: name.into(), text }).into();
     Event { kind: SLICE_BEGIN, track, name, annotations, ..Event::default() }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use allhands_common::id::WorkerId;
-use allhands_common::limit::{HEARTBEAT_MS, RANGE_MS};
+use allhands_common::limit::{HEARTBEAT_MS, RANGE_TARGET_MS};
 use allhands_common::wire::record::EndReason;
 
 use crate::phase::{Bar, Phase, bars};
@@ -12,7 +12,7 @@ use crate::run::Run;
 
 /// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less
 /// ran one after the other.
-const REPORT_DELAY_US: u64 = (HEARTBEAT_MS + RANGE_MS) * 1000;
+const REPORT_DELAY_US: u64 = (HEARTBEAT_MS + RANGE_TARGET_MS) * 1000;
 
 /// Limit on the tracks of one worker, which may run more threads than it has slots.
 const TRACKS_MAX: usize = 1024;
@@ -78,7 +78,7 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
             let Some((free, _, place)) = choices.min() else { break };
             // The start is exact only for tasks that ran to their end.
             if free - start > REPORT_DELAY_US
-                && stretch.end == Some(EndReason::Ran)
+                && stretch.end_reason == Some(EndReason::Ran)
                 && tracks.len() < TRACKS_MAX
             {
                 tracks.push(vec![bar.clone()]);

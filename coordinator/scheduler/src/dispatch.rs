@@ -356,19 +356,19 @@ fn propose_operator_cancel(
         | AdminRequest::DemandForArch { .. }
         | AdminRequest::DismissWorkers
         | AdminRequest::Drain { .. }
-        | AdminRequest::Paths
+        | AdminRequest::PathModes
         | AdminRequest::Inspect(_)
         | AdminRequest::Tasks { .. }
         | AdminRequest::Status
         | AdminRequest::Jobs
         | AdminRequest::Job(_)
         | AdminRequest::Explain(_)
-        | AdminRequest::Record { .. }
-        | AdminRequest::Notes(_)
+        | AdminRequest::AttemptRecord { .. }
+        | AdminRequest::LogsAndProgress(_)
         | AdminRequest::Cache(_)
         | AdminRequest::Blobs
         | AdminRequest::NodeStatus
-        | AdminRequest::Trust(_)
+        | AdminRequest::ChangeTrust(_)
         | AdminRequest::Tokens
         | AdminRequest::Identities
         | AdminRequest::Members

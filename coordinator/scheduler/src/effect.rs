@@ -13,7 +13,7 @@ use allhands_common::id::{
     AttemptId, BatchId, BlobId, JobId, RequestId, SegmentId, SessionId, TaskId, WorkerId,
 };
 use allhands_common::range::TaskRange;
-use allhands_common::resident::Resident;
+use allhands_common::resident::ResidentRef;
 use allhands_common::trust::{TrustChange, TrustError};
 use allhands_common::wire::history::Summary;
 use bytes::Bytes;
@@ -170,7 +170,7 @@ pub enum Effect {
         present: bool,
     },
     /// A task has ended with a resident value.
-    Resident(Resident),
+    Resident(ResidentRef),
     /// A large value is no longer needed at this place: it has no user left, or the coordinators
     /// have stored it.
     ValueRemoved { task: TaskId, place: ValueLocation },

@@ -32,7 +32,7 @@ use alloc::vec::Vec;
 
 use allhands_common::caching::CacheLimits;
 use allhands_common::failure::Failed;
-use allhands_common::frame::RESIDENT_VERSION;
+use allhands_common::frame::RESIDENT_VALUES_VERSION;
 use allhands_common::id::{
     BatchId, BootId, JobId, LogIndex, RequestId, SegmentId, SessionId, TaskId, WorkerId,
 };
@@ -369,7 +369,7 @@ impl State {
             }
             Command::Trust(change) => self.change_trust(change, out),
             Command::RaiseProtocol { protocol } => {
-                if self.protocol < RESIDENT_VERSION && protocol >= RESIDENT_VERSION {
+                if self.protocol < RESIDENT_VALUES_VERSION && protocol >= RESIDENT_VALUES_VERSION {
                     self.start_tracking_values();
                 }
                 self.protocol = self.protocol.max(protocol);

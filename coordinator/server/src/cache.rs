@@ -48,7 +48,7 @@ use allhands_common::caching::{
 };
 use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::result_refs::blobs_of;
+use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::{Blob, Store};
@@ -376,14 +376,14 @@ impl Cache {
     pub(crate) fn hold_blobs(&self, outcomes: &Rows) -> Vec<Blob> {
         let Some(local_store) = &self.config.local_store else { return Vec::new() };
         let Rows { segment, rows, .. } = outcomes;
-        let naming = segment.ranges_with_names().flat_map(|some| {
+        let naming = segment.ranges_with_result_refs().flat_map(|some| {
             let some = some.intersection(*rows);
             some.start..some.end
         });
         let needs = naming.filter_map(|row| {
             let mut strings = [&[][..]; ARITY_MAX];
             let (tag, arity) = segment.row(row, &mut strings)?;
-            blobs_of(tag, &strings[..arity])
+            required_blobs(tag, &strings[..arity])
         });
         let needs: Vec<BlobRef> = needs.flatten().collect();
         // Do not open the store unless there is a large result.

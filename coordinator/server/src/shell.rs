@@ -430,10 +430,10 @@ impl Shell {
     /// Tells all peers who the coordinators are. Until the log names any, those given at start
     /// remain in use.
     fn on_members_changed(&mut self, members: Members) {
-        if members.all.is_empty() {
+        if members.coordinators.is_empty() {
             return;
         }
-        let ids = members.all.iter().map(|one| one.coordinator).filter(|id| *id != self.id);
+        let ids = members.coordinators.iter().map(|one| one.coordinator).filter(|id| *id != self.id);
         let ids: Vec<CoordinatorId> = ids.collect();
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.others.ids.clone_from(&ids);

@@ -17,7 +17,7 @@ use super::*;
 fn bind(authority: &Authority, node: NodeId) -> Endpoint {
     let now = SystemTime::now();
     let name = certificate_name(CoordinatorId(node));
-    let valid = Validity::days(now, 1);
+    let valid = Validity::for_days(now, 1);
     let files = authority.issue(Role::Coordinator, &name, valid, PathBuf::new()).unwrap();
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     Endpoint::bind(Identity::verify(&files, now).unwrap(), address).unwrap()
@@ -30,7 +30,7 @@ async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicU
         links.fetch_add(1, Ordering::Relaxed);
         let permits = Arc::clone(&permits);
         tokio::spawn(async move {
-            let link = applicant.welcome::<PeerResponseFrame, PeerFrame>(BUILD).await.unwrap();
+            let link = applicant.accept::<PeerResponseFrame, PeerFrame>(BUILD).await.unwrap();
             let (mut sender, mut receiver) = link.split();
             while let Ok(Some(_)) = receiver.recv_message().await {
                 permits.acquire().await.unwrap().forget();

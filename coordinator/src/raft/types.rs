@@ -111,7 +111,7 @@ pub(crate) fn members_of(stored: &StoredMembership) -> Members {
     };
     let since = stored.log_id().as_ref().map_or((0, 0), |id| (id.leader_id.term, id.index));
     Members {
-        since: (Term(since.0), LogIndex(since.1)),
-        all: stored.membership().nodes().map(member).collect(),
+        log_position: (Term(since.0), LogIndex(since.1)),
+        coordinators: stored.membership().nodes().map(member).collect(),
     }
 }

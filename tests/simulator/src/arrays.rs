@@ -219,7 +219,7 @@ impl World {
         let Holder { node, addresses } =
             Holder { node, addresses: vec![([10, 0, 0, 1], 7000 + number as u16).into()] };
         let blobs = self.workers[number].arrays.references();
-        StoreInfo { node: node.name, addresses, blobs, results: Vec::new() }
+        StoreInfo { node_name: node.name, addresses, blobs, result_batches: Vec::new() }
     }
 
     /// Records that a worker's arrays are lost with its process.

@@ -66,7 +66,7 @@ impl Replica {
         let arguments = Segment::parse(arguments.clone()).map_err(|_| lost("arguments"))?;
         let outcomes = Segment::parse(outcomes.clone()).map_err(|_| lost("outcomes"))?;
         for index in tasks.start..tasks.end {
-            let value = outcomes.value(index - first_outcome).ok_or_else(|| lost("no row"))?;
+            let value = outcomes.tag_and_value(index - first_outcome).ok_or_else(|| lost("no row"))?;
             let key =
                 key_at(&arguments, index - first).and_then(|key| own(&self.state, batch, key));
             if let (Some(key), (DONE, bytes)) = (key, value) {
@@ -157,7 +157,7 @@ fn shared(replica: &Replica, of: TaskId) -> Result<(u16, Vec<u8>), bool> {
         let outcome = outcomes.copied().find(|outcome| outcome.tasks.contains(of.index));
         let outcome = outcome.or_else(|| replica.state.outcome_of(of))?;
         let segment = Segment::parse(replica.segments.get(&outcome.segment)?.clone()).ok()?;
-        let (tag, string) = segment.value(of.index - outcome.first)?;
+        let (tag, string) = segment.tag_and_value(of.index - outcome.first)?;
         Some((tag, string.to_vec()))
     };
     let (tag, string) = ended().ok_or(true)?;

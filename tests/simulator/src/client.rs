@@ -18,7 +18,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, ClusterId, JobId, SessionId, TaskId, Term};
 use allhands_common::program::Program;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::resident::{Resident, ValueId};
+use allhands_common::resident::{ResidentRef, ValueId};
 use allhands_common::resources::Resources;
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
@@ -510,10 +510,10 @@ impl World {
             ToClient::Outcomes { batch, sequence, range, segment, .. } if attaches => {
                 self.check_read(number, *batch, *sequence, (*range, &segment.bytes))
             }
-            ToClient::Outcomes { batch, sequence, range, segment, last } => {
+            ToClient::Outcomes { batch, sequence, range, segment, is_last } => {
                 let real = self.links.resolve(*range, &segment.bytes)?;
                 self.receive(number, *batch, *sequence, *range, real)?;
-                match last {
+                match is_last {
                     true => self.batch_ended(number, *batch, sequence + 1, None),
                     false => Ok(()),
                 }
@@ -580,7 +580,7 @@ impl World {
         }
         batch.received += 1;
         batch.heard.push_back(bytes.clone());
-        let parsed = Segment::parse(whole).ok().filter(|segment| segment.tasks() == range.len());
+        let parsed = Segment::parse(whole).ok().filter(|segment| segment.task_count() == range.len());
         let Some(segment) = parsed else {
             return wrong("outcomes are a segment of their tasks", format!("{range}"));
         };
@@ -643,7 +643,7 @@ impl World {
             return Err(broken("a caller gets the outcomes that were committed", what));
         }
         self.stats.add("tasks delivered", range.len().into());
-        for value in Resident::all_in(&bytes) {
+        for value in ResidentRef::all_in_segment(&bytes) {
             batch.residents.push(value.id);
             if self.rng.chance(600) {
                 client.fetching.insert(value.id);
@@ -669,7 +669,7 @@ impl World {
     ) -> Result<(), Violation> {
         let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
         let rest = match end {
-            batch_end::BatchEnd::Complete { rest } => rest,
+            batch_end::BatchEnd::Complete { remaining_tasks_error } => remaining_tasks_error,
             batch_end::BatchEnd::Expired => return Ok(()),
             _ => return Err(broken("nothing proper is refused", format!("batch {id}: {end:?}"))),
         };

@@ -78,8 +78,8 @@ pub(crate) fn read(tag: u16, bytes: &[u8]) -> Option<Truth> {
 
 /// The only outcome of a segment.
 pub(crate) fn outcome(segment: &Bytes) -> Option<Truth> {
-    let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1)?;
-    let (tag, bytes) = segment.value(0)?;
+    let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
+    let (tag, bytes) = segment.tag_and_value(0)?;
     read(tag, bytes)
 }
 
@@ -102,7 +102,7 @@ impl Oracle {
         let mut tasks = (range.start..range.end).map(|index| TaskId { batch, index });
         let news = alone && !tasks.any(|task| self.truths.has(task));
         for index in range.start..range.end {
-            let row = segment.value(index - range.start);
+            let row = segment.tag_and_value(index - range.start);
             let task = TaskId { batch, index };
             if let Some(truth) = row.and_then(|(tag, bytes)| read(tag, bytes))
                 && !self.truths.has(task)
@@ -222,12 +222,12 @@ impl Oracle {
         given: &OutcomeReply,
         by: &str,
     ) -> Result<Seen, Violation> {
-        let OutcomeReply { awaited, first, outcome } = given;
+        let OutcomeReply { awaited, first_task_index, outcome } = given;
         let wrong = |what: String| broken("a segment matches the committed outcomes", what);
         let Ok(rows) = Segment::parse(outcome.bytes.clone()) else {
             return Err(wrong(format!("{awaited:?} to {by}: no outcomes")));
         };
-        if *first >= SEGMENT_IDS_START {
+        if *first_task_index >= SEGMENT_IDS_START {
             // No outcomes will come: the batch was stopped, is forgotten, or waits for the asking
             // task.
             let given = self::outcome(&outcome.bytes).and_then(|given| given.cause);
@@ -237,9 +237,9 @@ impl Oracle {
                 false => Err(wrong(format!("{awaited:?} to {by}: {rows:?}"))),
             };
         }
-        for row in 0..rows.tasks() {
-            let task = TaskId { batch: awaited.task.batch, index: first + row };
-            let decoded = rows.value(row).and_then(|(tag, bytes)| read(tag, bytes));
+        for row in 0..rows.task_count() {
+            let task = TaskId { batch: awaited.task.batch, index: first_task_index + row };
+            let decoded = rows.tag_and_value(row).and_then(|(tag, bytes)| read(tag, bytes));
             if decoded.as_ref() != self.truth(task) {
                 return Err(wrong(format!(
                     "{task} to {by}: {decoded:?}, not {:?}",
@@ -270,14 +270,14 @@ impl Oracle {
             return Ok(());
         }
         let before = handed.map(|handed| handed.awaited.task);
-        let waits = |named: &&Named| named.need.waits() && Some(named.on) != before;
+        let waits = |named: &&Named| named.need.delays_start() && Some(named.on) != before;
         for named in node.names.iter().filter(waits) {
             let seen = self.resolve(Awaited { task: named.on, follow: true });
             let ready = matches!(
                 (named.need, seen),
                 (_, Some(Seen::Value(_)))
-                    | (DependencyKind::Returned, Some(Seen::Err(_)))
-                    | (DependencyKind::End, Some(_))
+                    | (DependencyKind::ValueOrErr, Some(Seen::Err(_)))
+                    | (DependencyKind::Completion, Some(_))
             );
             if !ready {
                 let what = format!("{task} with {named:?}: {seen:?}");

@@ -66,12 +66,12 @@ pub(crate) fn padding(batch: BatchId) -> &'static [u8] {
 impl Links {
     /// The outcomes that a segment of the tasks `range` stands for, if it is a stub.
     pub(crate) fn resolve(&self, range: TaskRange, bytes: &Bytes) -> Result<Bytes, Violation> {
-        let Some((stub, _)) = Stub::read(bytes) else { return Ok(bytes.clone()) };
+        let Some((stub, _)) = Stub::from_segment_bytes(bytes) else { return Ok(bytes.clone()) };
         let real = match stub.origin {
             Origin::Arguments(_) => None,
-            Origin::Outcomes(attempt) => self.outcomes.get(&(attempt, stub.first)),
+            Origin::Outcomes(attempt) => self.outcomes.get(&(attempt, stub.first_task_index)),
         };
-        let rows = TaskRange::new(range.start - stub.first, range.end - stub.first);
+        let rows = TaskRange::new(range.start - stub.first_task_index, range.end - stub.first_task_index);
         let slice = real.and_then(|real| Segment::parse(real.clone()).ok()?.slice(rows).ok());
         slice.ok_or_else(|| broken("a stub stands for bytes", format!("{stub:?} for {range}")))
     }

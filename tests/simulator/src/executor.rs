@@ -13,7 +13,7 @@ use allhands_agent::{AgentEvent, ExecutorEvent, Load, Share, Spawn};
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
-use allhands_common::limit::PIECES_MAX;
+use allhands_common::limit::EXECUTOR_RANGES_MAX;
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::stub::DROPPED_CODEC;
@@ -285,7 +285,7 @@ impl World {
         let mut first = load.range.start;
         for bytes in &load.segments {
             let Ok(segment) = Segment::parse(bytes.clone()) else { continue };
-            let tasks = segment.tasks();
+            let tasks = segment.task_count();
             let is_dropped = segment.codec() == DROPPED_CODEC;
             if is_dropped {
                 self.stats.count("tasks whose arguments the client has dropped");
@@ -295,7 +295,7 @@ impl World {
             first += tasks;
         }
         let Some(executor) = self.workers[number].executors.get_mut(&id) else { return Ok(()) };
-        if executor.loads.len() >= PIECES_MAX || !executor.ready {
+        if executor.loads.len() >= EXECUTOR_RANGES_MAX || !executor.ready {
             let what = format!("executor {id} of worker {}", number + 1);
             return Err(Violation {
                 rule: "an executor has a slot for each load, once ready",

@@ -217,8 +217,8 @@ impl Node {
         self.seed
     }
 
-    pub(crate) fn dependencies(&self, index: u32) -> impl Iterator<Item = Dependency> + '_ {
-        self.names.iter().map(move |named| Dependency { index, on: named.on, need: named.need })
+    pub(crate) fn dependencies(&self, dependent_index: u32) -> impl Iterator<Item = Dependency> + '_ {
+        self.names.iter().map(move |named| Dependency { dependent_index, target: named.on, kind: named.need })
     }
 }
 
@@ -232,8 +232,8 @@ fn need(rng: &mut Rng) -> DependencyKind {
         DependencyKind::Value,
         DependencyKind::Value,
         DependencyKind::Value,
-        DependencyKind::Returned,
-        DependencyKind::End,
+        DependencyKind::ValueOrErr,
+        DependencyKind::Completion,
         DependencyKind::Handle,
     ])
 }

@@ -175,7 +175,7 @@ impl World {
                 self.send_client(
                     term,
                     session,
-                    ToClient::Outcomes { batch, sequence, range, segment, last },
+                    ToClient::Outcomes { batch, sequence, range, segment, is_last: last },
                 );
             }
         }
@@ -365,7 +365,7 @@ impl World {
 /// Reads the awaited outcomes from a replica, or encodes why there are none.
 fn respond(replica: &Replica, awaited: Awaited) -> Result<OutcomeReply, Violation> {
     let given =
-        |first: u32, outcome: Bytes| OutcomeReply { awaited, first, outcome: outcome.into() };
+        |first_task_index: u32, outcome: Bytes| OutcomeReply { awaited, first_task_index, outcome: outcome.into() };
     let read = |segment: SegmentId, rows: TaskRange| {
         let lost = |what: String| Violation { rule: "bytes are there while named", what };
         let bytes = replica.segments.get(&segment).cloned();
@@ -424,7 +424,7 @@ fn fill(replica: &Replica, order: &mut Order) -> Result<(), Violation> {
                 *given = respond(replica, given.awaited)?;
             }
         }
-        Order::AwaitedOutcome { given, .. } => *given = respond(replica, given.awaited)?,
+        Order::AwaitedOutcome { reply, .. } => *reply = respond(replica, reply.awaited)?,
         Order::Retract { .. }
         | Order::Cancel { .. }
         | Order::SubmitAcknowledged { .. }

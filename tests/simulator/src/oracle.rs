@@ -15,7 +15,7 @@ use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, SessionId, TaskId};
-use allhands_common::limit::{EXECUTOR_DEATHS_MAX, SYSTEM_RETRIES};
+use allhands_common::limit::{EXECUTOR_DEATHS_MAX, WORKER_LOSSES_MAX};
 use allhands_common::policy::Prefer;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
@@ -475,7 +475,7 @@ impl Oracle {
                     format!("task {batch}:{index}: {what}"),
                 )
             };
-            let (tag, bytes) = segment.value(index - range.start).ok_or_else(|| wrong("no row"))?;
+            let (tag, bytes) = segment.tag_and_value(index - range.start).ok_or_else(|| wrong("no row"))?;
             let task = model.tasks[index as usize];
             let policy = &model.plan.spec.policy;
             // A task that must not run twice has one try, whatever its retries.
@@ -506,7 +506,7 @@ impl Oracle {
                 );
                 return Err(wrong(&what));
             }
-            counted += u32::from(tag == ERROR || tag == FAILED && policy.errors_count);
+            counted += u32::from(tag == ERROR || tag == FAILED && policy.err_is_failure);
             let cause = match tag {
                 DONE if is(number(), &[Status::Value, Status::Hang]) => continue,
                 FORWARDED if node.is_some() && is(number(), &[Status::Value]) => continue,
@@ -532,7 +532,7 @@ impl Oracle {
                     policy.queue_timeout_ms == Some(limit_ms) && passed(limit_ms + since) && waited
                 }
                 Cause::Lost { workers } => {
-                    !calm && workers > SYSTEM_RETRIES && self.worker_faults >= workers.into()
+                    !calm && workers > WORKER_LOSSES_MAX && self.worker_faults >= workers.into()
                 }
                 Cause::Unplaceable { message } if message.starts_with("the task took") => {
                     task.deaths > 0 || policy.caching.is_some()

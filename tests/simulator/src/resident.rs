@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use allhands_agent::{AgentEvent, PeerLink, ReplicaEvent};
 use allhands_common::id::{BatchId, BootId, JobId, TaskId, Term, WorkerId};
-use allhands_common::resident::{Replica, Resident, ValueId, inline_values};
+use allhands_common::resident::{Replica, ResidentRef, ValueId, inline_values};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::resident::{FromReplica, ToReader, ToReplica};
 use allhands_common::wire::worker::ToWorker;
@@ -40,7 +40,7 @@ pub(crate) struct Copied(BTreeMap<ValueId, (Bytes, [Replica; 2])>);
 impl Copied {
     /// The outcomes that every reader must see in place of these.
     pub(crate) fn complete(&self, outcomes: &Bytes) -> Bytes {
-        match Resident::all_in(outcomes).is_empty() {
+        match ResidentRef::all_in_segment(outcomes).is_empty() {
             true => outcomes.clone(),
             false => inline_values(outcomes, |id| self.get(id).cloned()),
         }

@@ -173,7 +173,7 @@ impl World {
             parent,
             attempt,
             batch,
-            call: 1 << 31 | child,
+            call_number: 1 << 31 | child,
             spec,
             context: Bulk::default(),
             tasks,

@@ -65,7 +65,7 @@ impl Talk {
 fn take<T: Message + HasBulk>(head: &[u8], rest: &mut &[u8]) -> Option<(Box<T>, Bytes)> {
     let mut message: T = codec::decode(head).ok()?;
     let mut announced = 0usize;
-    message.each_bulk(&mut |bulk| announced = announced.saturating_add(bulk.announced()));
+    message.each_bulk(&mut |bulk| announced = announced.saturating_add(bulk.declared_len()));
     let (bulk, after) = rest.split_at_checked(announced)?;
     *rest = after;
     Some((Box::new(message), Bytes::copy_from_slice(bulk)))

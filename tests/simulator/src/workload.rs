@@ -12,7 +12,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, RUNS_MAX, Run, SegmentNeeds};
+use allhands_common::wire::needs::{BlobPart, TASK_RUNS_MAX, TaskRun, SegmentNeeds};
 use bytes::Bytes;
 
 use super::cache;
@@ -83,7 +83,7 @@ impl Plan {
     pub(crate) fn of(rng: &mut Rng, climate: &Climate, biggest: &Resources) -> Self {
         let mut policy = policy(rng, biggest);
         let recurs = rng.chance(100);
-        policy.recurs = recurs.then_some(FunctionName { module: 0, offset: 96 });
+        policy.repeat_until = recurs.then_some(FunctionName { module: 0, offset: 96 });
         let rounds = if recurs { 500 } else { 0 };
         let appends = match rng.within(0..10) {
             0 => Vec::new(),
@@ -124,8 +124,8 @@ impl Plan {
                 functions: vec![Function {
                     name: FunctionName { module: 0, offset: 64 },
                     label: "f".into(),
-                    returns: "u64".into(),
-                    shape: 0,
+                    return_type_name: "u64".into(),
+                    return_type_hash: 0,
                 }],
                 policy,
                 options: Vec::from_iter(rng.chance(100).then(|| ("A".into(), "b".into()))).into(),
@@ -177,7 +177,7 @@ impl Plan {
         // is killed.
         policy.idempotent |= climate.has(Fault::WorkerDrain);
         // A task makes different calls in each round, and scripts do not model rounds.
-        policy.recurs = None;
+        policy.repeat_until = None;
         plan.behaviour.rounds = 0;
         plan.behaviour.hangs = 0;
         plan.behaviour.run_max = plan.behaviour.run_max.min(30 * MS);
@@ -295,7 +295,7 @@ fn policy(rng: &mut Rng, biggest: &Resources) -> Policy {
         retries: rng.pick(&[0, 0, 1, 3]),
         backoff: Backoff { first_ms: rng.within(0..200), max_ms: 400 },
         retry_when: None,
-        recurs: None,
+        repeat_until: None,
         group: None,
         detached: false,
         equal_calls: None,
@@ -312,8 +312,8 @@ fn policy(rng: &mut Rng, biggest: &Resources) -> Policy {
         n_jobs: rng.pick(&[-1, -1, -1, -2, 1, 2, 3]),
         batch_size: rng.chance(250).then(|| rng.within(1..12) as u32),
         fail_after: rng.chance(200).then(|| rng.within(1..4) as u32),
-        errors_count: rng.chance(300),
-        record: true,
+        err_is_failure: rng.chance(300),
+        records_attempts: true,
     }
 }
 
@@ -344,9 +344,9 @@ pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<SegmentNee
     // Slices of one blob, or of a few, longer ones and shorter ones; some tasks map nothing.
     let each = rng.skewed(1..64) as u32;
     let blobs = rng.within(1..4);
-    let mut runs = Vec::new();
+    let mut task_runs = Vec::new();
     let mut left = tasks;
-    while left > 0 && runs.len() < RUNS_MAX {
+    while left > 0 && task_runs.len() < TASK_RUNS_MAX {
         let mut rng = Rng::new(argument(batch, first + tasks - left));
         let some = (rng.skewed(1..8) as u32).min(left);
         left -= some;
@@ -355,10 +355,10 @@ pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<SegmentNee
             let chunks = ChunkRange::new(start, start + each);
             BlobPart { blob: rng.within(0..blobs) as u16, chunks }
         });
-        runs.push(Run { tasks: some, parts: parts.collect() });
+        task_runs.push(TaskRun { tasks: some, parts: parts.collect() });
     }
     let blobs = (0..blobs).map(|blob| BlobId([blob as u8; 32])).collect();
-    Some(SegmentNeeds { blobs, runs })
+    Some(SegmentNeeds { blobs, task_runs })
 }
 
 /// The argument segment of tasks `first..first + tasks`, with the keys of their results if these

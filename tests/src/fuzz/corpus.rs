@@ -25,7 +25,7 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
             Header::new(kind, 0, 0).map(|header| header.encode().into()).unwrap_or_default(),
         );
     }
-    for manifest in (0..8).filter_map(|length| Manifest::of(&vec![0; length * 700_000]).ok()) {
+    for manifest in (0..8).filter_map(|length| Manifest::from_data(&vec![0; length * 700_000]).ok()) {
         add("manifests", write(&manifest));
     }
     for (name, corpus) in [
@@ -77,7 +77,7 @@ fn blank_messages(kind: u8) -> Vec<Vec<u8>> {
 fn cut<T: HasBulk>(mut message: T, mut bulk: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     message.each_bulk(&mut |one| {
-        if let Some((theirs, rest)) = bulk.split_at_checked(one.announced()) {
+        if let Some((theirs, rest)) = bulk.split_at_checked(one.declared_len()) {
             all.push(theirs.to_vec());
             bulk = rest;
         }

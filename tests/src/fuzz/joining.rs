@@ -23,9 +23,9 @@ static ISSUING: LazyLock<IntermediateAuthority> = LazyLock::new(|| {
 
 /// A request is certified or refused, whatever its name and its request for a certificate are.
 pub fn joining(bytes: &[u8]) {
-    let Ok(JoinRequest { request, role, name, .. }) = codec::decode(bytes) else { return };
-    let validity = Validity::days(UNIX_EPOCH + Duration::from_secs(NOW), 1);
-    _ = ISSUING.certify(&request, role, &name, validity);
+    let Ok(JoinRequest { signing_request, role, name, .. }) = codec::decode(bytes) else { return };
+    let validity = Validity::for_days(UNIX_EPOCH + Duration::from_secs(NOW), 1);
+    _ = ISSUING.certify(&signing_request, role, &name, validity);
 }
 
 pub(super) fn corpus() -> Vec<Vec<u8>> {
@@ -39,9 +39,9 @@ pub(super) fn corpus() -> Vec<Vec<u8>> {
         let role = JOINABLE_ROLES[usize::from(number % 2)];
         let fields = (TokenSecret([number; _]), role, "node", request, UnixSeconds(NOW));
         let bytes = write(&fields);
-        let JoinRequest { request, .. } = codec::decode(&bytes).expect("these are its fields");
-        let validity = Validity::days(UNIX_EPOCH + Duration::from_secs(NOW), 1);
-        ISSUING.certify(&request, role, "node", validity).expect("it is certified");
+        let JoinRequest { signing_request, .. } = codec::decode(&bytes).expect("these are its fields");
+        let validity = Validity::for_days(UNIX_EPOCH + Duration::from_secs(NOW), 1);
+        ISSUING.certify(&signing_request, role, "node", validity).expect("it is certified");
         bytes
     };
     (0..8).map(request).collect()

@@ -47,5 +47,5 @@ pub fn server(bytes: &[u8]) {
 fn say<Out: HasBulk, In>(channel: &Channel<Out, In>, mut message: Out, bulk: Bytes) {
     bulk::attach(&mut message, bulk).expect("`Talk` takes as much as is announced");
     // A channel that the server has ended takes nothing.
-    _ = channel.out.send(message);
+    _ = channel.outgoing.send(message);
 }

@@ -56,7 +56,7 @@ fn ask_directly(user: &Path, request: AdminRequest) -> AdminResponse {
             endpoint,
             address: places[0].clone(),
             purpose: Purpose::Admin,
-            build: "test",
+            build_version: "test",
         };
         let (link, _connection): (Link<AdminRequest, AdminResponse>, _) =
             dialler.dial().await.unwrap();
@@ -102,7 +102,7 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
         }
         assert!(owners(&bob).concat().is_empty());
         let history =
-            |user| match ask_directly(user, AdminRequest::History { job: JobId(0), from: 0 }) {
+            |user| match ask_directly(user, AdminRequest::History { job: JobId(0), cursor: 0 }) {
                 AdminResponse::History(excerpt) => excerpt.details,
                 other => panic!("{other:?}"),
             };
@@ -138,7 +138,7 @@ pub(crate) fn user_may_not_query_cluster_state() {
         AdminRequest::Tokens,
         AdminRequest::Identities,
         AdminRequest::Cache(CacheRequest::Functions),
-        AdminRequest::Trust(TrustChange::Revoke { name: "admin".into() }),
+        AdminRequest::ChangeTrust(TrustChange::Revoke { name: "admin".into() }),
         AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
     ] {
         let response = ask_directly(&ann, request.clone());

@@ -28,7 +28,7 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
     // As somebody copies a new directory over an old one.
     let issue = |directory: &str, life| {
         let directory = dir.join(directory);
-        let own = Identity::load(&directory).unwrap().own().clone();
+        let own = Identity::load(&directory).unwrap().subject().clone();
         let validity = Validity::for_duration(SystemTime::now(), life);
         let files = authority.issue(own.role, &own.name, validity, directory.clone()).unwrap();
         fs::write(directory.join("cert.pem"), files.cert_pem).unwrap();

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use allhands::prelude::*;
 use allhands_common::options::environment::{WORKSPACE, WORKSPACE_ROOT};
-use allhands_common::options::variables::{FILES_TREE, copy_variable};
+use allhands_common::options::variables::{FILES_TREE, tree_copy_variable};
 use allhands_store::tree::under_root;
 
 use crate::batch::{connect, connect_to};
@@ -89,7 +89,7 @@ fn places((_, table): (Shared<[u8]>, PathBuf)) -> Vec<PathBuf> {
     std::fs::write(&temporary, "secret").unwrap();
     let variables = format!("/proc/{}/environ", std::process::id());
     let below = |variable: &str| PathBuf::from(std::env::var_os(variable).unwrap());
-    let roots = [below(&copy_variable(FILES_TREE)), below(WORKSPACE).join(WORKSPACE_ROOT)];
+    let roots = [below(&tree_copy_variable(FILES_TREE)), below(WORKSPACE).join(WORKSPACE_ROOT)];
     let [copy, private] = roots.map(|root| under_root(&root, &table));
     let own = vec![temporary, variables.into(), copy, private];
     assert!(own.iter().all(|path| File::open(path).is_ok()));

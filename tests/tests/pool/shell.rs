@@ -67,7 +67,7 @@ fn with_worker(
 }
 
 fn say(link: &Leader, message: ToWorker) {
-    link.out.send(message).unwrap();
+    link.outgoing.send(message).unwrap();
 }
 
 /// The next message that is no heartbeat.
@@ -101,7 +101,7 @@ fn run(number: u32, calls: &Calls) -> Vec<Order> {
         threads: 1,
         is_isolated: false,
         chained: false,
-        task_ns: None,
+        estimated_task_ns: None,
         input_outcomes: Vec::new(),
         previous_tries: Vec::new(),
         deadlines: Vec::new(),
@@ -113,9 +113,9 @@ fn run(number: u32, calls: &Calls) -> Vec<Order> {
 async fn outcomes(link: &mut Leader, tasks: u32) -> Outcomes {
     let mut outcomes = Outcomes::new();
     while outcomes.len() < tasks as usize {
-        let Some(FromWorker::Report { ended, .. }) = hear(link).await else { panic!() };
-        for RangeReport { range, how, .. } in ended {
-            let RangeEnd::Ran { segment, .. } = how else { panic!("{how:?}") };
+        let Some(FromWorker::Report { ranges, .. }) = hear(link).await else { panic!() };
+        for RangeReport { range, end, .. } in ranges {
+            let RangeEnd::Ran { segment, .. } = end else { panic!("{end:?}") };
             note(&mut outcomes, range, segment.bytes);
         }
     }

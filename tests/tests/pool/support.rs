@@ -193,9 +193,9 @@ pub(crate) fn attempt(number: u32) -> AttemptId {
 /// Adds the outcomes of `range`; each task may have one.
 pub(crate) fn note(outcomes: &mut Outcomes, range: TaskRange, segment: Bytes) {
     let segment = Segment::parse(segment).unwrap();
-    assert_eq!(segment.tasks(), range.len());
-    for row in 0..segment.tasks() {
-        let (tag, string) = segment.value(row).unwrap();
+    assert_eq!(segment.task_count(), range.len());
+    for row in 0..segment.task_count() {
+        let (tag, string) = segment.tag_and_value(row).unwrap();
         let before = outcomes.insert(range.start + row, (tag, Bytes::copy_from_slice(string)));
         assert!(before.is_none(), "task {} ended twice", range.start + row);
     }
@@ -224,8 +224,8 @@ pub(crate) fn calls_with<R>(calls: impl IntoIterator<Item = Delayed<R>>, policy:
                 functions.push(Function {
                     name,
                     label: call.label.clone(),
-                    returns: String::new(),
-                    shape: 0,
+                    return_type_name: String::new(),
+                    return_type_hash: 0,
                 });
                 functions.len() - 1
             });
@@ -234,7 +234,7 @@ pub(crate) fn calls_with<R>(calls: impl IntoIterator<Item = Delayed<R>>, policy:
             .push(tag as u16, call.args.iter().copied());
     }
     let mut builder = builder.unwrap();
-    let tasks = builder.tasks();
+    let tasks = builder.task_count();
     let spec = BatchSpec { name: "test".into(), functions, policy, options: Default::default() };
     Calls { shared: Arc::new(shared(spec)), segment: builder.finish(), tasks }
 }

@@ -38,7 +38,7 @@ fn encoded_task_data_whose_length_overflows_is_refused() {
     let run = [u32::from_le_bytes([0, 0, 4, 1]), HALF, 0];
     let words = header.into_iter().chain(run).chain([HALF; 4]);
     let parsed = Segment::parse(words.flat_map(u32::to_le_bytes).collect());
-    assert_eq!(parsed.err(), Some(SegmentError::Field("payload length")));
+    assert_eq!(parsed.err(), Some(SegmentError::InvalidField("payload length")));
 }
 
 /// `cargo fuzz` needs a compiler of its own, so no other test builds its targets.

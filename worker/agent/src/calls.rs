@@ -333,7 +333,7 @@ impl Agent {
         &mut self,
         executor: ExecutorId,
         task: TaskKey,
-        on: Vec<Awaited>,
+        awaited: Vec<Awaited>,
         run_us: Option<u64>,
         returned: TaskRange,
         now: Instant,
@@ -349,7 +349,7 @@ impl Agent {
         executor_state.remove_range(attempt, one);
         executor_state.remove_range(attempt, returned);
         executor_state.resumed.remove(&task);
-        executor_state.suspended.insert(task, &on, now);
+        executor_state.suspended.insert(task, &awaited, now);
         if runs_once {
             executor_state.suspended.mark_non_idempotent(task);
         }
@@ -359,7 +359,7 @@ impl Agent {
             attempt,
             batch,
             range: one,
-            how: RangeEnd::Blocked { on, run_us },
+            end: RangeEnd::Blocked { awaited, run_us },
         });
         // The blocked task keeps the range's resources, so unstarted pieces would run without any.
         let parts = if self.needs_single_executor(attempt) {
@@ -390,7 +390,7 @@ impl Agent {
         executor_state.resumed.insert((attempt, index));
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         let range = TaskRange::new(index, index + 1);
-        self.reports.push(RangeReport { attempt, batch, range, how: RangeEnd::Resumed });
+        self.reports.push(RangeReport { attempt, batch, range, end: RangeEnd::Resumed });
     }
 
     /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`,

@@ -170,23 +170,23 @@ impl Agent {
 
     /// Puts arguments in place of their stub. An empty answer leaves the stub, whose tasks have
     /// ended elsewhere. The other stubs of the attempt are still waited for.
-    pub(crate) fn receive_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
-        let attempt = self.attempts.get_mut(&wanted.attempt);
-        let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == wanted.batch)
+    pub(crate) fn receive_arguments(&mut self, Arguments { request, segment }: Arguments) {
+        let attempt = self.attempts.get_mut(&request.attempt);
+        let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == request.batch)
         else {
             return;
         };
-        let at = attempt.arguments.iter_mut().find(|(first, _)| *first == wanted.range.start);
+        let at = attempt.arguments.iter_mut().find(|(first, _)| *first == request.range.start);
         let Some((_, stub)) = at.filter(|(_, segment)| Stub::from_segment(segment).is_some())
         else {
             return;
         };
         if let Ok(real) = Segment::parse(segment.bytes)
-            && real.tasks() == stub.tasks()
+            && real.task_count() == stub.task_count()
         {
             *stub = real;
         }
-        attempt.fetching.retain(|range| range.start != wanted.range.start);
+        attempt.fetching.retain(|range| range.start != request.range.start);
     }
 
     /// The requests for the arguments that an attempt still lacks.
@@ -216,8 +216,8 @@ impl Agent {
             return self.report(id, outcomes);
         };
         let start = outcomes.range.start;
-        let mut rest = RangeSet::of(outcomes.range);
-        for (_, rows) in segment.runs().filter(|(tag, _)| *tag == DONE) {
+        let mut rest = RangeSet::from_range(outcomes.range);
+        for (_, rows) in segment.tag_ranges().filter(|(tag, _)| *tag == DONE) {
             let values = TaskRange::new(start + rows.start, start + rows.end);
             if let Some(outcomes) = outcomes.part(&segment, values)
                 && outcomes.segment.len() >= DIRECT_BYTES_MIN
@@ -261,21 +261,21 @@ impl Agent {
                 | ClientToWorker::Job(_)
                 | ClientToWorker::Printed { .. },
             ) => {}
-            ClientEvent::Received(ClientToWorker::Received { attempt, first, is_kept }) => {
-                let Some(Delivery { mut outcomes, .. }) = link.outcomes.remove(&(attempt, first))
+            ClientEvent::Received(ClientToWorker::Received { attempt, first_task, is_kept }) => {
+                let Some(Delivery { mut outcomes, .. }) = link.outcomes.remove(&(attempt, first_task))
                 else {
                     return;
                 };
                 if is_kept {
                     let origin = Origin::Outcomes(attempt);
                     outcomes.segment =
-                        Stub::segment(origin, outcomes.range, outcomes.segment.len());
+                        Stub::build_segment(origin, outcomes.range, outcomes.segment.len());
                 }
                 self.report(attempt, outcomes);
             }
             ClientEvent::Received(ClientToWorker::Arguments(arguments)) => {
                 // A client supplies only the attempts of its own job.
-                if link.arguments.contains_key(&arguments.wanted.attempt) {
+                if link.arguments.contains_key(&arguments.request.attempt) {
                     self.receive_arguments(arguments);
                 }
             }
@@ -374,8 +374,8 @@ impl Agent {
                 delivery.is_announced = true;
                 let attempt = *attempt;
                 let UnacknowledgedOutcomes { batch, range, .. } = &delivery.outcomes;
-                let how = RangeEnd::Delivering;
-                self.reports.push(RangeReport { attempt, batch: *batch, range: *range, how });
+                let end = RangeEnd::Delivering;
+                self.reports.push(RangeReport { attempt, batch: *batch, range: *range, end });
             }
         }
     }

@@ -139,7 +139,7 @@ impl ExecutorKind {
 
     /// How many pieces such an executor holds.
     pub(crate) fn pieces_max(&self) -> usize {
-        self.options.pieces_max(self.threads.into())
+        self.options.executor_ranges_max(self.threads.into())
     }
 }
 
@@ -247,7 +247,7 @@ impl Executor {
     pub(crate) fn push(&mut self, piece: Piece, expected_ns: Option<u64>) {
         let expected_ns = expected_ns.map_or(EXPECTED_NS_MAX, |ns| ns.min(EXPECTED_NS_MAX));
         self.expected_ns += expected_ns;
-        self.loads.push_back(LoadedPiece { piece, open: RangeSet::of(piece.range), expected_ns });
+        self.loads.push_back(LoadedPiece { piece, open: RangeSet::from_range(piece.range), expected_ns });
     }
 
     /// Removes `range` from its piece of an attempt.
@@ -504,7 +504,7 @@ impl Agent {
         // Resumed and blocked tasks are in no load.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
-            let open = RangeSet::of(TaskRange::new(*index, *index + 1));
+            let open = RangeSet::from_range(TaskRange::new(*index, *index + 1));
             self.salvage(*attempt, &open, death, true);
         }
         self.return_pieces_if_draining();

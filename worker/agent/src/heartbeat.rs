@@ -68,7 +68,7 @@ impl Heartbeats {
 impl Agent {
     pub(crate) fn send_heartbeat(&self, now: Instant, out: &mut Vec<AgentAction>) {
         let number = self.heartbeats.count();
-        let processed = self.registration.processed();
+        let last_processed_orders = self.registration.processed();
         let blocked: usize = self.executors.values().map(|it| it.suspended.len()).sum();
         let is_in_sync =
             !self.heartbeats.is_inventory_required() && self.leader_supports_residents();
@@ -76,9 +76,9 @@ impl Agent {
             let loads = self.executors.values().filter_map(|executor| executor.loads().front());
             let running =
                 loads.map(|it| it.piece.attempt).filter(|id| self.attempts.contains_key(id));
-            FromWorker::ShortHeartbeat { number, processed, running: running.collect() }
+            FromWorker::ShortHeartbeat { number, last_processed_orders, running: running.collect() }
         } else {
-            FromWorker::Heartbeat { number, processed, inventory: self.send_inventory(now, out) }
+            FromWorker::Heartbeat { number, last_processed_orders, inventory: self.send_inventory(now, out) }
         };
         out.push(AgentAction::Send(heartbeat));
     }

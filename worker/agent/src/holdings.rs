@@ -112,8 +112,8 @@ impl UnacknowledgedOutcomes {
     pub(crate) fn report(&self, attempt: AttemptId) -> RangeReport {
         let segment = self.segment.clone().into();
         let dependencies = self.dependencies.clone();
-        let how = RangeEnd::Ran { segment, run_us: self.run_us, dependencies };
-        RangeReport { attempt, batch: self.batch, range: self.range, how }
+        let end = RangeEnd::Ran { segment, run_us: self.run_us, dependencies };
+        RangeReport { attempt, batch: self.batch, range: self.range, end }
     }
 }
 
@@ -128,7 +128,7 @@ impl Agent {
         let mut part = Vec::new();
         let mut bytes = 0;
         for held in self.inventory(now) {
-            let more = held.bytes();
+            let more = held.max_encoded_bytes();
             if bytes + more > INVENTORY_BYTES_MAX && !part.is_empty() {
                 out.push(AgentAction::Send(FromWorker::InventoryPart(core::mem::take(&mut part))));
                 bytes = 0;
@@ -147,7 +147,7 @@ impl Agent {
             held.push(InventoryEntry {
                 attempt: *id,
                 batch: attempt.batch,
-                open: attempt.open.iter().collect(),
+                unfinished: attempt.open.iter().collect(),
                 running,
                 unacknowledged: Vec::new(),
                 blocked: self.blocked_tasks(now, *id),
@@ -161,7 +161,7 @@ impl Agent {
                     let entry = InventoryEntry {
                         attempt: id,
                         batch: outcomes.batch,
-                        open: Vec::new(),
+                        unfinished: Vec::new(),
                         running: false,
                         unacknowledged: Vec::new(),
                         blocked: Vec::new(),
@@ -189,12 +189,12 @@ impl Agent {
 
     /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues
     /// their report.
-    pub(crate) fn end_range(&mut self, id: AttemptId, range: TaskRange, how: RangeEnd) {
+    pub(crate) fn end_range(&mut self, id: AttemptId, range: TaskRange, end: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
-        let may_have_stored_blobs = !matches!(how, RangeEnd::Returned | RangeEnd::Refused { .. });
-        self.reports.push(RangeReport { attempt: id, batch, range, how });
+        let may_have_stored_blobs = !matches!(end, RangeEnd::Returned | RangeEnd::Refused { .. });
+        self.reports.push(RangeReport { attempt: id, batch, range, end });
         if may_have_stored_blobs && !self.calls.has_any_of(id, range) {
             self.abandoned.push((id, range));
         }
@@ -262,7 +262,7 @@ impl Attempt {
     pub(crate) fn stubs(&self) -> impl Iterator<Item = TaskRange> + '_ {
         let stubs =
             self.arguments.iter().filter(|(_, segment)| Stub::from_segment(segment).is_some());
-        stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.tasks()))
+        stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.task_count()))
     }
 
     /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only
@@ -278,9 +278,9 @@ impl Attempt {
     ) -> impl Iterator<Item = Dependency> + '_ {
         let first = range.start.max(self.range.start + 1);
         let taken = (first..range.end).filter(|_| self.chained);
-        taken.map(|index| {
-            let on = TaskId { batch: self.batch, index: index - 1 };
-            Dependency { index, on, need: DependencyKind::Value }
+        taken.map(|dependent_index| {
+            let target = TaskId { batch: self.batch, index: dependent_index - 1 };
+            Dependency { dependent_index, target, kind: DependencyKind::Value }
         })
     }
 
@@ -299,7 +299,7 @@ impl Attempt {
     pub(crate) fn slice(&self, range: TaskRange) -> Vec<Bytes> {
         let mut parts = Vec::new();
         for (first, segment) in &self.arguments {
-            let tasks = TaskRange::new(*first, first + segment.tasks());
+            let tasks = TaskRange::new(*first, first + segment.task_count());
             let part = tasks.intersection(range);
             if part.is_empty() {
                 continue;

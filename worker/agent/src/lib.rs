@@ -6,7 +6,7 @@
 //! leader acknowledges the commit, across any number of leaders and connections.
 //!
 //! An executor has a current piece and a next one, so that it never waits; very short pieces queue
-//! up to [`PIECES_MAX`](allhands_common::limit::PIECES_MAX). Idle executors steal from busy ones:
+//! up to [`EXECUTOR_RANGES_MAX`](allhands_common::limit::EXECUTOR_RANGES_MAX). Idle executors steal from busy ones:
 //! queued pieces first, then half of the unstarted tasks of a current piece.
 //!
 //! Events go in, actions come out, and time is an argument. `no_std` keeps clocks, sockets and

@@ -117,7 +117,7 @@ impl Agent {
             Order::Spread { attempt, slots } => self.spread(attempt, slots),
             Order::Cancel { attempt } => self.cancel(now, attempt, out),
             Order::Committed { attempt, range } => self.acknowledge(attempt, range),
-            Order::AwaitedOutcome { owner, given } => self.supply_requesters(owner, given, out),
+            Order::AwaitedOutcome { owner, reply } => self.supply_requesters(owner, reply, out),
             Order::NotReady { awaited } => {
                 let polls = self.polls.remove(&awaited).unwrap_or_default();
 
@@ -163,7 +163,7 @@ impl Agent {
             threads,
             is_isolated,
             chained,
-            task_ns,
+            estimated_task_ns,
             input_outcomes,
             previous_tries,
             deadlines,
@@ -171,8 +171,8 @@ impl Agent {
         if self.attempts.contains_key(&id) {
             return;
         }
-        let refuse = |agent: &mut Self, how| {
-            agent.reports.push(RangeReport { attempt: id, batch, range, how });
+        let refuse = |agent: &mut Self, end| {
+            agent.reports.push(RangeReport { attempt: id, batch, range, end });
         };
         if self.draining.is_active() || !self.batches.contains_key(&batch) {
             // If the batch is unknown, its order was lost, and the leader will send it again.
@@ -188,7 +188,7 @@ impl Agent {
                         .into();
                 return refuse(self, RangeEnd::Refused { cause: Cause::Program { message } });
             };
-            let tasks = segment.tasks();
+            let tasks = segment.task_count();
             arguments.push((first, segment));
             first = first.saturating_add(tasks);
         }
@@ -200,7 +200,7 @@ impl Agent {
         if let Some(batch_state) = self.batches.get_mut(&batch) {
             batch_state.attempts += 1;
         }
-        let open = RangeSet::of(range);
+        let open = RangeSet::from_range(range);
         self.attempts.insert(
             id,
             Attempt {
@@ -217,7 +217,7 @@ impl Agent {
                 had_cancel_grace: false,
                 had_long_grace: false,
                 tasks_to_return: 0,
-                task_ns,
+                task_ns: estimated_task_ns,
                 inputs: Vec::new(),
                 earlier_tries: previous_tries,
                 deadlines,

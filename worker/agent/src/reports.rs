@@ -9,7 +9,7 @@ pub(crate) use queue::Reports;
 use alloc::vec::Vec;
 
 use allhands_common::id::AttemptId;
-use allhands_common::limit::{DIRECT_BYTES_MIN, RANGE_MS};
+use allhands_common::limit::{DIRECT_BYTES_MIN, RANGE_TARGET_MS};
 use allhands_common::segment::{DONE, Segment};
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::note::Note;
@@ -69,7 +69,7 @@ impl Agent {
     /// could wait for them, or if they have a deadline.
     fn may_delay_report(&self, attempt: &Attempt) -> bool {
         let run_ns = attempt.task_ns.unwrap_or(0).saturating_mul(attempt.range.len().into());
-        (run_ns > RANGE_MS * 1_000_000 || attempt.slots > 1)
+        (run_ns > RANGE_TARGET_MS * 1_000_000 || attempt.slots > 1)
             && !attempt.open.is_empty()
             && attempt.deadlines.is_empty()
             && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.keeps_outcomes)
@@ -86,7 +86,7 @@ impl Agent {
 }
 
 fn has_only_small_values(outcomes: &UnacknowledgedOutcomes) -> bool {
-    let has_only_values = |segment: Segment| segment.runs().all(|(tag, _)| tag == DONE);
+    let has_only_values = |segment: Segment| segment.tag_ranges().all(|(tag, _)| tag == DONE);
     outcomes.segment.len() < DIRECT_BYTES_MIN
         && Segment::parse(outcomes.segment.clone()).is_ok_and(has_only_values)
 }

@@ -16,7 +16,7 @@ mod value_store;
 use alloc::vec::Vec;
 
 use allhands_common::id::WorkerId;
-use allhands_common::limit::WORKER_RESULTS_MAX;
+use allhands_common::limit::WORKER_RESULT_BATCHES_MAX;
 use allhands_common::resident::ValueId;
 use allhands_common::resident::fetch::{FetchAction, Fetcher};
 use allhands_common::time::Instant;
@@ -94,14 +94,14 @@ impl Agent {
         match message {
             ToReader::Allow => {
                 self.residents.is_allowed = true;
-                self.residents.fetcher.leader_changed();
+                self.residents.fetcher.on_leader_changed();
                 self.residents.store.leader_changed();
             }
-            ToReader::Address(worker, _) if self.residents.fetcher.is_up(worker) => {}
+            ToReader::Address(worker, _) if self.residents.fetcher.is_link_up(worker) => {}
             ToReader::Address(worker, Some(address)) => {
                 out.push(AgentAction::DialReplica { worker, address });
             }
-            ToReader::Address(worker, None) => self.residents.fetcher.link_down(now, worker),
+            ToReader::Address(worker, None) => self.residents.fetcher.on_link_down(now, worker),
             ToReader::Value(value) => self.receive_input(None, &value, out),
         }
     }
@@ -115,16 +115,16 @@ impl Agent {
     ) {
         let Residents { fetcher, copies, .. } = &mut self.residents;
         match event {
-            ReplicaEvent::Up => fetcher.link_up(worker),
+            ReplicaEvent::Up => fetcher.on_link_up(worker),
             ReplicaEvent::Down => {
-                fetcher.link_down(now, worker);
+                fetcher.on_link_down(now, worker);
                 copies.give_up_on(worker);
             }
             ReplicaEvent::Received(response) => {
-                fetcher.count_response(now, worker);
+                fetcher.record_response(now, worker);
                 match response {
                     FromReplica::Value(value) => self.receive_input(Some(worker), &value, out),
-                    FromReplica::Kept { id, by } => copies.handle_response(now, worker, id, by),
+                    FromReplica::Kept { id, replica } => copies.handle_response(now, worker, id, replica),
                 }
             }
         }
@@ -149,11 +149,11 @@ impl Agent {
                     !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
                 let store = &mut self.residents.store;
                 let bytes = value.bytes().filter(|bytes| may_keep && store.has_room(bytes.len()));
-                let by = bytes.map(|bytes| {
+                let replica = bytes.map(|bytes| {
                     store.keep(value.id, &owner, bytes);
                     self.config.boot
                 });
-                out.push(respond(FromReplica::Kept { id: value.id, by }));
+                out.push(respond(FromReplica::Kept { id: value.id, replica }));
             }
         }
     }
@@ -190,9 +190,9 @@ impl Agent {
                 .then_some(AgentAction::Send(FromWorker::Reader(message)))
         };
         out.extend(requests.into_iter().filter_map(|request| match request {
-            FetchAction::Link(worker) => to_leader(FromReader::WantAddress(worker)),
-            FetchAction::Leader(ids) => to_leader(FromReader::Want(ids)),
-            FetchAction::Replica(worker, ids) => {
+            FetchAction::DialWorker(worker) => to_leader(FromReader::WantAddress(worker)),
+            FetchAction::RequestFromLeader(ids) => to_leader(FromReader::Want(ids)),
+            FetchAction::RequestFromReplica(worker, ids) => {
                 Some(AgentAction::SendToReplica { worker, message: ToReplica::Want(ids) })
             }
         }));
@@ -204,7 +204,7 @@ impl Agent {
         if self.leader_supports_residents() {
             let batches = self.residents.store.take_unreported_batches();
             let messages = batches
-                .chunks(WORKER_RESULTS_MAX)
+                .chunks(WORKER_RESULT_BATCHES_MAX)
                 .map(|some| FromWorker::HoldsResults(some.to_vec()));
             out.extend(messages.map(AgentAction::Send));
         }

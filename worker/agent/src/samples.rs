@@ -214,7 +214,7 @@ impl Agent {
         if running.is_some() {
             self.unreported.next_task_list_at = now + REPORT_INTERVAL;
         }
-        [self.memory_needs(), (!used.is_empty()).then_some(Measurement::Used(used)), running]
+        [self.memory_needs(), (!used.is_empty()).then_some(Measurement::ResourcesUsed(used)), running]
     }
 
     /// The memory needs of the batches here that are large enough to report.

@@ -8,7 +8,7 @@ use allhands_common::codec;
 use allhands_common::frame::{Header, Message as _};
 use allhands_common::id::JobId;
 use allhands_common::limit::BUNDLE_BYTES_MAX;
-use allhands_common::limit::PIECES_MAX;
+use allhands_common::limit::EXECUTOR_RANGES_MAX;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::{DONE, SegmentBuilder};
@@ -67,9 +67,9 @@ fn reports(actions: Vec<AgentAction>) -> Vec<Vec<RangeReport>> {
         let mut head = Vec::new();
         codec::encode(&message, &mut head).unwrap();
         Header::new(FromWorker::KIND, head.len(), bulk).unwrap();
-        let FromWorker::Report { ended, .. } = message else { unreachable!() };
-        assert!(ended.len() == 1 || bulk <= BUNDLE_BYTES_MAX, "{} ends, {bulk} bytes", ended.len());
-        ended
+        let FromWorker::Report { ranges, .. } = message else { unreachable!() };
+        assert!(ranges.len() == 1 || bulk <= BUNDLE_BYTES_MAX, "{} ends, {bulk} bytes", ranges.len());
+        ranges
     })
     .collect()
 }
@@ -84,7 +84,7 @@ fn run(index: u32, segments: Vec<Bytes>) -> Order {
         threads: 1,
         is_isolated: false,
         chained: false,
-        task_ns: Some(1),
+        estimated_task_ns: Some(1),
         input_outcomes: Vec::new(),
         previous_tries: Vec::new(),
         deadlines: Vec::new(),
@@ -202,7 +202,7 @@ fn stderr_of_many_crashed_processes_is_reported_within_the_message_size_limit() 
             attempt: attempt(index.into()),
             batch: BATCH,
             range: TaskRange::new(index, index + 1),
-            how: RangeEnd::Killed { cause: cause.clone() },
+            end: RangeEnd::Killed { cause: cause.clone() },
         });
     }
     let reported = reports(step(&mut agent, AgentEvent::Tick));
@@ -219,17 +219,17 @@ proptest! {
         step(&mut agent, AgentEvent::Connected { term: TERM });
         step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
         for (index, bytes) in (0u32..).zip(&lengths) {
-            let how = RangeEnd::Ran { segment: Bytes::from(vec![0; *bytes]).into(), run_us: 1, dependencies: Vec::new() };
+            let end = RangeEnd::Ran { segment: Bytes::from(vec![0; *bytes]).into(), run_us: 1, dependencies: Vec::new() };
             let range = TaskRange::new(index, index + 1);
-            agent.reports.push(RangeReport { attempt: attempt(index.into()), batch: BATCH, range, how });
+            agent.reports.push(RangeReport { attempt: attempt(index.into()), batch: BATCH, range, end });
         }
         let reported = reports(step(&mut agent, AgentEvent::Tick));
         let order: Vec<u64> = reported.iter().flatten().map(|ended| ended.attempt.number).collect();
         prop_assert_eq!(order, (0..lengths.len() as u64).collect::<Vec<_>>());
         // Two that follow one another would not have fitted together.
-        let bytes = |ended: &Vec<RangeReport>| ended.iter().map(RangeReport::bytes).sum::<usize>();
+        let bytes = |ended: &Vec<RangeReport>| ended.iter().map(RangeReport::weighted_bytes).sum::<usize>();
         for pair in reported.windows(2) {
-            prop_assert!(bytes(&pair[0]) + pair[1][0].bytes() > BUNDLE_BYTES_MAX);
+            prop_assert!(bytes(&pair[0]) + pair[1][0].weighted_bytes() > BUNDLE_BYTES_MAX);
         }
     }
 }
@@ -240,7 +240,7 @@ fn worker_returns_a_task_to_the_leader_if_it_was_assigned_without_its_arguments(
     let orders = vec![run(1, Vec::new()), run(2, vec![Bytes::new()])];
     let orders = ToWorker::Orders { term: TERM, number: 2, orders };
     let reported = reports(step(&mut agent, AgentEvent::Leader(orders)));
-    let hows: Vec<&RangeEnd> = reported.iter().flatten().map(|ended| &ended.how).collect();
+    let hows: Vec<&RangeEnd> = reported.iter().flatten().map(|ended| &ended.end).collect();
     assert!(matches!(hows[..], [RangeEnd::Returned, RangeEnd::Refused { .. }]), "{hows:?}");
 }
 
@@ -248,7 +248,7 @@ fn worker_returns_a_task_to_the_leader_if_it_was_assigned_without_its_arguments(
 fn worker_starts_no_task_while_too_many_of_its_results_are_uncommitted() {
     let (mut agent, reported) = owing(&[MIB; 100]);
     let ran = attempts(&reports(reported));
-    assert!(ran.len() <= 32 + PIECES_MAX, "{} have run", ran.len());
+    assert!(ran.len() <= 32 + EXECUTOR_RANGES_MAX, "{} have run", ran.len());
     let committed = |number: &u64| {
         let index = u32::try_from(*number).unwrap();
         Order::Committed { attempt: attempt(*number), range: TaskRange::new(index, index + 1) }

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::ExecutorId;
-use allhands_common::limit::WATCHED_MAX;
+use allhands_common::limit::WATCHED_OUTCOMES_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::FromWorker;
 
@@ -86,7 +86,7 @@ impl Agent {
             let owner = &executor.kind.owner;
             let watch =
                 |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), awaited: of.into() };
-            out.extend(of.chunks(WATCHED_MAX).map(watch).map(AgentAction::Send));
+            out.extend(of.chunks(WATCHED_OUTCOMES_MAX).map(watch).map(AgentAction::Send));
         }
     }
 }

@@ -61,7 +61,7 @@ impl Caller for Worker {
             arrays: handles::blob_refs(call.arrays.iter().map(|named| &named.mapping)),
         };
         let submitted = wait_for_calls().and_then(|()| tasks::submit(called));
-        let (batch, number) = submitted.map_err(|why| BatchEnd::InTask(why.to_string()))?;
+        let (batch, number) = submitted.map_err(|why| BatchEnd::TaskCannotWait(why.to_string()))?;
         if let Some(shared) = call.key.call_number() {
             shared.get_or_init(|| number);
         }

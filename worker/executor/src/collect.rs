@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use allhands_calls::lookups::Lookup;
 use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::TaskId;
-use allhands_common::limit::RANGE_MS;
+use allhands_common::limit::RANGE_TARGET_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
 use allhands_common::wire::executor::{FromExecutor, OutcomePart, Outcomes, StartedTaskRef};
@@ -45,7 +45,7 @@ pub(super) enum Urgency {
 impl Urgency {
     const fn max_delay(self) -> Duration {
         Duration::from_millis(match self {
-            Self::WithRange => RANGE_MS * 5 / 4,
+            Self::WithRange => RANGE_TARGET_MS * 5 / 4,
             Self::Soon => 10,
             Self::AtOnce => 0,
         })
@@ -205,7 +205,7 @@ impl Collector {
         // delay it.
         let is_slow =
             state.due.is_none() && index + 1 < load.tasks && load.has_run_for(urgency.max_delay());
-        if urgency == Urgency::AtOnce || is_slow || load.bytes + load.builder.bytes() >= FLUSH_BYTES
+        if urgency == Urgency::AtOnce || is_slow || load.bytes + load.builder.estimated_bytes() >= FLUSH_BYTES
         {
             let part = load.take(false);
             state.put(part);
@@ -226,16 +226,16 @@ impl Collector {
     }
 
     /// Reports that a task blocks for the first time, after the buffered outcomes of its load.
-    pub(super) fn send_blocked(&self, task: StartedTaskRef, on: Vec<Awaited>) {
+    pub(super) fn send_blocked(&self, task: StartedTaskRef, awaited: Vec<Awaited>) {
         let mut state = self.shared.lock();
-        let load = state.loads.iter_mut().find(|load| load.sequence == task.sequence);
+        let load = state.loads.iter_mut().find(|load| load.sequence == task.load_sequence);
         let mut run_us = None;
         if let Some(load) = load {
             run_us = load.current_task_us();
             let part = load.take(false);
             state.put(part);
         }
-        state.send_message(FromExecutor::Blocked { task, on, run_us });
+        state.send_message(FromExecutor::Blocked { task, awaited, run_us });
     }
 
     /// Sends the outcome of a task that had blocked. `index` is its index in the batch.
@@ -412,13 +412,13 @@ impl LoadOutcomes {
         self.close();
         self.bytes = 0;
         let parts = merge_adjacent(std::mem::take(&mut self.parts));
-        Outcomes { sequence: self.sequence, parts, finished }
+        Outcomes { load_sequence: self.sequence, parts, finished }
     }
 }
 
 /// The dependencies on the executions that the result of task `index` of a batch refers to.
-fn dependencies(index: u32, named: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
-    named.iter().map(move |on| Dependency { index, on: *on, need: DependencyKind::Handle })
+fn dependencies(dependent_index: u32, named: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
+    named.iter().map(move |on| Dependency { dependent_index, target: *on, kind: DependencyKind::Handle })
 }
 
 /// Sorts `parts` and merges adjacent ones.
@@ -495,7 +495,7 @@ mod tests {
         let [OutcomePart { range, segment, run_us, .. }] = &parts[..] else { panic!("{parts:?}") };
         assert_eq!((*range, *run_us), (TaskRange::new(2, 5), 3));
         let segment = Segment::parse(segment.bytes.clone()).unwrap();
-        let all: Vec<_> = (0..3).map(|row| (segment.value(row), segment.names(row))).collect();
+        let all: Vec<_> = (0..3).map(|row| (segment.tag_and_value(row), segment.result_refs(row))).collect();
         let value = |string: &'static [u8]| Some((0, string));
         assert_eq!(
             all,

@@ -11,10 +11,10 @@ use std::path::{self, Path, PathBuf};
 use std::sync::{LazyLock, Once};
 
 use allhands_common::options::environment::{
-    COMMAND_LIBRARIES, DIRECTORY, DIRECTORY_HEX, DIRECTORY_STAMP, LIBRARY_PATH,
+    SUBPROCESS_LIBRARY_PATH, WORKING_DIRECTORY, WORKING_DIRECTORY_HEX, DIRECTORY_FINGERPRINT, LIBRARY_PATH,
 };
 use allhands_common::options::variables::{
-    FILES_TREE, LIBRARIES_TREE, libraries_variable, root_variable,
+    FILES_TREE, LIBRARIES_TREE, tree_libraries_variable, tree_root_variable,
 };
 use allhands_common::wire::note::{ECHO_VARIABLE, Level, Line};
 use allhands_os::env_snapshot::{self, SnapshotId};
@@ -99,10 +99,10 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     if is_remote {
         if let Ok(path) = std::env::current_dir() {
             all.push(match path.to_str() {
-                Some(text) => (DIRECTORY, text.to_owned()),
-                None => (DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
+                Some(text) => (WORKING_DIRECTORY, text.to_owned()),
+                None => (WORKING_DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
             });
-            all.push((DIRECTORY_STAMP, stamp::of_path(&path)));
+            all.push((DIRECTORY_FINGERPRINT, stamp::of_path(&path)));
         }
         all.push((ECHO_VARIABLE, std::env::var(ECHO_VARIABLE).unwrap_or_else(|_| "1".into())));
         all.extend(LOADER_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
@@ -163,17 +163,17 @@ fn level() -> LevelFilter {
 
 /// The working directory of the program that this executor serves, if that is on another machine.
 pub(crate) fn directory() -> Option<PathBuf> {
-    let in_hex = || hex::decode(&std::env::var(DIRECTORY_HEX).ok()?).map(OsString::from_vec);
-    std::env::var_os(DIRECTORY).or_else(in_hex).map(PathBuf::from)
+    let in_hex = || hex::decode(&std::env::var(WORKING_DIRECTORY_HEX).ok()?).map(OsString::from_vec);
+    std::env::var_os(WORKING_DIRECTORY).or_else(in_hex).map(PathBuf::from)
 }
 
 /// Takes the program's copies of system libraries out of the library path, which the loader has
 /// read by now. Commands that tasks start have to use the worker's.
 fn hide_libraries() {
     let variable = |name: &str| std::env::var(name).ok();
-    let ours = variable(&libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());
+    let ours = variable(&tree_libraries_variable(LIBRARIES_TREE)).filter(|ours| !ours.is_empty());
     if let (Some(ours), Some(kept), Some(all)) =
-        (ours, variable(COMMAND_LIBRARIES), variable("LD_LIBRARY_PATH"))
+        (ours, variable(SUBPROCESS_LIBRARY_PATH), variable("LD_LIBRARY_PATH"))
         && let Some(theirs) = all.strip_prefix(&ours)
     {
         let all = format!("{kept}{theirs}");
@@ -185,7 +185,7 @@ fn hide_libraries() {
 pub fn install() {
     hide_libraries();
     if let Some(directory) = directory() {
-        let mut path = std::env::var_os(root_variable(FILES_TREE)).unwrap_or_default();
+        let mut path = std::env::var_os(tree_root_variable(FILES_TREE)).unwrap_or_default();
         path.push(directory);
         // Tasks that use no files can run without it.
         _ = std::env::set_current_dir(path);

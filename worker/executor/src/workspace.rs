@@ -29,10 +29,10 @@ use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::environment::{
-    RELOCATES, VIEW, WORKSPACE, WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE,
+    RELOCATION_REASON, MOUNT_SETUP_DIRECTORY, WORKSPACE, COPIED_FILES_LIST, WORKER_FILES_LIST, PRIVATE_DIRECTORIES_LIST,
     WORKSPACE_ROOT,
 };
-use allhands_common::options::variables::{FILES_TREE, OUTPUTS, copy_variable};
+use allhands_common::options::variables::{FILES_TREE, OUTPUT_PATHS, tree_copy_variable};
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::note::{Level, Line, WARNING_TOPIC_FIELD};
 use allhands_os::observe::{self, Call, unobserved};
@@ -91,7 +91,7 @@ pub(crate) struct Warning {
 /// # Errors
 /// As [`view::enter`].
 pub fn enter_view() -> io::Result<()> {
-    std::env::var_os(VIEW).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
+    std::env::var_os(MOUNT_SETUP_DIRECTORY).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
 }
 
 /// Opens the workspace of this executor, if it is on a real cluster.
@@ -102,27 +102,27 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let Some(directory) = environment::directory().filter(|_| environment::is_remote()) else {
         return Ok(());
     };
-    let outputs = hex::decode_paths(&std::env::var(OUTPUTS).unwrap_or_default());
+    let outputs = hex::decode_paths(&std::env::var(OUTPUT_PATHS).unwrap_or_default());
     let workspace_dir = std::env::var_os(WORKSPACE)
         .filter(|workspace_dir| !workspace_dir.is_empty())
         .map(PathBuf::from);
     let list =
         |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
-    let private = list(WORKSPACE_PRIVATE)?;
-    let copies = list(WORKSPACE_COPIES)?;
-    let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
+    let private = list(PRIVATE_DIRECTORIES_LIST)?;
+    let copies = list(COPIED_FILES_LIST)?;
+    let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
     let has_named_files =
         tree.is_some_and(|tree| copies.iter().any(|path| under_root(tree.as_ref(), path).exists()));
     // If a path is in several lists, the later one decides its owner.
     let owners = [
-        (list(WORKSPACE_FOREIGN)?, Owner::Worker),
+        (list(WORKER_FILES_LIST)?, Owner::Worker),
         (copies, Owner::Program),
         (private.clone(), Owner::Workspace),
     ];
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
     let root = workspace_dir.map(|it| it.join(WORKSPACE_ROOT));
-    let relocation_reason = std::env::var(RELOCATES).ok();
+    let relocation_reason = std::env::var(RELOCATION_REASON).ok();
     let site = Site { root, directory, has_named_files, outputs, relocation_reason };
     let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
     let outputs = outputs.transpose()?;

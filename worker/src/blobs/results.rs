@@ -15,7 +15,7 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
-use allhands_common::result_refs::contents_of;
+use allhands_common::result_refs::referenced_contents;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_store::blobs::Blob;
 use allhands_store::map::FileRange;
@@ -164,15 +164,15 @@ impl Blobs {
     /// outcomes refer to. Other tasks may have produced those blobs, and their batches may be
     /// forgotten first.
     pub(crate) fn mark_ended(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
-        let tasks = (attempt, first.index)..(attempt, first.index + outcomes.tasks());
+        let tasks = (attempt, first.index)..(attempt, first.index + outcomes.task_count());
         for (_, held) in self.results().by_task.range_mut(tasks) {
             held.ended = true;
         }
-        for row in outcomes.ranges_with_names().flat_map(|rows| rows.start..rows.end) {
+        for row in outcomes.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end) {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
             let of = Producer { attempt, task: TaskId { index: first.index + row, ..first } };
-            for content in contents_of(tag, &strings[..arity]) {
+            for content in referenced_contents(tag, &strings[..arity]) {
                 if let Content::Blob { id, .. } = content {
                     self.mark_referenced(of, &id);
                 }

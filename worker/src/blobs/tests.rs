@@ -31,7 +31,7 @@ fn task_is_given_only_the_requested_range_of_a_blob_until_it_is_fully_downloaded
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let bytes: Vec<u8> = (0..3u32 << 20).map(|at| (at >> 12) as u8).collect();
-    let manifest = allhands_common::blob::Manifest::of(&bytes).unwrap();
+    let manifest = allhands_common::blob::Manifest::from_data(&bytes).unwrap();
     let blob = blobs.store().unwrap().reserve(&manifest).unwrap();
     let content = Content::Blob { id: blob.id(), bytes: bytes.len() as u64 };
     blob.write_chunk(1, &bytes[1 << 20..2 << 20]).unwrap();
@@ -49,7 +49,7 @@ fn task_is_given_only_the_requested_range_of_a_blob_until_it_is_fully_downloaded
 fn blob_that_no_machine_has_is_reported_lost() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
-    let id = allhands_common::blob::Manifest::of(b"elsewhere").unwrap().id();
+    let id = allhands_common::blob::Manifest::from_data(b"elsewhere").unwrap().id();
     let cause = blobs.lend(Content::Blob { id, bytes: 9 }, 0..9).unwrap_err();
     let Cause::BlobLost { message, .. } = cause else { panic!("{cause:?}") };
     assert!(message.contains(&id.to_string()), "{message}");
@@ -83,7 +83,7 @@ fn user_file_requested_by_its_hash_is_mapped_without_a_copy() {
     let path = dir.path().join("array");
     std::fs::write(&path, b"abcdef").unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
-    let id = allhands_common::blob::Manifest::of(b"abcdef").unwrap().id();
+    let id = allhands_common::blob::Manifest::from_data(b"abcdef").unwrap().id();
     blobs.register(&file, Some(id));
     let lent = blobs.lend(Content::Blob { id, bytes: 6 }, 1..3).unwrap();
     assert_eq!((lent.start, lent.in_place), (0, Some(file.identity())));

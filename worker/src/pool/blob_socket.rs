@@ -21,7 +21,7 @@ use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, Reply, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, BlobReply, WRITERS_MAX,
 };
 use allhands_common::wire::history::Observation;
 use allhands_os::cell::LANES_MAX;
@@ -114,7 +114,7 @@ pub(super) async fn serve(
             BlobRequest::Stream { .. } => {
                 while streams.try_join_next().is_some() {}
                 if streams.len() >= STREAMS_MAX {
-                    _ = send_reply(&reply, &Reply::Refused(too_many_streams()), None);
+                    _ = send_reply(&reply, &BlobReply::Refused(too_many_streams()), None);
                     continue;
                 }
                 &mut streams
@@ -158,7 +158,7 @@ pub(super) async fn serve(
                     )
                 }
             };
-            if let Reply::Lent { in_place: Some(file), .. } = &response {
+            if let BlobReply::Lent { in_place: Some(file), .. } = &response {
                 handle.lent_files.0.borrow_mut().insert(*file);
             }
             // Sending fails only if the executor is gone.
@@ -173,18 +173,18 @@ async fn lend(
     range: Range<u64>,
     handle: &ExecutorHandle,
     events: &Events,
-) -> (Reply, Option<OwnedFd>) {
+) -> (BlobReply, Option<OwnedFd>) {
     let asked = Instant::now();
     // Fetched chunks are held until they are lent.
     let held = match blobs.fetch(content, range.clone()).await {
         Ok(held) => held,
-        Err(cause) => return (Reply::Refused(cause), None),
+        Err(cause) => return (BlobReply::Refused(cause), None),
     };
     if asked.elapsed() >= RECORDED_FETCH_MIN
         && let Some(load) = handle.loads.borrow().first()
     {
-        let us = asked.elapsed().as_micros() as u64;
-        let fetch = ExecutorEvent::Observed(load.attempt, Observation::Fetch { us });
+        let wait_us = asked.elapsed().as_micros() as u64;
+        let fetch = ExecutorEvent::Observed(load.attempt, Observation::Fetch { wait_us });
         // The task does not wait for the history.
         _ = events.try_send((handle.executor, fetch));
     }
@@ -192,10 +192,10 @@ async fn lend(
     match lent {
         Ok((Ok(LentRange { start, file: FileRange { file, offset, bytes }, in_place }), _)) => {
             let end = start + bytes;
-            (Reply::Lent { start, end, offset, in_place }, Some(file))
+            (BlobReply::Lent { start, end, offset, in_place }, Some(file))
         }
-        Ok((Err(cause), _)) => (Reply::Refused(cause), None),
-        Err(error) => (Reply::Refused(Cause::Unlent { message: error.to_string() }), None),
+        Ok((Err(cause), _)) => (BlobReply::Refused(cause), None),
+        Err(error) => (BlobReply::Refused(Cause::Unlent { message: error.to_string() }), None),
     }
 }
 
@@ -216,17 +216,17 @@ fn check_deposit(
 /// Waits until a deposit is stored, and builds the reply.
 async fn reply_when_stored<E: Display>(
     storing: Result<impl Future<Output = Result<Result<BlobRef, Cause>, E>>, Cause>,
-) -> Reply {
+) -> BlobReply {
     let stored = match storing {
         Ok(storing) => storing.await,
-        Err(cause) => return Reply::Refused(cause),
+        Err(cause) => return BlobReply::Refused(cause),
     };
     let stored = stored.unwrap_or_else(|error| {
         tracing::warn!(%error, "the thread that stores a task's result stopped early");
         let message = "the worker was interrupted while storing it: see the worker's log";
         Err(Cause::BadResult { message: message.to_owned() })
     });
-    stored.map_or_else(Reply::Refused, Reply::Stored)
+    stored.map_or_else(BlobReply::Refused, BlobReply::Stored)
 }
 
 /// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's
@@ -247,7 +247,7 @@ fn too_many_streams() -> Cause {
     Cause::BadResult { message }
 }
 
-fn send_reply(to: &OwnedFd, reply: &Reply, file: Option<&OwnedFd>) -> io::Result<()> {
+fn send_reply(to: &OwnedFd, reply: &BlobReply, file: Option<&OwnedFd>) -> io::Result<()> {
     let mut message = Vec::new();
     codec::encode(reply, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = file.into_iter().map(AsFd::as_fd).collect();

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_agent::Spawn;
-use allhands_common::options::environment::VIEW;
+use allhands_common::options::environment::MOUNT_SETUP_DIRECTORY;
 use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_common::wire::measurement::PathMode;
@@ -46,7 +46,7 @@ const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
-    let seconds = spawn.options.variable(START_VARIABLE).and_then(|it| it.parse::<u16>().ok());
+    let seconds = spawn.options.env_value(START_VARIABLE).and_then(|it| it.parse::<u16>().ok());
     seconds.map_or(START_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
 
@@ -211,7 +211,7 @@ impl DaemonLaunch {
         let probe = || {
             workspace::describe_plain_view(&directory)?;
             let mut command = Command::new(&self.helper);
-            command.arg(helper::SUBCOMMAND).env_clear().env(VIEW, &directory).current_dir("/");
+            command.arg(helper::SUBCOMMAND).env_clear().env(MOUNT_SETUP_DIRECTORY, &directory).current_dir("/");
             if let Some((user, group)) = self.users.least_privileged() {
                 command.uid(user).gid(group);
             }

@@ -49,9 +49,9 @@ impl Route {
     /// `None` if the program does not want what its tasks print.
     pub(super) fn of(spawn: &Spawn, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
         let is_own = forwarder.is_some_and(|forwarder| forwarder.links().is_none());
-        let session = spawn.options.variable(SESSION);
+        let session = spawn.options.env_value(SESSION);
         let is_wanted =
-            spawn.options.variable(ECHO_VARIABLE).is_some_and(|it| !matches!(it, "" | "0"));
+            spawn.options.env_value(ECHO_VARIABLE).is_some_and(|it| !matches!(it, "" | "0"));
         (is_own || is_wanted).then(|| Self {
             forwarder: forwarder.filter(|_| is_own || session.is_some()).cloned(),
             owner: spawn.owner.clone(),
@@ -103,7 +103,7 @@ impl Echo {
         let pipe = AsyncFd::with_interest(pipe, Interest::READABLE)?;
         let piece = PrintedOutput {
             stream: u64::from_le_bytes(random::bytes()?),
-            number: 0,
+            sequence: 0,
             is_stderr: stream == Stream::Err,
             is_last: false,
             bytes: Bytes::new().into(),
@@ -191,7 +191,7 @@ impl Echo {
         self.has_unprinted.set(true);
         let has_arrived = match forwarder {
             Some(forwarder) if is_news => {
-                piece.number += 1;
+                piece.sequence += 1;
                 piece.is_last = is_last;
                 let piece = PrintedOutput { bytes: bytes.clone().into(), ..piece.clone() };
                 let client = JobClient { job: self.handle.job.get(), owner: owner.clone() };

@@ -10,7 +10,7 @@ use allhands_agent::{Load, Share, Spawn};
 use allhands_common::bulk::Bulk;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
-use allhands_common::limit::PIECES_MAX;
+use allhands_common::limit::EXECUTOR_RANGES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::executor::{self, StartedTaskRef, ToExecutor};
 use allhands_os::cell::CellError;
@@ -88,8 +88,8 @@ pub(super) enum KillReason {
 
 impl ExecutorHandle {
     pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
-        let cell = match spawn.options.pieces_max(spawn.threads.into()) {
-            PIECES_MAX => allhands_os::cell::Cell::create()?,
+        let cell = match spawn.options.executor_ranges_max(spawn.threads.into()) {
+            EXECUTOR_RANGES_MAX => allhands_os::cell::Cell::create()?,
             _ => allhands_os::cell::Cell::create_wide()?,
         };
         let lanes = u32::from(spawn.threads).clamp(1, cell.lanes_max());
@@ -135,12 +135,12 @@ impl ExecutorHandle {
                 timeout_ms,
                 functions: shared.spec.functions.clone(),
                 retry_when: shared.spec.policy.retry_when,
-                recurs: shared.spec.policy.recurs,
+                recurs: shared.spec.policy.repeat_until,
                 idempotent: shared.spec.policy.idempotent,
                 context: shared.context.clone(),
                 keeps_outcomes: shared.keeps_outcomes,
                 env: shared.spec.options.for_executors().into(),
-                recorded: self.has_history && shared.spec.policy.record,
+                is_recorded: self.has_history && shared.spec.policy.records_attempts,
             }));
         }
         let sequence = self.free_sequence();
@@ -151,7 +151,7 @@ impl ExecutorHandle {
         let outstanding =
             OutstandingLoad { sequence, attempt, batch, range, timeout_ms, task_limit, ended };
         self.loads.borrow_mut().push(outstanding);
-        let timed = timeout_ms.is_some();
+        let records_start_times = timeout_ms.is_some();
         let segments = segments.into_iter().map(Bulk::from).collect();
         self.send(&mut ToExecutor::Load(executor::Load {
             sequence,
@@ -159,13 +159,13 @@ impl ExecutorHandle {
             batch,
             range,
             segments,
-            timed,
+            records_start_times,
             chained,
             input_outcomes: inputs,
             previous_tries: earlier_tries,
             deadlines,
         }));
-        if timed {
+        if records_start_times {
             self.changed.notify_one();
         }
     }
@@ -177,9 +177,9 @@ impl ExecutorHandle {
         debug_assert!(loads.len() < self.cell.slots(), "too many loads for {}", self.executor);
         let slot = |sequence: u32| sequence as usize % self.cell.slots();
         let begun = self.once_blocked.borrow();
-        let taken = |sequence: u32| {
-            let tasks = StartedTaskRef { sequence, position: 0 }..=StartedTaskRef {
-                sequence,
+        let taken = |load_sequence: u32| {
+            let tasks = StartedTaskRef { load_sequence, position: 0 }..=StartedTaskRef {
+                load_sequence,
                 position: u32::MAX,
             };
             begun.range(tasks).next().is_some()
@@ -273,7 +273,7 @@ impl ExecutorHandle {
             return Some(*running);
         }
         let loads = self.loads.borrow();
-        let load = loads.iter().find(|load| load.sequence == task.sequence)?;
+        let load = loads.iter().find(|load| load.sequence == task.load_sequence)?;
         let index = load.range.start.checked_add(task.position)?;
         let there = load.range.contains(index) && !load.ended.contains(index);
         there.then_some(StartedTask {
@@ -292,11 +292,11 @@ impl ExecutorHandle {
     pub(super) fn current_task(&self) -> Option<StartedTask> {
         let running = self.cell.running(self.lanes);
         let running =
-            running.map(|task| StartedTaskRef { sequence: task.sequence, position: task.index });
+            running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index });
         let loads = self.loads.borrow();
         let last = loads.iter().filter_map(|load| {
             let (taken, _) = self.cell.taken(load.sequence);
-            Some(StartedTaskRef { sequence: load.sequence, position: taken.checked_sub(1)? })
+            Some(StartedTaskRef { load_sequence: load.sequence, position: taken.checked_sub(1)? })
         });
         running.chain(last).find_map(|task| self.find(task))
     }
@@ -306,7 +306,7 @@ impl ExecutorHandle {
         let running = self
             .cell
             .running(self.lanes)
-            .map(|running| StartedTaskRef { sequence: running.sequence, position: running.index });
+            .map(|running| StartedTaskRef { load_sequence: running.sequence, position: running.index });
         let mut all: Vec<StartedTaskRef> = self.once_blocked.borrow().keys().copied().collect();
         all.extend(running);
         all.retain(|task| self.find(*task).is_some_and(|entry| entry.attempt == attempt));

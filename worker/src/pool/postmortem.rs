@@ -23,7 +23,7 @@ pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     let mut running = Vec::new();
     let mut culprit = None;
     for task in handle.cell.running(handle.lanes) {
-        let begun = StartedTaskRef { sequence: task.sequence, position: task.index };
+        let begun = StartedTaskRef { load_sequence: task.sequence, position: task.index };
         let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) = handle.find(begun)
         else {
             continue;

@@ -41,7 +41,7 @@ pub(super) fn create(socket: &Path) -> io::Result<File> {
 /// The tasks that run now.
 pub(super) fn running(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
     let running = handle.cell.running(handle.lanes).take(THREADS_MAX);
-    running.map(|task| StartedTaskRef { sequence: task.sequence, position: task.index }).collect()
+    running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index }).collect()
 }
 
 /// The stack of a running task, as an event. If `last` is set, the task's thread halts afterwards.
@@ -53,7 +53,7 @@ pub(super) async fn take(
     let file = handle.stack_file.lock().await;
     let file = file.as_ref()?;
     let running = handle.find(task)?;
-    let thread = || handle.cell.thread_of(handle.lanes, task.sequence, task.position);
+    let thread = || handle.cell.thread_of(handle.lanes, task.load_sequence, task.position);
     for _ in 0..if last { 1 } else { TRIES } {
         file.set_len(0).ok()?;
         // Give way if the executor is being killed: the handling of a timeout needs this file.

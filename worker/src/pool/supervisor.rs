@@ -508,8 +508,8 @@ impl Supervisor {
         };
         self.handle.mark_killed(kill_reason);
         let stack = match culprit {
-            Some((sequence, position)) => {
-                stacks::take(&self.handle, StartedTaskRef { sequence, position }, true).await
+            Some((load_sequence, position)) => {
+                stacks::take(&self.handle, StartedTaskRef { load_sequence, position }, true).await
             }
             None => None,
         };

@@ -87,7 +87,7 @@ pub(super) type Fork = (Pid, [OwnedFd; 2]);
 impl Templates {
     /// `None` if the program cannot be a template.
     pub(super) fn of(&mut self, spawn: &Spawn) -> Option<TemplateRef> {
-        spawn.options.variable(TEMPLATE_VARIABLE)?;
+        spawn.options.env_value(TEMPLATE_VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
         let kind = kind_of(spawn);
         let existing = self.0.iter().find(|(other, _)| *other == kind);
@@ -102,7 +102,7 @@ impl Templates {
 
 /// The variables that an executor gets after the fork, and those that its template has.
 fn variables(spawn: &Spawn) -> (Variables, Variables) {
-    let list = spawn.options.variable(TEMPLATE_VARIABLE).unwrap_or_default();
+    let list = spawn.options.env_value(TEMPLATE_VARIABLE).unwrap_or_default();
     spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
 }
 

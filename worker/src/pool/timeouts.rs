@@ -28,7 +28,7 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     let begun = handle.once_blocked.borrow();
     let begun = handle.cell.running(handle.lanes).filter_map(|task| {
         let running =
-            begun.get(&StartedTaskRef { sequence: task.sequence, position: task.index })?;
+            begun.get(&StartedTaskRef { load_sequence: task.sequence, position: task.index })?;
         Some((task.sequence, running.timeout_ms?))
     });
     for (sequence, limit_ms) in loads.chain(begun) {

@@ -14,14 +14,14 @@ fn here() -> Platform {
 }
 
 fn program(bytes: &[u8]) -> Program {
-    let id = program::id_of(&Manifest::of(bytes).unwrap());
+    let id = program::id_of(&Manifest::from_data(bytes).unwrap());
     Program { id, bytes: bytes.len() as u64, platform: here(), name: "app".into() }
 }
 
 /// A piece of the program that these bytes are.
 fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
     match piece {
-        Piece::Manifest => program::encode_manifest(&Manifest::of(bytes).unwrap()).unwrap(),
+        Piece::Manifest => program::encode_manifest(&Manifest::from_data(bytes).unwrap()).unwrap(),
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }

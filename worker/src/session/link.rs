@@ -24,8 +24,8 @@ pub(super) async fn maintain(
     address: HostPort,
     events: mpsc::Sender<LinkEvent>,
 ) {
-    let dialler = Dialler { endpoint, address, purpose: Purpose::Worker, build: BUILD };
-    dialler.maintain(|event| send_event(&events, peer, event)).await;
+    let dialler = Dialler { endpoint, address, purpose: Purpose::Worker, build_version: BUILD };
+    dialler.keep_connected(|event| send_event(&events, peer, event)).await;
 }
 
 /// Serves the embedded cluster's channel until it ends. It never reconnects.

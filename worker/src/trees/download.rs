@@ -9,7 +9,7 @@ use allhands_agent::Spawn;
 use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, PackId, TreeId};
-use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
+use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::Claim;
 use allhands_store::tree::shelf::{Item, Key};
@@ -55,12 +55,12 @@ impl<'a> Download<'a> {
 
     /// The tree's listing. `kept` is its blob, if the cluster keeps the tree for a detached job.
     pub(super) async fn listing(&mut self, kept: Option<BlobRef>) -> Result<Listing, TreeError> {
-        self.blobs.extend(kept.map(|blob| (LISTING, blob)));
-        while !self.blobs.contains_key(&LISTING) {
-            self.poll_program(vec![LISTING], 0).await?;
+        self.blobs.extend(kept.map(|blob| (LISTING_PACK_ID, blob)));
+        while !self.blobs.contains_key(&LISTING_PACK_ID) {
+            self.poll_program(vec![LISTING_PACK_ID], 0).await?;
         }
         let fetcher = self.trees.fetcher.clone();
-        let (listing, blobs) = read(fetcher, self.blobs[&LISTING], pack::decode_listing).await?;
+        let (listing, blobs) = read(fetcher, self.blobs[&LISTING_PACK_ID], pack::decode_listing).await?;
         self.blobs.extend(listing.packs.iter().map(|pack| pack.id).zip(blobs));
         Ok(listing)
     }

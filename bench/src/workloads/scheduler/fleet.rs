@@ -7,7 +7,7 @@ use std::time::{Duration, Instant as Clock};
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent, Share};
 use allhands_common::id::{AttemptId, BootId, ExecutorId, WorkerId};
-use allhands_common::limit::RANGE_MS;
+use allhands_common::limit::RANGE_TARGET_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
@@ -207,7 +207,7 @@ impl Executor {
     /// When it next reports, and how many tasks. Like a real one, it collects the outcomes of short
     /// tasks.
     fn next_report(&self) -> Option<(Instant, u32)> {
-        let collected = Duration::from_millis(RANGE_MS).div_duration_f64(self.task) as u32 + 1;
+        let collected = Duration::from_millis(RANGE_TARGET_MS).div_duration_f64(self.task) as u32 + 1;
         let tasks = self.loads.front()?.1.len().min(collected);
         Some((self.since + self.task * tasks, tasks))
     }

@@ -81,8 +81,8 @@ impl<W: World> Leader<W> {
         let functions = vec![Function {
             name: FunctionName { module: 0, offset: 0 },
             label: "noop".into(),
-            returns: String::new(),
-            shape: 0,
+            return_type_name: String::new(),
+            return_type_hash: 0,
         }];
         let policy = Policy { batch_size, ..Policy::default() };
         let spec =
@@ -91,7 +91,7 @@ impl<W: World> Leader<W> {
         let open = FromClient::OpenBatch {
             batch,
             sequence: 0,
-            call: 0,
+            call_sequence: 0,
             job: JobId(0),
             spec: spec.into(),
             context: Bytes::new().into(),
@@ -102,18 +102,18 @@ impl<W: World> Leader<W> {
             dependencies: Vec::new(),
         };
         self.step(say(open));
-        let mut first = 0;
-        while first < tasks {
-            let count = (tasks - first).min(SEGMENT_TASKS_MAX);
+        let mut first_task = 0;
+        while first_task < tasks {
+            let count = (tasks - first_task).min(SEGMENT_TASKS_MAX);
             let segment = self.segments.of(count).into();
             self.step(say(FromClient::Append {
                 batch,
-                first,
+                first_task,
                 tasks: count,
                 segment,
                 dependencies: Vec::new(),
             }));
-            first += count;
+            first_task += count;
         }
         self.step(say(FromClient::Seal { batch, tasks }));
         self.commit();

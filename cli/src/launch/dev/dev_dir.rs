@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use allhands_common::net::authority::IDENTITY_DAYS;
+use allhands_common::net::authority::IDENTITY_VALID_DAYS;
 use allhands_os::machine;
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -76,7 +76,7 @@ impl DevDir {
                 command.coordinators.unwrap_or(DEFAULT_COORDINATORS),
             )?;
             let (coordinators, claims) = ports.into_iter().unzip();
-            Issuer::create(&dir, IDENTITY_DAYS)?;
+            Issuer::create(&dir, IDENTITY_VALID_DAYS)?;
             (SavedCluster { coordinators, workers: DEFAULT_WORKERS }, claims)
         } else {
             let text =
@@ -98,7 +98,7 @@ impl DevDir {
             );
         }
         saved.workers = command.workers.unwrap_or(saved.workers);
-        Issuer::load(&dir, IDENTITY_DAYS)?
+        Issuer::load(&dir, IDENTITY_VALID_DAYS)?
             .issue_missing(initial_identities(coordinators, saved.workers))?;
         write_addresses(
             &dir,

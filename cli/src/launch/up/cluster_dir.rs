@@ -149,7 +149,7 @@ impl ClusterDir {
             CLIENT_IDENTITY,
             ADMIN_IDENTITY,
         ];
-        let own = own.into_iter().chain(issuing::FILES).map(str::to_owned);
+        let own = own.into_iter().chain(issuing::ISSUER_FILES).map(str::to_owned);
         let numbered = (1..=self.saved.numbers).flat_map(|n| [worker_name(n), coordinator_name(n)]);
         own.chain(numbered).try_for_each(|name| self.remove_entry(&name))
     }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use allhands_common::net::access::Role as Certified;
-use allhands_common::net::authority::IDENTITY_DAYS;
+use allhands_common::net::authority::IDENTITY_VALID_DAYS;
 use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
 use anyhow::Context;
 
@@ -22,7 +22,7 @@ impl ClusterDir {
         coordinators: &[(&Host, &HostInfo)],
     ) -> anyhow::Result<()> {
         self.remove_cluster_files()?;
-        Issuer::create(&self.dir, IDENTITY_DAYS)?
+        Issuer::create(&self.dir, IDENTITY_VALID_DAYS)?
             .issue_missing(initial_identities(coordinators.len() as u32, 0))?;
         let places = coordinators.iter().map(|(host, info)| {
             (host.number, format!("{}:{}", info.address, host.port.unwrap_or(info.port)))
@@ -47,7 +47,7 @@ impl ClusterDir {
 
     /// Builds the plan for `host`. `command` is the hash of its executable.
     pub(super) fn build_plan(&self, host: &Host, info: &HostInfo, executable_hash: &str) -> anyhow::Result<Plan> {
-        let issuer = Issuer::load(&self.dir, IDENTITY_DAYS)?;
+        let issuer = Issuer::load(&self.dir, IDENTITY_VALID_DAYS)?;
         issuer.issue_missing(vec![(Certified::Worker, worker_name(host.number))])?;
         let mut files = BTreeMap::new();
         let mut daemons = Vec::new();

@@ -63,7 +63,7 @@ fn reads(actions: &[Action]) -> Vec<(BatchId, u32)> {
 fn last(batch: BatchId, sequence: u32) -> ToClient {
     let range = TaskRange::new(sequence, sequence + 1);
     let segment = Bytes::from_static(b"out");
-    ToClient::Outcomes { batch, sequence, range, segment: segment.into(), last: true }
+    ToClient::Outcomes { batch, sequence, range, segment: segment.into(), is_last: true }
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn client_reads_the_results_of_a_detached_job_a_few_batches_at_a_time() {
     let early = bench.hear(last(id(3), 1));
     assert_eq!(early, [], "the first segment comes later");
     let came = bench.hear(outcomes(id(3), 0, TaskRange::new(0, 1)));
-    let ended = Action::EndBatch { batch: id(3), end: BatchEnd::Complete { rest: None } };
+    let ended = Action::EndBatch { batch: id(3), end: BatchEnd::Complete { remaining_tasks_error: None } };
     assert!(matches!(came[..], [Action::Deliver { .. }, Action::Deliver { .. }, ..]));
     assert!(came.contains(&ended) && reads(&came).is_empty(), "nobody has taken them");
     let taken = bench.step(Event::Consumed { batch: id(3), segments: 2 });
@@ -137,7 +137,7 @@ fn reading_a_detached_job_times_out_without_a_leader() {
         batch: id(number),
         end: BatchEnd::Leaderless {
             waited: config().leader_timeout,
-            reached: false,
+            coordinator_reached: false,
             fatal_error: None,
         },
     });

@@ -43,7 +43,7 @@ fn append(bench: &mut Bench, batch: BatchId, tasks: u32, task_bytes: usize) -> V
 fn stubs(actions: &[Action]) -> Vec<bool> {
     let is_stub = |action: &Action| match action {
         Action::Send { message: FromClient::Append { segment, .. }, .. } => {
-            Some(Stub::read(&segment.bytes).is_some())
+            Some(Stub::from_segment_bytes(&segment.bytes).is_some())
         }
         _ => None,
     };
@@ -61,8 +61,8 @@ fn deliver(bench: &mut Bench, batch: BatchId, range: TaskRange, segment: &Bytes)
 }
 
 fn commit(bench: &mut Bench, batch: BatchId, range: TaskRange) -> Vec<Action> {
-    let segment = Stub::segment(Origin::Outcomes(ATTEMPT), range, 1).into();
-    bench.hear(ToClient::Outcomes { batch, sequence: 0, range, segment, last: false })
+    let segment = Stub::build_segment(Origin::Outcomes(ATTEMPT), range, 1).into();
+    bench.hear(ToClient::Outcomes { batch, sequence: 0, range, segment, is_last: false })
 }
 
 #[test]
@@ -117,5 +117,5 @@ fn dropped_arguments_are_answered_with_a_segment_of_as_many_tasks() {
         panic!("{responses:?}")
     };
     let segment = Segment::parse(response.segment.bytes.clone()).unwrap();
-    assert_eq!((segment.tasks(), Stub::from_segment(&segment)), (5, None));
+    assert_eq!((segment.task_count(), Stub::from_segment(&segment)), (5, None));
 }

@@ -9,7 +9,7 @@ use allhands_common::id::TaskId;
 use super::*;
 
 fn append(bench: &mut Bench, batch: BatchId, names: Option<TaskId>) -> Vec<Action> {
-    let dependencies = names.map(|on| Dependency { index: 0, on, need: DependencyKind::Value });
+    let dependencies = names.map(|target| Dependency { dependent_index: 0, target, kind: DependencyKind::Value });
     let segment = Bytes::from_static(b"arg");
     let dependencies = dependencies.into_iter().collect();
     bench.step(Event::Append { batch, tasks: 1, segment, dependencies, needs: None })
@@ -67,7 +67,7 @@ fn batch_waits_until_its_dependencies_are_sent() {
     bench.one_task();
     let (plain, _) = bench.open();
     // The credit is used up by another, so that neither is said.
-    let big = Bytes::from(vec![0; SUBMIT_BYTES_MAX - 2048]);
+    let big = Bytes::from(vec![0; UNCOMMITTED_SUBMIT_BYTES_MAX - 2048]);
     let blocked = open(&mut bench);
     bench.step(Event::Append {
         batch: blocked,
@@ -142,7 +142,7 @@ fn client_requests_an_awaited_result_from_each_new_leader_until_it_arrives() {
     let again = bench.hear(ToClient::Attached { term: Term(2), batches: vec![(own, 1)], slots: 2 });
     assert_eq!(asked(&again).len(), 2);
     let given =
-        OutcomeReply { awaited: foreign, first: 0, outcome: Bytes::from_static(b"out").into() };
+        OutcomeReply { awaited: foreign, first_task_index: 0, outcome: Bytes::from_static(b"out").into() };
     let actions = bench.hear(ToClient::AwaitedOutcomes(vec![given.clone()]));
     assert_eq!(actions, [Action::AwaitedOutcomes(vec![given.clone()])]);
     // It comes twice after two leaders were asked.

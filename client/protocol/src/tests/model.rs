@@ -174,7 +174,7 @@ impl Model {
                 }
                 Action::EndBatch { batch, end } => {
                     let mine = self.find(batch);
-                    assert_eq!(end, BatchEnd::Complete { rest: None });
+                    assert_eq!(end, BatchEnd::Complete { remaining_tasks_error: None });
                     assert!(!mine.ended && !mine.cancelled, "a second end");
                     mine.ended = true;
                 }
@@ -241,16 +241,16 @@ impl Model {
                 if let Some((batch, mine)) = self.pick(which)
                     && !mine.sealed
                 {
-                    let index = mine.given;
+                    let dependent_index = mine.given;
                     let kept = mine.kept;
                     mine.given += 2;
                     let segment = Bytes::from_static(b"ab");
                     let named = self.last.into_iter();
                     let dependencies =
-                        named.map(|on| Dependency { index, on, need: DependencyKind::Value });
+                        named.map(|target| Dependency { dependent_index, target, kind: DependencyKind::Value });
                     let dependencies = dependencies.collect();
                     if kept {
-                        self.last = Some(TaskId { batch, index: index + 1 });
+                        self.last = Some(TaskId { batch, index: dependent_index + 1 });
                     }
                     self.client(Event::Append {
                         batch,
@@ -395,10 +395,10 @@ impl Model {
                 self.tell_appended(batch);
                 self.tell_end(batch);
             }
-            FromClient::Append { batch, first, tasks, dependencies, .. } => {
+            FromClient::Append { batch, first_task, tasks, dependencies, .. } => {
                 self.check_dependencies(batch, &dependencies);
                 if let Some(batch_state) = self.batches.get_mut(&batch)
-                    && batch_state.tasks == first
+                    && batch_state.tasks == first_task
                     && !batch_state.stopped
                 {
                     batch_state.tasks += tasks;
@@ -468,10 +468,10 @@ impl Model {
 
     /// Whom tasks name is known before them.
     fn check_dependencies(&self, batch: BatchId, dependencies: &[Dependency]) {
-        for Dependency { on, .. } in dependencies {
+        for Dependency { target, .. } in dependencies {
             let exists =
-                self.batches.get(&on.batch).is_some_and(|batch_state| batch_state.tasks > on.index);
-            assert!(exists || on.batch == batch, "{on} is named before it is known");
+                self.batches.get(&target.batch).is_some_and(|batch_state| batch_state.tasks > target.index);
+            assert!(exists || target.batch == batch, "{target} is named before it is known");
         }
     }
 
@@ -547,8 +547,8 @@ impl Model {
         let over = batch_state.is_over();
         if self.attached && self.links[self.leader].up {
             let mut outcomes = outcomes(batch, sequence, range);
-            if let ToClient::Outcomes { last, .. } = &mut outcomes {
-                *last = over;
+            if let ToClient::Outcomes { is_last, .. } = &mut outcomes {
+                *is_last = over;
             }
             self.say(outcomes);
         }

@@ -5,7 +5,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, Run, SegmentNeeds};
+use allhands_common::wire::needs::{BlobPart, TaskRun, SegmentNeeds};
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     let (batch, _) = bench.open();
     let needs = |blob| {
         let parts = vec![BlobPart { blob: 0, chunks: ChunkRange::new(0, 8) }];
-        SegmentNeeds { blobs: vec![BlobId([blob; 32])], runs: vec![Run { tasks: 2, parts }] }
+        SegmentNeeds { blobs: vec![BlobId([blob; 32])], task_runs: vec![TaskRun { tasks: 2, parts }] }
     };
     let append = |bench: &mut Bench, blob: Option<u8>| {
         let needs = blob.map(|blob| Box::new(needs(blob)));
@@ -24,7 +24,7 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
         bench.step(Event::Append { batch, tasks: 2, segment, dependencies, needs })
     };
     append(&mut bench, Some(1));
-    let said_of = |first, blob| FromClient::Needs { batch, first, needs: needs(blob) };
+    let said_of = |first_task, blob| FromClient::Needs { batch, first_task, needs: needs(blob) };
     let actions = bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
     let [before, FromClient::OpenBatch { tasks: 2, .. }] = sent_messages(&actions)[..] else {
         panic!("{actions:?}")
@@ -32,11 +32,11 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     assert_eq!(*before, said_of(0, 1));
     let actions = append(&mut bench, None);
     assert!(
-        matches!(sent_messages(&actions)[..], [FromClient::Append { first: 2, .. }]),
+        matches!(sent_messages(&actions)[..], [FromClient::Append { first_task: 2, .. }]),
         "they map nothing"
     );
     let actions = append(&mut bench, Some(2));
-    let [before, FromClient::Append { first: 4, .. }] = sent_messages(&actions)[..] else {
+    let [before, FromClient::Append { first_task: 4, .. }] = sent_messages(&actions)[..] else {
         panic!("{actions:?}")
     };
     assert_eq!(*before, said_of(4, 2));
@@ -44,7 +44,7 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     // Of what is committed a new leader is told nothing.
     let message = ToClient::Attached { term: Term(2), batches: vec![(batch, 2)], slots: 2 };
     let actions = bench.hear(message);
-    let [FromClient::Append { first: 2, .. }, before, FromClient::Append { first: 4, .. }] =
+    let [FromClient::Append { first_task: 2, .. }, before, FromClient::Append { first_task: 4, .. }] =
         sent_messages(&actions)[..]
     else {
         panic!("{actions:?}")

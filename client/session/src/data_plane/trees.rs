@@ -18,7 +18,7 @@ use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{PackId, TreeId, WorkerId};
 use allhands_common::options;
-use allhands_common::wire::tree::{FromProgram, LISTING, ToProgram};
+use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_os::machine;
 use allhands_store::tree::{pack, stamp};
 
@@ -116,7 +116,7 @@ impl DataPlane {
             return Some(FromProgram::Failed { tree, cause });
         };
         let mut state = served.state();
-        if packs != [LISTING] {
+        if packs != [LISTING_PACK_ID] {
             state.progress.update(served.source.display_name(), worker, missing_bytes);
         }
         for pack in &packs {
@@ -151,14 +151,14 @@ impl DataPlane {
     /// # Errors
     /// A file cannot be read, or there is no room for the blobs.
     pub fn prepare_batch_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
-        trees.libraries.stamp = sources::register_libraries()?;
+        trees.libraries.id_and_fingerprints = sources::register_libraries()?;
         if !self.session().job_kind().opens_detached() {
             return Ok(());
         }
-        for options::Tree { stamp, listing } in
+        for options::Tree { id_and_fingerprints, listing_blob } in
             [&mut trees.python, &mut trees.files, &mut trees.libraries]
         {
-            let Some(stamp) = stamp else { continue };
+            let Some(stamp) = id_and_fingerprints else { continue };
             let Some(served) = stamp::tree_id(stamp).and_then(|tree| self.trees.get(tree)) else {
                 continue;
             };
@@ -166,7 +166,7 @@ impl DataPlane {
                 true => Ok(None),
                 false => served.persist(self).map(Some),
             });
-            *listing = persisted.clone().map_err(Error::files)?;
+            *listing_blob = persisted.clone().map_err(Error::files)?;
         }
         Ok(())
     }

@@ -53,7 +53,7 @@ fn shown(deliveries: Vec<(BatchId, Delivery<u8>)>) -> Vec<Shown> {
     deliveries.into_iter().map(show).collect()
 }
 
-const COMPLETE: BatchEnd = BatchEnd::Complete { rest: None };
+const COMPLETE: BatchEnd = BatchEnd::Complete { remaining_tasks_error: None };
 
 #[test]
 fn results_are_delivered_in_order_even_if_downloads_finish_out_of_order() {
@@ -173,8 +173,8 @@ fn failure_that_ended_a_batch_is_delivered_after_its_results_have_been_downloade
         attempt: None,
         tries: 1,
     };
-    queue.push_end(A, BatchEnd::Complete { rest: Some(failed.clone()) });
+    queue.push_end(A, BatchEnd::Complete { remaining_tasks_error: Some(failed.clone()) });
     let delivered = queue.finish_fetch(id(1), &Ok(1));
     let Some((_, Delivery::End(end))) = delivered.into_iter().last() else { panic!("no end") };
-    assert_eq!(end, BatchEnd::Complete { rest: Some(failed) });
+    assert_eq!(end, BatchEnd::Complete { remaining_tasks_error: Some(failed) });
 }

@@ -118,7 +118,7 @@ impl History {
 
     /// Queues an interim summary. Returns `None` if the job has finished.
     async fn queue_interim_summary(&self, server: &ServerHandle) -> Option<()> {
-        let live = query(server, AdminRequest::LiveJob(OWN_JOB)).await?.into_live()?;
+        let live = query(server, AdminRequest::LiveJob(OWN_JOB)).await?.into_live_job()?;
         self.queue_record(Record::InterimSummary(live.summary));
         Some(())
     }

@@ -44,7 +44,7 @@ fn program_serves_stored_data_until_its_last_handle_is_dropped() {
     let bytes = vec![3; MIB + 5];
     let one = holdings.put_bytes(&bytes).unwrap();
     let two = holdings.put(|store| store.put(bytes.as_slice())).unwrap();
-    let blob = Manifest::of(&bytes).unwrap().id();
+    let blob = Manifest::from_data(&bytes).unwrap().id();
     assert_eq!((one.blob(), two.blob()), (blob, blob));
     assert!(one.stored_blob().is_some());
     assert_eq!(told(&session), [(blob, true)]);
@@ -134,7 +134,7 @@ fn shared_file_is_served_without_being_copied() {
     fs::write(&path, &bytes).unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
     let offered = holdings.offer_file(Arc::clone(&file)).unwrap();
-    let blob = Manifest::of(&bytes).unwrap().id();
+    let blob = Manifest::from_data(&bytes).unwrap().id();
     assert_eq!((offered.blob(), offered.stored_blob().is_none()), (blob, true));
     assert_eq!(read(&holdings, blob), Some(bytes.clone()));
     assert_eq!(ChunkStore::present(&holdings, blob).unwrap().len(), 4);
@@ -250,7 +250,7 @@ fn received(holdings: &Holdings, blob: BlobId, bytes: &[u8]) -> ReceivedBlob {
 fn dropped_result_frees_its_space() {
     let (holdings, session) = holdings();
     let bytes = vec![6; MIB + 9];
-    let blob = Manifest::of(&bytes).unwrap().id();
+    let blob = Manifest::from_data(&bytes).unwrap().id();
     let one = received(&holdings, blob, &bytes);
     let two = received(&holdings, blob, &bytes);
     drop(one);

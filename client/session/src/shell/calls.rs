@@ -79,7 +79,7 @@ impl ParallelBatch {
 
     /// Turns this into a sealed batch with one unfinished task.
     pub(super) fn with_single_task(self) -> Self {
-        Self { next_task: None, unfinished: RangeSet::of(TaskRange::new(0, 1)), ..self }
+        Self { next_task: None, unfinished: RangeSet::from_range(TaskRange::new(0, 1)), ..self }
     }
 
     /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as
@@ -130,7 +130,7 @@ impl ParallelBatch {
             let call = Self {
                 first_task: tasks.start,
                 next_task: (!is_sealed).then_some(tasks.end),
-                unfinished: RangeSet::of(tasks),
+                unfinished: RangeSet::from_range(tasks),
                 // The caller counts the segments of all batches together.
                 consumed_segments: Some(0),
                 ..Self::new(Arc::clone(&self.outbox), spec, self.context.clone(), now)
@@ -200,7 +200,7 @@ impl Shell {
     ) -> bool {
         let Some(mut others) = self.resubmitted_batches.remove(&outbox_key(outbox)) else { return true };
         others.retain(|other| *other != batch);
-        if *end == (BatchEnd::Complete { rest: None }) && !others.is_empty() {
+        if *end == (BatchEnd::Complete { remaining_tasks_error: None }) && !others.is_empty() {
             self.resubmitted_batches.insert(outbox_key(outbox), others);
             return false;
         }
@@ -234,7 +234,7 @@ impl Shell {
                 calls.iter().map(|call| call.resubmissions(self.now()).filter(|_| is_allowed));
             let end = match again.collect::<Option<Vec<_>>>() {
                 None => BatchEnd::Expired,
-                Some(again) if again.iter().all(Vec::is_empty) => BatchEnd::Complete { rest: None },
+                Some(again) if again.iter().all(Vec::is_empty) => BatchEnd::Complete { remaining_tasks_error: None },
                 Some(again) => {
                     tasks += calls.iter().map(|call| u64::from(call.unfinished.len())).sum::<u64>();
                     let opened =

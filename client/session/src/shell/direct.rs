@@ -55,9 +55,9 @@ impl Shell {
 
     /// Prints what an executor has printed, and then tells its worker to send more.
     fn print_task_output(&mut self, link: WorkerLinkId, piece: PrintedOutput) {
-        let PrintedOutput { stream, number, is_stderr, is_last, bytes } = piece;
+        let PrintedOutput { stream, sequence, is_stderr, is_last, bytes } = piece;
         let Some(out) = self.direct_links.senders.get(&link).cloned() else { return };
-        let is_repeated = self.direct_links.last_printed_piece.insert(stream, number) == Some(number);
+        let is_repeated = self.direct_links.last_printed_piece.insert(stream, sequence) == Some(sequence);
         let bytes = if is_repeated { Vec::new() } else { bytes.bytes.into() };
         let done = move || _ = out.send(ClientToWorker::Printed { stream });
         self.session.listeners.print(Piece { stream, is_error: is_stderr, is_last, bytes }, done);

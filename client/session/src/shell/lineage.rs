@@ -106,7 +106,7 @@ impl Shell {
     pub(super) fn on_rerun_outcome(&mut self, batch: BatchId, segment: &Bytes) -> bool {
         let Some(rerun) = self.reruns.remove(&batch) else { return false };
         let Rerun { lost_blob, requesters, is_unread, _lineage } = rerun;
-        let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
+        let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1);
         let Some(outcome) = outcome else {
             self.fail_recompute(lost_blob, requesters, "An automatic rerun returned an unreadable result");
             return true;
@@ -147,7 +147,7 @@ impl Shell {
             return false;
         };
         let why = match (end, error_of_end(end)) {
-            (BatchEnd::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
+            (BatchEnd::Complete { remaining_tasks_error: Some(failed) }, _) => failed.cause.to_string(),
             (_, Some(error)) => chain(&error),
             (_, None) => "the cluster sent neither a result nor an error".into(),
         };
@@ -208,8 +208,8 @@ impl Requester {
 
 /// The blobs that a task has left with its worker, and that worker.
 fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
-    let Some(Ok(names)) = outcome.names(0).map(ResultRefs::read) else { return (Vec::new(), None) };
-    let arrays = names.contents.iter().filter_map(|(content, made)| match content {
+    let Some(Ok(names)) = outcome.result_refs(0).map(ResultRefs::decode) else { return (Vec::new(), None) };
+    let arrays = names.referenced_data.iter().filter_map(|(content, made)| match content {
         Content::Blob { id, .. } if *made => Some(*id),
         Content::Blob { .. } | Content::File(_) => None,
     });
@@ -219,7 +219,7 @@ fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
 
 /// Explains why the outcome of a rerun did not restore the blob.
 fn rerun_failure_reason(outcome: &Segment) -> String {
-    let failed = match outcome.value(0) {
+    let failed = match outcome.tag_and_value(0) {
         Some((ERROR, text)) => codec::decode::<Failed>(text).ok(),
         _ => None,
     };

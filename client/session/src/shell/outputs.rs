@@ -78,12 +78,12 @@ impl Shell {
         for at in 0..self.events.len() {
             let Event::OpenBatch { batch, spec, .. } = &mut self.events[at] else { continue };
             // A resubmitted batch already has the variable.
-            if spec.options.variable(SESSION).is_none() {
+            if spec.options.env_value(SESSION).is_none() {
                 let spec = Arc::make_mut(spec);
                 spec.options.env.push((SESSION.into(), self.output_writer.session_tag.clone()));
-                spec.isolate_outputs();
+                spec.isolate_tasks_if_outputs();
             }
-            if let (batch, Some(outputs)) = (*batch, spec.options.outputs.clone()) {
+            if let (batch, Some(outputs)) = (*batch, spec.options.output_paths_hex.clone()) {
                 self.allow_outputs(&outputs);
                 self.send_to_writer(WriterCommand::OpenBatch(batch));
             }
@@ -136,7 +136,7 @@ impl Shell {
 
     /// Hands `arrival` to its caller, once its files and those of earlier outcomes are in place.
     pub(super) fn route_arrival(&mut self, arrival: Arrival) {
-        let has_files = |segment: &Segment| Outputs::all(segment).next().is_some();
+        let has_files = |segment: &Segment| Outputs::of_all_rows(segment).next().is_some();
         let (batch, has_files) = match &arrival {
             Arrival::Outcomes { batch, segment, .. } => (Some(*batch), has_files(segment)),
             Arrival::End(batch, _) => (Some(*batch), false),

@@ -35,9 +35,9 @@ impl Shell {
         let mut arrays = Vec::new();
         let mut pins = Vec::new();
         let mut lost = BTreeMap::new();
-        let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
+        let rows = segment.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end);
         for row in rows {
-            let names = segment.names(row).map(ResultRefs::read);
+            let names = segment.result_refs(row).map(ResultRefs::decode);
             // If the list of arrays is unreadable, the task's result fails later, when its handles
             // are decoded.
             let Some(Ok(names)) = names else { continue };
@@ -47,14 +47,14 @@ impl Shell {
             let is_kept = || self.blobs.data_plane().is_some() && self.session.is_kept_batch(batch);
             // A result that contains arrays must be fetched: a task that gets only the result's
             // blob could not find them.
-            let stays_on_worker = || self.leaves_results_on_workers(batch) && names.contents.is_empty();
+            let stays_on_worker = || self.leaves_results_on_workers(batch) && names.referenced_data.is_empty();
             let large = large_result_of(&segment, row).filter(|_| is_kept() || stays_on_worker());
-            let made_any = large.is_some() || names.contents.iter().any(|(_, made)| *made);
-            let lineage = match made_any && !names.has_called {
+            let made_any = large.is_some() || names.referenced_data.iter().any(|(_, made)| *made);
+            let lineage = match made_any && !names.has_called_tasks {
                 true => self.task_lineage(task).map(Arc::new),
                 false => None,
             };
-            for (content, made) in names.contents {
+            for (content, made) in names.referenced_data {
                 match self.pin_array(content, made, producer, lineage.as_ref(), &mut pins) {
                     Ok(mapping) => arrays.extend(mapping),
                     Err(why) => _ = lost.insert(row, why),

@@ -34,7 +34,7 @@ impl Shell {
             return;
         }
         let segment = match Segment::parse(segment) {
-            Ok(segment) if segment.tasks() == range.len() => segment,
+            Ok(segment) if segment.task_count() == range.len() => segment,
             Ok(_) => {
                 return self.fail_unreadable(
                     batch,

@@ -48,7 +48,7 @@ pub(super) fn shared_batch_spec(outbox: &Outbox, taken: &OutboxChanges) -> Optio
     let policy = Policy {
         n_jobs: -1,
         fail_after: None,
-        errors_count: false,
+        err_is_failure: false,
         batch_size: batch_size.map(|_| 1),
         ..spec.policy.clone()
     };

@@ -16,8 +16,8 @@ use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::resident::Resident;
-use allhands_common::result_refs::contents_of;
+use allhands_common::resident::ResidentRef;
+use allhands_common::result_refs::referenced_contents;
 use allhands_common::segment::{MERGED, Segment, is_value};
 use allhands_protocol::Event;
 use bytes::Bytes;
@@ -128,14 +128,14 @@ impl EndedBatch {
     /// Settles the remaining promises with the reason why they have no outcome.
     pub(super) fn settle(self, end: &BatchEnd) {
         let end = match end {
-            BatchEnd::Complete { rest: None } => {
+            BatchEnd::Complete { remaining_tasks_error: None } => {
                 let cause = Cause::Cancelled {
                     reason: "the cluster ended the call without a result; call \
                      the task again"
                         .into(),
                 };
-                let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-                BatchEnd::Complete { rest }
+                let remaining_tasks_error = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
+                BatchEnd::Complete { remaining_tasks_error }
             }
             end => end.clone(),
         };
@@ -252,7 +252,7 @@ impl KeptBatch {
         self.settled_tasks.insert(range);
         let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
             let promise = self.promises.get(task.checked_sub(self.first_promise_index)? as usize)?.upgrade()?;
-            let (tag, string) = segment.value(row)?;
+            let (tag, string) = segment.tag_and_value(row)?;
             self.uncommitted_hits.insert(TaskRange::new(task, task + 1));
             let codec = segment.codec();
             let bytes = copy_or_share(segment, string);
@@ -289,7 +289,7 @@ impl KeptBatch {
         let large = large.chain(arrays.iter().map(|array| array.content().bytes()));
         self.result_bytes += segment.bytes().len() as u64 + large.sum::<u64>();
         self.settled_tasks.insert(range);
-        let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
+        let valueless = segment.tag_ranges().any(|(tag, _)| !is_value(tag));
         let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
         self.arguments.finish(range);
         let mut settlements = ArrivedOutcomes::default();
@@ -307,7 +307,7 @@ impl KeptBatch {
                 settlements.unobserved_failures.record(TaskId { batch: id, index: task }, segment, row);
                 continue;
             };
-            let settled = match segment.value(row) {
+            let settled = match segment.tag_and_value(row) {
                 Some((MERGED, _)) => {
                     settlements.merged_promises.push(promise);
                     continue;
@@ -364,15 +364,15 @@ fn data_on_workers(
     let mut strings = [&[][..]; 2];
     match segment.row(row, &mut strings) {
         Some((tag, 2)) => {
-            let contents = contents_of(tag, &strings);
+            let contents = referenced_contents(tag, &strings);
             // A file in place has another name in the outcome.
             let in_place = arrays.values().filter(|it| it.is_in_place());
             let own = contents.iter().filter_map(|content| arrays.get(content)).chain(in_place);
             (contents.iter().map(|content| content.bytes()).sum(), own.copied().cloned().collect())
         }
         row => {
-            let resident = row.and_then(|(tag, _)| Resident::from_outcome(tag, strings[0]));
-            (resident.map_or(0, |it| it.bytes.into()), Arc::default())
+            let resident = row.and_then(|(tag, _)| ResidentRef::from_outcome(tag, strings[0]));
+            (resident.map_or(0, |it| it.value_bytes.into()), Arc::default())
         }
     }
 }

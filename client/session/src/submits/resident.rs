@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use allhands_calls::promise::{FetchedValue, Promise, Settled};
 use allhands_common::id::TaskId;
-use allhands_common::resident::{Resident, ValueId};
+use allhands_common::resident::{ResidentRef, ValueId};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
@@ -26,7 +26,7 @@ pub(super) struct UnfetchedValues(BTreeMap<TaskId, MissingValue>);
 
 #[derive(Debug)]
 struct MissingValue {
-    value: Resident,
+    value: ResidentRef,
     promises: Vec<Weak<Promise>>,
     /// Whether a caller waits for it.
     has_reader: bool,
@@ -76,7 +76,7 @@ impl SubmitTable {
 
 impl Session {
     /// Fetches a value before others, because a caller waits for it.
-    pub(crate) fn fetch_value_urgently(&self, value: Resident) {
+    pub(crate) fn fetch_value_urgently(&self, value: ResidentRef) {
         let mut table = self.submits.table();
         if let Some(missing) = table.unfetched_values.0.get_mut(&value.id.task) {
             missing.has_reader = true;

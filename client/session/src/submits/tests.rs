@@ -135,7 +135,7 @@ fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     drop(promise);
     assert_eq!(seen(&session, 10), [("release", batch, 0)]);
     assert!(session.is_kept_batch(batch), "it is not over");
-    session.end_kept_batch(batch, &BatchEnd::Complete { rest: None });
+    session.end_kept_batch(batch, &BatchEnd::Complete { remaining_tasks_error: None });
     assert!(!session.is_kept_batch(batch));
     // Those that come later open another.
     let next = submit(&session, "one", &[]).unwrap();
@@ -198,7 +198,7 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
         }
         promises.extend(given.try_iter());
         let ahead = session.submits.table().uncommitted_bytes;
-        assert!(ahead <= SUBMIT_BYTES_MAX, "{ahead}");
+        assert!(ahead <= UNCOMMITTED_SUBMIT_BYTES_MAX, "{ahead}");
         if caller.is_finished() {
             break;
         }

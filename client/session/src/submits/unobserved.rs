@@ -25,13 +25,13 @@ impl UnobservedFailures {
 
     /// Records the outcome of `task`, in `row` of `segment`, if it is a failure.
     pub(super) fn record(&mut self, task: TaskId, segment: &Segment, row: u32) {
-        let Some((tag, bytes)) = segment.value(row).filter(|(tag, _)| !is_value(*tag)) else {
+        let Some((tag, bytes)) = segment.tag_and_value(row).filter(|(tag, _)| !is_value(*tag)) else {
             return;
         };
         let (call, error) = segment
-            .description(row)
+            .failure_description(row)
             .and_then(|description| description.split_once('\n'))
-            .unwrap_or_else(|| (segment.description(row).unwrap_or("a call"), ""));
+            .unwrap_or_else(|| (segment.failure_description(row).unwrap_or("a call"), ""));
         let why = match (tag, codec::decode::<Failed>(bytes).map(|failed| failed.cause)) {
             // The call was cancelled on purpose, or another call is at fault.
             (ERROR, Ok(Cause::Cancelled { .. } | Cause::DependencyFailed { .. })) => return,

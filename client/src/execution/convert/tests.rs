@@ -23,7 +23,7 @@ fn string<T: Serialize>(codec: Codec, value: &T) -> Vec<u8> {
 }
 
 /// What the only argument of `call` is made of, and how.
-fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, DependencyKind, u8)>) {
+fn filling_of<R>(call: &Delayed<R>) -> (ArgumentRecipe, Vec<(TaskId, DependencyKind, u8)>) {
     assert_eq!(call.call.arguments.stand_in_mask(), 1);
     let string = call.call.arguments.iter().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
@@ -36,7 +36,7 @@ fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, DependencyKind, u8
 }
 
 /// Makes the argument of these outcomes, in each codec out of each.
-fn made<T: DeserializeOwned, O: Serialize>(filling: &Filling, outcomes: &[O]) -> Vec<T> {
+fn made<T: DeserializeOwned, O: Serialize>(filling: &ArgumentRecipe, outcomes: &[O]) -> Vec<T> {
     let call = Entry::resolve(filling.builder).unwrap().call();
     let mut all = Vec::new();
     for (from, to) in CODECS.into_iter().flat_map(|from| CODECS.map(|to| (from, to))) {
@@ -58,7 +58,7 @@ fn given<T: Arg>(argument: impl IntoArg<T>) -> Delayed<T> {
 fn dependent_task_receives_the_value_of_its_dependency_unchanged() {
     let (filling, needs) = filling_of(&given::<String>(&unknown::<String>(task(3))));
     assert_eq!((filling.is_passthrough, &filling.tasks[..]), (true, &[task(3)][..]));
-    assert_eq!(needs, [(task(3), DependencyKind::Returned, 0)]);
+    assert_eq!(needs, [(task(3), DependencyKind::ValueOrErr, 0)]);
     assert_eq!(made::<String, _>(&filling, &["abc"]), vec!["abc".to_owned(); 4]);
     let (owned, _) = filling_of(&given::<String>(unknown::<String>(task(3))));
     assert_eq!(owned, filling);
@@ -72,7 +72,7 @@ fn dependency_result_is_unwrapped_unless_the_parameter_type_is_std_result() {
     assert_eq!((value.is_passthrough, needs), (false, vec![(task(1), DependencyKind::Value, 0)]));
     assert_eq!(made::<u64, Loaded>(&value, &[Ok(7)]), [7; 4]);
     let (whole, needs) = filling_of(&given::<Loaded>(&execution));
-    assert_eq!((whole.is_passthrough, needs), (true, vec![(task(1), DependencyKind::Returned, 0)]));
+    assert_eq!((whole.is_passthrough, needs), (true, vec![(task(1), DependencyKind::ValueOrErr, 0)]));
     for loaded in [Ok(7), Err("no".to_owned())] {
         assert_eq!(made::<Loaded, Loaded>(&whole, std::slice::from_ref(&loaded)), vec![loaded; 4]);
     }
@@ -83,7 +83,7 @@ fn task_handle_returned_by_a_dependency_is_resolved_to_its_value_for_the_dependa
     let (filling, needs) = filling_of(&given::<u8>(&unknown::<Execution<u8>>(task(1))));
     assert_eq!(
         (filling.is_passthrough, needs),
-        (true, vec![(task(1), DependencyKind::Returned, 0)])
+        (true, vec![(task(1), DependencyKind::ValueOrErr, 0)])
     );
     let fallible = &unknown::<Result<Execution<u8>, String>>(task(1));
     let (filling, needs) = filling_of(&given::<u8>(fallible));
@@ -101,7 +101,7 @@ fn list_of_task_handles_is_passed_as_a_list_of_their_values() {
     let all: Vec<_> = (0..3).map(|index| unknown::<u16>(task(index))).collect();
     let (many, needs) = filling_of(&given::<Vec<u16>>(&all));
     assert_eq!((many.is_passthrough, &many.tasks[..]), (false, &[task(0), task(1), task(2)][..]));
-    assert_eq!(needs, [0, 1, 2].map(|index| (task(index), DependencyKind::Returned, 0)));
+    assert_eq!(needs, [0, 1, 2].map(|index| (task(index), DependencyKind::ValueOrErr, 0)));
     assert_eq!(made::<Vec<u16>, _>(&many, &[5u16, 6, 7]), vec![vec![5u16, 6, 7]; 4]);
     assert_eq!(filling_of(&given::<Vec<u16>>(&all[..])).0.builder, many.builder);
     let lent = made::<Slice<u16>, _>(&filling_of(&given::<Slice<u16>>(&all)).0, &[5u16, 6]);
@@ -124,7 +124,7 @@ fn vec_parameter_receives_the_ok_values_of_a_list_of_fallible_tasks() {
     let lent = made::<Slice<u16>, Loaded>(&lent, &[Ok(5), Ok(6)]);
     assert_eq!(lent, vec![Slice::from(vec![5u16, 6]); 4]);
     let (whole, needs) = filling_of(&given::<Vec<Loaded>>(&all));
-    assert_eq!(needs, [0, 1].map(|index| (task(index), DependencyKind::Returned, 0)));
+    assert_eq!(needs, [0, 1].map(|index| (task(index), DependencyKind::ValueOrErr, 0)));
     let mixed = [Ok(5), Err("no".to_owned())];
     assert_eq!(made::<Vec<Loaded>, Loaded>(&whole, &mixed), vec![mixed.to_vec(); 4]);
 }

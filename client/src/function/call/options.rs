@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands_common::caching::Caching;
 use allhands_common::function::FunctionName;
 use allhands_common::options::BatchOptions;
-use allhands_common::policy::{Backoff, EqualCalls, GROUP_BYTES_MAX, Policy, Prefer};
+use allhands_common::policy::{Backoff, EqualCalls, GROUP_NAME_BYTES_MAX, Policy, Prefer};
 use allhands_common::resources::Resources;
 
 use crate::function::predicate::Predicate;
@@ -135,7 +135,7 @@ impl CallOptions {
             retries: retries.unwrap_or(default.retries),
             backoff: backoff.unwrap_or(default.backoff),
             retry_when: predicate_name(retry_when),
-            recurs: predicate_name(recurs),
+            repeat_until: predicate_name(recurs),
             group: group.map(Cow::into_owned),
             detached: detached.unwrap_or(default.detached),
             equal_calls,
@@ -151,8 +151,8 @@ impl CallOptions {
             n_jobs: n_jobs.unwrap_or(default.n_jobs),
             batch_size,
             fail_after,
-            errors_count: errors_count.unwrap_or(default.errors_count),
-            record: record.unwrap_or(default.record),
+            err_is_failure: errors_count.unwrap_or(default.err_is_failure),
+            records_attempts: record.unwrap_or(default.records_attempts),
             caching,
         };
         batch.speculates = speculate.unwrap_or(batch.speculates);
@@ -224,7 +224,7 @@ fn predicate_name(predicate: Option<Predicate>) -> Option<FunctionName> {
 /// Checks the length of a group's name.
 pub(crate) const fn check_group_name(name: &str) -> Result<(), &'static str> {
     match name.len() {
-        1..=GROUP_BYTES_MAX => Ok(()),
+        1..=GROUP_NAME_BYTES_MAX => Ok(()),
         _ => Err("a group name must be 1 to 128 bytes long"),
     }
 }

@@ -159,14 +159,14 @@ fn wait_option_makes_a_call_wait_for_the_tasks_whose_handles_are_its_arguments()
     };
     assert_eq!(
         needs(0),
-        [DependencyKind::Handle, DependencyKind::Handle, DependencyKind::Returned]
+        [DependencyKind::Handle, DependencyKind::Handle, DependencyKind::ValueOrErr]
     );
     assert_eq!(
         needs(0b10),
-        [DependencyKind::Handle, DependencyKind::End, DependencyKind::Returned]
+        [DependencyKind::Handle, DependencyKind::Completion, DependencyKind::ValueOrErr]
     );
     assert_eq!(
         needs(u8::MAX),
-        [DependencyKind::End, DependencyKind::End, DependencyKind::Returned]
+        [DependencyKind::Completion, DependencyKind::Completion, DependencyKind::ValueOrErr]
     );
 }

@@ -85,8 +85,8 @@ pub(crate) fn function_spec(entry: &'static Entry, name: FunctionName, label: St
     // calls.
     let state = state_of(entry);
     let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
-    let shape = if needs_shape { state.result_shape(entry).digest.to_u64() } else { 0 };
-    Function { name, label, returns: entry.truncated_result_type_name().to_owned(), shape }
+    let return_type_hash = if needs_shape { state.result_shape(entry).digest.to_u64() } else { 0 };
+    Function { name, label, return_type_name: entry.truncated_result_type_name().to_owned(), return_type_hash }
 }
 
 thread_local! {

@@ -182,6 +182,6 @@ fn large_result_handle(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
 /// Whether the result in `row` has handles on arrays. Such a result must be decoded, because a call
 /// keeps arrays alive only if it encodes their handles itself.
 fn has_arrays(arrived: &ArrivedSegment, row: u32) -> bool {
-    let names = arrived.outcomes.names(row).map(ResultRefs::read);
-    names.is_some_and(|names| !names.is_ok_and(|names| names.contents.is_empty()))
+    let names = arrived.outcomes.result_refs(row).map(ResultRefs::decode);
+    names.is_some_and(|names| !names.is_ok_and(|names| names.referenced_data.is_empty()))
 }

@@ -131,7 +131,7 @@ struct Batch {
 
 impl Fake {
     fn say(&self, message: ToClient) {
-        _ = self.link.out.send(message);
+        _ = self.link.outgoing.send(message);
     }
 
     async fn respond(&mut self, message: FromClient) {
@@ -187,8 +187,8 @@ impl Fake {
                     self.seal(batch, tasks).await;
                 }
             }
-            FromClient::Append { batch, first, tasks, segment, dependencies } => {
-                self.append(batch, (first, tasks), segment.bytes, dependencies).await;
+            FromClient::Append { batch, first_task, tasks, segment, dependencies } => {
+                self.append(batch, (first_task, tasks), segment.bytes, dependencies).await;
             }
             FromClient::Seal { batch, tasks } => self.seal(batch, tasks).await,
             FromClient::Cancel { batch, reason } => {
@@ -213,7 +213,7 @@ impl Fake {
                 self.told.lock().unwrap().awaited.extend(&awaited);
                 let given = awaited.into_iter().map(|awaited| OutcomeReply {
                     awaited,
-                    first: awaited.task.index,
+                    first_task_index: awaited.task.index,
                     outcome: self.given(awaited).into(),
                 });
                 self.say(ToClient::AwaitedOutcomes(given.collect()));
@@ -277,7 +277,7 @@ impl Fake {
         let batch_state = self.batches.get_mut(&batch).unwrap();
         let sequence = batch_state.segments;
         batch_state.segments += 1;
-        self.say(ToClient::Outcomes { batch, sequence, range, segment, last: false });
+        self.say(ToClient::Outcomes { batch, sequence, range, segment, is_last: false });
     }
 
     async fn append(
@@ -354,8 +354,8 @@ impl Fake {
         };
         let mut chunks = Vec::new();
         let mut start = 0;
-        while start < arguments.tasks() {
-            let end = (start + self.manner.chunk).min(arguments.tasks());
+        while start < arguments.task_count() {
+            let end = (start + self.manner.chunk).min(arguments.task_count());
             let (segment, failures) =
                 batch_state.outcomes(batch, first, &arguments, start..end, &mut self.outcomes);
             chunks.push((TaskRange::new(first + start, first + end), segment, failures));
@@ -376,8 +376,8 @@ impl Fake {
             let stopped =
                 batch_state.spec.policy.fail_after.is_some_and(|most| batch_state.failures >= most);
             let segment = segment.into();
-            let last = false;
-            self.say(ToClient::Outcomes { batch, sequence, range, segment, last });
+            let is_last = false;
+            self.say(ToClient::Outcomes { batch, sequence, range, segment, is_last });
             if stopped {
                 let cause = Cause::Cancelled { reason: "too many failures".into() };
                 self.end(batch, Some(failed(cause)));
@@ -411,7 +411,7 @@ impl Batch {
             let dependencies: Vec<&Dependency> = self
                 .dependencies
                 .iter()
-                .filter(|dependency| dependency.index == task.index)
+                .filter(|dependency| dependency.dependent_index == task.index)
                 .collect();
             let ran = filled(&strings[..arity], stand_ins, codec, &dependencies, outcomes);
             let ran = ran.and_then(|strings| {
@@ -423,7 +423,7 @@ impl Batch {
             let tag = match ran {
                 Ok(CallStatus::Done) => DONE,
                 Ok(CallStatus::Failed) => {
-                    failures += u32::from(self.spec.policy.errors_count);
+                    failures += u32::from(self.spec.policy.err_is_failure);
                     FAILED
                 }
                 Ok(CallStatus::Forwarded(to)) => {
@@ -475,9 +475,9 @@ fn filled(
         let mut given = Vec::new();
         for task in filling.tasks {
             let is_it =
-                |dependency: &&&Dependency| dependency.on == task && dependency.need.takes_value();
+                |dependency: &&&Dependency| dependency.target == task && dependency.kind.takes_value();
             let takes_errors =
-                dependencies.iter().rfind(is_it).unwrap().need == DependencyKind::Returned;
+                dependencies.iter().rfind(is_it).unwrap().kind == DependencyKind::ValueOrErr;
             match lead(outcomes, task).unwrap() {
                 (ERROR, ..) => {
                     let message = "has no value".into();

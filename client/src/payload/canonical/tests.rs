@@ -18,7 +18,7 @@ fn of<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 
 /// The blob of these bytes.
 fn blob(bytes: &[u8]) -> BlobId {
-    Manifest::of(bytes).unwrap().id()
+    Manifest::from_data(bytes).unwrap().id()
 }
 
 #[derive(Serialize)]

@@ -98,7 +98,7 @@ fn waiting_download_resumes_when_a_copy_becomes_available() {
     let worker = cluster.worker("one");
     let client = cluster.client();
     let content = content(3 * MIB);
-    let blob = allhands_common::blob::Manifest::of(&content).unwrap().id();
+    let blob = allhands_common::blob::Manifest::from_data(&content).unwrap().id();
     let waiting = worker.spawn_fetch(blob, content.len());
     let holdings = holdings(&client);
     cluster.until_wanted(blob, 1);
@@ -121,7 +121,7 @@ fn waiting_download_survives_a_leader_change() {
     let first = guard.blob();
     one.fetch(first, held.len()).unwrap();
     drop(guard);
-    let second = allhands_common::blob::Manifest::of(&offered_later).unwrap().id();
+    let second = allhands_common::blob::Manifest::from_data(&offered_later).unwrap().id();
     let waiting = two.spawn_fetch(second, offered_later.len());
     cluster.until_wanted(second, 1);
     cluster.kill_leader();

@@ -17,7 +17,7 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, Reply, STORE_VARIABLE,
+    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, BlobReply, STORE_VARIABLE,
     StartedTaskRef, WRITERS_MAX,
 };
 use allhands_os::fd_passing;
@@ -87,17 +87,17 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
         &BlobRequest::Borrow { content, start: range.start, end: range.end },
         None,
     ) {
-        Ok((Reply::Lent { start, end, offset, in_place }, Some(file)))
+        Ok((BlobReply::Lent { start, end, offset, in_place }, Some(file)))
             if start <= range.start && range.end <= end =>
         {
             let file = FileRange { file, offset, bytes: end - start };
             Ok(LentRange { bytes: start..end, file, in_place })
         }
-        Ok((Reply::Lent { .. }, Some(_))) => Err(unlent(
+        Ok((BlobReply::Lent { .. }, Some(_))) => Err(unlent(
             &"the worker provided the wrong part of the array: this is a bug in allhands",
         )),
-        Ok((Reply::Refused(cause), _)) => Err(cause),
-        Ok((Reply::Lent { .. } | Reply::Stored(_), _)) => Err(unlent(
+        Ok((BlobReply::Refused(cause), _)) => Err(cause),
+        Ok((BlobReply::Lent { .. } | BlobReply::Stored(_), _)) => Err(unlent(
             &"the worker's reply lacks the array's file descriptor: are too many files open?",
         )),
         Err(error) => Err(unlent(&error)),
@@ -139,11 +139,11 @@ fn send_to_store(
     stored_reference(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
 }
 
-fn stored_reference(reply: Reply) -> Result<BlobRef, Cause> {
+fn stored_reference(reply: BlobReply) -> Result<BlobRef, Cause> {
     match reply {
-        Reply::Stored(reference) => Ok(reference),
-        Reply::Refused(cause) => Err(cause),
-        Reply::Lent { .. } => Err(Cause::BadResult {
+        BlobReply::Stored(reference) => Ok(reference),
+        BlobReply::Refused(cause) => Err(cause),
+        BlobReply::Lent { .. } => Err(Cause::BadResult {
             message: "unexpected reply from the worker: this is a bug in allhands".into(),
         }),
     }
@@ -228,7 +228,7 @@ impl BlobStream {
     /// Explains a failed write, with the worker's refusal if there is one.
     fn write_error(&self, error: &io::Error) -> Cause {
         if error.kind() == io::ErrorKind::BrokenPipe
-            && let Ok((Reply::Refused(cause), _)) = receive_reply(&self.reply)
+            && let Ok((BlobReply::Refused(cause), _)) = receive_reply(&self.reply)
         {
             return cause;
         }
@@ -272,7 +272,7 @@ fn round_trip(
     socket: &OwnedFd,
     request: &BlobRequest,
     file: Option<&OwnedFd>,
-) -> io::Result<(Reply, Option<OwnedFd>)> {
+) -> io::Result<(BlobReply, Option<OwnedFd>)> {
     receive_reply(&send_request(socket, request, file)?)
 }
 
@@ -291,7 +291,7 @@ fn send_request(
     Ok(mine)
 }
 
-fn receive_reply(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
+fn receive_reply(reply: &OwnedFd) -> io::Result<(BlobReply, Option<OwnedFd>)> {
     let (response, files) = fd_passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
     if response.is_empty() {
         return Err(io::Error::other("the worker closed the connection without a reply"));

@@ -42,7 +42,7 @@ fn task_failure_includes_the_task_arguments() {
 
 #[test]
 fn parallel_run_ends_when_all_its_batches_complete_or_one_is_aborted() {
-    let complete = || BatchEnd::Complete { rest: None };
+    let complete = || BatchEnd::Complete { remaining_tasks_error: None };
     let inbox = Inbox::new(RULES, Default::default());
     inbox.state().parts = 2;
     inbox.state().sealed = true;

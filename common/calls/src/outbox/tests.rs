@@ -77,7 +77,7 @@ fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
     let needs: Vec<_> = outbox.take().segments.into_iter().map(|cut| cut.needs).collect();
     let [Some(first), None, Some(last)] = &needs[..] else { panic!("{needs:?}") };
     let runs =
-        |needs: &SegmentNeeds| needs.runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
+        |needs: &SegmentNeeds| needs.task_runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
     let of_first: Vec<_> = runs(first);
     assert_eq!((first.blobs[0], of_first), (BlobId([1; 32]), vec![(1, 0), (1, 1)]));
     let of_last: Vec<_> = runs(last);
@@ -115,7 +115,7 @@ fn arguments_start_a_new_segment_if_the_encoding_changes_or_the_segment_is_full(
 fn no_function_can_be_added_once_the_batch_is_submitted() {
     let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
-    let function = || Function { name, label: "f".into(), returns: "u64".into(), shape: 0 };
+    let function = || Function { name, label: "f".into(), return_type_name: "u64".into(), return_type_hash: 0 };
     assert_eq!(
         (outbox.add_function(function()), outbox.add_function(function())),
         (Some(0), Some(1))
@@ -131,8 +131,8 @@ fn batch_refuses_another_function_if_its_metadata_would_exceed_the_size_limit() 
     let function = || Function {
         name,
         label: "f".repeat(SPEC_BYTES_MAX / 3),
-        returns: String::new(),
-        shape: 0,
+        return_type_name: String::new(),
+        return_type_hash: 0,
     };
     let tags = [(); 4].map(|()| outbox.add_function(function()));
     assert_eq!(tags, [Some(0), Some(1), None, None]);

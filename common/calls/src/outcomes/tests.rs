@@ -24,11 +24,11 @@ fn lost_result_fails_only_its_task() {
     assert_eq!(Outcomes::large_results(&segment()), [named(1), named(2)]);
     let lost = vec![(named(2).id, Err("nobody has it".into()))];
     let outcomes = Outcomes::received(segment(), lost).unwrap();
-    assert_eq!((outcomes.tasks(), outcomes.codec()), (4, 1));
-    assert_eq!(outcomes.value(0), Some((DONE, &b"first"[..])));
-    assert_eq!(outcomes.value(1), Some((STORED, &named(1).to_bytes()[..])));
-    assert_eq!(outcomes.value(3), Some((DONE, &b"last"[..])));
-    let Some((ERROR, string)) = outcomes.value(2) else { panic!("{outcomes:?}") };
+    assert_eq!((outcomes.task_count(), outcomes.codec()), (4, 1));
+    assert_eq!(outcomes.tag_and_value(0), Some((DONE, &b"first"[..])));
+    assert_eq!(outcomes.tag_and_value(1), Some((STORED, &named(1).to_bytes()[..])));
+    assert_eq!(outcomes.tag_and_value(3), Some((DONE, &b"last"[..])));
+    let Some((ERROR, string)) = outcomes.tag_and_value(2) else { panic!("{outcomes:?}") };
     let Failed { cause, tries, .. } = codec::decode(string).unwrap();
     assert!(cause.retry_can_help() && tries == 1);
     let text = cause.to_string();
@@ -40,6 +40,6 @@ fn lost_result_fails_only_its_task() {
 #[test]
 fn reading_a_large_result_that_was_not_downloaded_is_an_error() {
     let outcomes = Outcomes::received(segment(), Vec::new()).unwrap();
-    let Some((STORED, reference)) = outcomes.value(1) else { panic!("{outcomes:?}") };
+    let Some((STORED, reference)) = outcomes.tag_and_value(1) else { panic!("{outcomes:?}") };
     assert!(matches!(outcomes.map_stored(reference), Err(StoredError::Gone)));
 }

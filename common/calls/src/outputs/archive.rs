@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use allhands_common::codec;
-use allhands_common::outputs::{Contents, Entry};
+use allhands_common::outputs::{OutputFileInfo, Entry};
 use allhands_store::map::Map;
 use allhands_store::tree::under_root;
 
@@ -66,7 +66,7 @@ impl ArchivePlan {
     }
 }
 
-fn contents(place: &Path) -> io::Result<Option<Contents>> {
+fn contents(place: &Path) -> io::Result<Option<OutputFileInfo>> {
     let stat = place.symlink_metadata()?;
     if stat.is_dir() {
         return Ok(None);
@@ -78,7 +78,7 @@ fn contents(place: &Path) -> io::Result<Option<Contents>> {
         ));
     }
     let (bytes, digest) = length_and_digest(&File::open(place)?)?;
-    Ok(Some(Contents { bytes, digest, is_executable: stat.mode() & 0o100 != 0 }))
+    Ok(Some(OutputFileInfo { bytes, digest, is_executable: stat.mode() & 0o100 != 0 }))
 }
 
 /// The length and the digest of a file.

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
-use allhands_common::outputs::Contents;
+use allhands_common::outputs::OutputFileInfo;
 use allhands_os::proc;
 use allhands_store::tree::under_root;
 use rustix::fs::{
@@ -55,7 +55,7 @@ impl Destination {
 
     /// Writes a file with `bytes`, which must have the length in `contents`. If it replaces a file,
     /// it takes that file's mode.
-    pub(super) fn write(&self, bytes: &mut dyn Read, contents: Option<Contents>) -> io::Result<()> {
+    pub(super) fn write(&self, bytes: &mut dyn Read, contents: Option<OutputFileInfo>) -> io::Result<()> {
         let is_executable = contents.is_some_and(|contents| contents.is_executable);
         let mode = Mode::from_raw_mode(if is_executable { 0o777 } else { 0o666 });
         let temporary = format!(".allhands-{}", rustix::thread::gettid().as_raw_pid());

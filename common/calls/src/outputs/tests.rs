@@ -40,7 +40,7 @@ impl Program {
         let entry = |(name, text): &(&str, &str)| {
             let bytes = text.len() as u64 + more;
             let digest = path_key(text.as_ref());
-            let file = Some(Contents { bytes, digest, is_executable: false });
+            let file = Some(OutputFileInfo { bytes, digest, is_executable: false });
             let path = self.path(name).into_os_string().into_encoded_bytes();
             Entry { path, file }
         };
@@ -49,17 +49,17 @@ impl Program {
         codec::encode(&files.iter().map(entry).collect::<Vec<_>>(), &mut list).unwrap();
         let texts: String = files.iter().map(|(_, text)| *text).collect();
         let archive = [&(list.len() as u64).to_le_bytes(), &list[..], texts.as_bytes()].concat();
-        let none = ResultRefs { worker: None, contents: Vec::new(), has_called: false };
+        let none = ResultRefs { worker: None, referenced_data: Vec::new(), has_called_tasks: false };
         codec::encode(&none, &mut names).unwrap();
-        Outputs::Inline(&archive).write(&mut names);
+        Outputs::Inline(&archive).append_to(&mut names);
         let mut builder = SegmentBuilder::new(1);
         builder.push(DONE, [&b"value"[..], &names].into_iter());
         self.tasks += 1;
         let task = TaskId { batch: BatchId([batch; 16]), index: self.tasks };
         let outcomes = Segment::parse(builder.finish()).unwrap();
         let outcomes = self.receiver.receive(task, outcomes, |_| unreachable!()).unwrap();
-        assert_eq!(Outputs::all(&outcomes).count(), 0, "the files do not stay in memory");
-        match outcomes.value(0).unwrap() {
+        assert_eq!(Outputs::of_all_rows(&outcomes).count(), 0, "the files do not stay in memory");
+        match outcomes.tag_and_value(0).unwrap() {
             (DONE, _) => Ok(()),
             (_, failed) => Err(codec::decode::<Failed>(failed).unwrap().cause.to_string()),
         }

@@ -30,9 +30,9 @@ pub struct ReferencedExecution {
 }
 
 impl ReferencedExecution {
-    /// The dependency as it is sent to the cluster, for task `index` of a batch.
-    pub fn dependency(&self, index: u32) -> Dependency {
-        Dependency { index, on: self.promise.awaited().task, need: self.need }
+    /// The dependency as it is sent to the cluster, for task `dependent_index` of a batch.
+    pub fn dependency(&self, dependent_index: u32) -> Dependency {
+        Dependency { dependent_index, target: self.promise.awaited().task, kind: self.need }
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::id::ParseIdError;
-use crate::net::hint;
+use crate::net::advice_if_kind;
 use crate::net::peer::PeerIdentityError;
 
 /// Why an authority could not be made, saved, loaded or used.
@@ -18,7 +18,7 @@ pub enum AuthorityError {
     #[error(
         "cannot write {path}{hint}",
         path = path.display(),
-        hint = hint(source, io::ErrorKind::AlreadyExists, " (existing files are never overwritten)")
+        hint = advice_if_kind(source, io::ErrorKind::AlreadyExists, " (existing files are never overwritten)")
     )]
     Write { path: PathBuf, source: io::Error },
     #[error(
@@ -27,17 +27,17 @@ pub enum AuthorityError {
     )]
     Read { path: PathBuf, source: io::Error },
     #[error("{path} holds no cluster id", path = path.display())]
-    ClusterId { path: PathBuf, source: ParseIdError },
+    BadClusterId { path: PathBuf, source: ParseIdError },
     #[error("{path} is damaged or has an unsupported format", path = path.display())]
-    Unusable { path: PathBuf, source: rcgen::Error },
+    MalformedFile { path: PathBuf, source: rcgen::Error },
     #[error(
         "{path} was not issued by this cluster's certificate authority, or has expired (`allhands \
          init DIR --add issuer` creates a new one, with its key)",
         path = path.display()
     )]
-    Foreign { path: PathBuf, source: rustls::Error },
+    UntrustedIssuer { path: PathBuf, source: rustls::Error },
     #[error("invalid certificate request")]
-    Request { source: rcgen::Error },
+    BadSigningRequest { source: rcgen::Error },
     #[error("the request's key differs from that of the certificate being renewed")]
     KeyMismatch,
     #[error("cannot read back the certificate just generated (this is a bug in allhands)")]

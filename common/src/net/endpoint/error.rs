@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use crate::net::cause::Cause;
-use crate::net::hint;
+use crate::net::advice_if_kind;
 use crate::net::host_port::HostPortError;
 use crate::net::peer::PeerIdentityError;
 use crate::net::tls::TlsError;
@@ -14,7 +14,7 @@ use crate::net::tls::TlsError;
 pub enum BindError {
     #[error(
         "cannot bind UDP address {address}{}",
-        hint(source, io::ErrorKind::AddrInUse, ", which another process holds")
+        advice_if_kind(source, io::ErrorKind::AddrInUse, ", which another process holds")
     )]
     Socket { address: SocketAddr, source: io::Error },
     #[error("cannot set up TLS with this process's certificate and key")]

@@ -14,60 +14,60 @@ use quinn::{Endpoint, EndpointConfig, TokioRuntime};
 use super::udp_socket;
 
 /// The maximum number of fresh ports at a time. Each is an open file.
-const PORTS_MAX: usize = 32;
+const FRESH_PORTS_MAX: usize = 32;
 
 /// The maximum number of remembered addresses. Without it, the addresses of departed workers would
 /// accumulate.
-const ADDRESSES_MAX: usize = 1024;
+const TRACKED_ADDRESSES_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct FreshPorts {
     config: EndpointConfig,
     /// The endpoint's address, with any port.
-    local: SocketAddr,
+    bind_address: SocketAddr,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// The addresses whose next dial takes a fresh port.
-    due: BTreeSet<SocketAddr>,
-    open: Vec<Endpoint>,
+    needing_fresh_port: BTreeSet<SocketAddr>,
+    open_ports: Vec<Endpoint>,
 }
 
 impl FreshPorts {
-    pub(super) fn new(config: EndpointConfig, mut local: SocketAddr) -> Self {
-        local.set_port(0);
-        Self { config, local, state: Mutex::default() }
+    pub(super) fn new(config: EndpointConfig, mut bind_address: SocketAddr) -> Self {
+        bind_address.set_port(0);
+        Self { config, bind_address, state: Mutex::default() }
     }
 
     /// Opens a fresh port, if the next dial of `address` is due to use one.
-    pub(super) fn for_dial(&self, address: SocketAddr) -> Option<Endpoint> {
-        let mut state = self.state();
-        state.open.retain(|port| port.open_connections() > 0);
-        if !state.due.contains(&address) || state.open.len() >= PORTS_MAX {
+    pub(super) fn open_if_needed(&self, address: SocketAddr) -> Option<Endpoint> {
+        let mut state = self.lock_state();
+        state.open_ports.retain(|port| port.open_connections() > 0);
+        if !state.needing_fresh_port.contains(&address) || state.open_ports.len() >= FRESH_PORTS_MAX {
             return None;
         }
-        let socket = udp_socket(self.local, false).ok()?.into();
+        let socket = udp_socket(self.bind_address, false).ok()?.into();
         let port = Endpoint::new(self.config.clone(), None, socket, Arc::new(TokioRuntime)).ok()?;
-        state.open.push(port.clone());
+        state.open_ports.push(port.clone());
         Some(port)
     }
 
     /// Sets whether the next dial of `address` takes a fresh port.
-    pub(super) fn set_due(&self, address: SocketAddr, is_due: bool) {
-        let due = &mut self.state().due;
-        if due.len() >= ADDRESSES_MAX {
+    pub(super) fn set_needs_fresh_port(&self, address: SocketAddr, is_needed: bool) {
+        let due = &mut self.lock_state().needing_fresh_port;
+        if due.len() >= TRACKED_ADDRESSES_MAX {
             due.clear();
         }
-        _ = if is_due { due.insert(address) } else { due.remove(&address) };
+        _ = if is_needed { due.insert(address) } else { due.remove(&address) };
     }
 
     pub(super) fn open_ports(&self) -> Vec<Endpoint> {
-        self.state().open.clone()
+        self.lock_state().open_ports.clone()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Sockets {
     pub(super) accepting: Vec<Endpoint>,
     /// Empty if there is only one socket, which then dials too.
     dialling: Vec<Endpoint>,
-    dials: AtomicUsize,
+    dial_count: AtomicUsize,
 }
 
 impl Sockets {
@@ -57,7 +57,7 @@ impl Sockets {
                 .map(|one| Endpoint::new(config.clone(), None, one.into(), runtime()));
             all.collect::<io::Result<_>>()
         };
-        Ok(Self { accepting: drive(accepting)?, dialling: drive(dialling)?, dials: 0.into() })
+        Ok(Self { accepting: drive(accepting)?, dialling: drive(dialling)?, dial_count: 0.into() })
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Endpoint> {
@@ -65,8 +65,8 @@ impl Sockets {
     }
 
     /// The socket whose turn it is to dial.
-    pub(super) fn next_to_dial(&self) -> &Endpoint {
-        let turn = self.dials.fetch_add(1, Ordering::Relaxed).checked_rem(self.dialling.len());
+    pub(super) fn next_dialling_socket(&self) -> &Endpoint {
+        let turn = self.dial_count.fetch_add(1, Ordering::Relaxed).checked_rem(self.dialling.len());
         turn.map_or(&self.accepting[0], |turn| &self.dialling[turn])
     }
 
@@ -92,7 +92,7 @@ pub(in crate::net) fn udp_socket(address: SocketAddr, shares_port: bool) -> io::
     socket.set_recv_buffer_size(BUFFER_BYTES)?;
     socket.set_send_buffer_size(BUFFER_BYTES)?;
     socket.bind(&address.into())?;
-    let granted_bytes = granted_bytes(&socket)?;
+    let granted_bytes = granted_buffer_bytes(&socket)?;
     if granted_bytes < BUFFER_BYTES {
         static LOGGED: Once = Once::new();
         LOGGED.call_once(|| tracing::info!(
@@ -105,7 +105,7 @@ pub(in crate::net) fn udp_socket(address: SocketAddr, shares_port: bool) -> io::
 
 /// The size of the smaller buffer. Linux caps a request silently, and reports twice what it has
 /// granted.
-fn granted_bytes(socket: &Socket) -> io::Result<usize> {
+fn granted_buffer_bytes(socket: &Socket) -> io::Result<usize> {
     Ok(socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2)
 }
 
@@ -126,7 +126,7 @@ mod tests {
     fn granted_buffer_size_is_comparable_with_the_request() {
         let socket = udp_socket(ANY_PORT, false).unwrap();
         socket.set_recv_buffer_size(1 << 14).unwrap();
-        assert_eq!(granted_bytes(&socket).unwrap(), 1 << 14);
+        assert_eq!(granted_buffer_bytes(&socket).unwrap(), 1 << 14);
     }
 
     #[tokio::test]
@@ -134,7 +134,7 @@ mod tests {
         let sockets = bind(ANY_PORT, 1).unwrap();
         assert_eq!(sockets.all().count(), 1);
         let own = sockets.accepting[0].local_addr().unwrap();
-        assert_eq!(sockets.next_to_dial().local_addr().unwrap(), own);
+        assert_eq!(sockets.next_dialling_socket().local_addr().unwrap(), own);
     }
 
     #[tokio::test]

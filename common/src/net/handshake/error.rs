@@ -24,7 +24,7 @@ pub enum OpenError {
         "wrong frame kinds for a {purpose} connection ({out:?} outgoing, {back:?} incoming); this \
          is a bug in allhands"
     )]
-    WrongKinds { purpose: Purpose, out: Kind, back: Kind },
+    WrongFrameKinds { purpose: Purpose, out: Kind, back: Kind },
 }
 
 impl OpenError {
@@ -34,14 +34,14 @@ impl OpenError {
             Self::Refused { source, .. } => source.retry_can_help(),
             Self::NoResponse { .. } => true,
             Self::Link { source } => source.retry_can_help(),
-            Self::WrongKinds { .. } => false,
+            Self::WrongFrameKinds { .. } => false,
         }
     }
 }
 
 /// Why a stream that a peer opened did not become a link.
 #[derive(Debug, thiserror::Error)]
-pub enum AdmitError {
+pub enum AcceptLinkError {
     #[error("refused a connection request from {peer}")]
     Refused { peer: Arc<str>, source: Refusal },
     #[error("{peer} opened a stream but sent no handshake in time")]
@@ -57,10 +57,10 @@ pub enum AdmitError {
         "wrong frame kinds for a {purpose} connection ({out:?} outgoing, {back:?} incoming); this \
          is a bug in allhands"
     )]
-    WrongKinds { purpose: Purpose, out: Kind, back: Kind },
+    WrongFrameKinds { purpose: Purpose, out: Kind, back: Kind },
 }
 
-impl AdmitError {
+impl AcceptLinkError {
     /// Whether there is nothing more to accept on this connection.
     pub const fn connection_is_gone(&self) -> bool {
         matches!(self, Self::ConnectionLost { .. })
@@ -73,7 +73,7 @@ impl AdmitError {
             Self::NoHello { .. } => true,
             Self::ConnectionLost { source, .. } => source.retry_can_help(),
             Self::Link { source } => source.retry_can_help(),
-            Self::WrongKinds { .. } => false,
+            Self::WrongFrameKinds { .. } => false,
         }
     }
 }

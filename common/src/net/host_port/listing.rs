@@ -16,23 +16,23 @@ use super::{HostPortError, split_host_port};
 const LOG_TARGET: &str = "allhands_common::net::place::listing";
 
 /// The prefix that marks a list as a command.
-const PREFIX: &str = "exec:";
+const EXEC_PREFIX: &str = "exec:";
 
 /// How long the output is reused. A cloud's tool takes a second, and unreachable coordinators are
 /// dialled once a second.
 const REFRESH_AFTER: Duration = Duration::from_secs(10);
 
 /// How long to wait for the command before its previous output is used.
-const DEADLINE: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the command, if `list` has the form `exec:COMMAND`.
-pub fn command_of(list: &str) -> Option<&str> {
-    list.trim().strip_prefix(PREFIX)
+pub fn parse_exec_command(list: &str) -> Option<&str> {
+    list.trim().strip_prefix(EXEC_PREFIX)
 }
 
 /// A command and its current addresses.
 #[derive(Debug)]
-pub(super) struct Listing {
+pub(super) struct AddressCommand {
     command: String,
     /// One address for each `HostPort`.
     addresses: Mutex<Vec<String>>,
@@ -40,12 +40,12 @@ pub(super) struct Listing {
     last_run: Mutex<Instant>,
 }
 
-impl Listing {
+impl AddressCommand {
     /// Runs the command.
     pub(super) fn new(command: &str) -> Result<Arc<Self>, HostPortError> {
         let command = command.to_owned();
         let last_run = Instant::now();
-        let addresses = Mutex::new(run(&command)?);
+        let addresses = Mutex::new(run_command(&command)?);
         Ok(Arc::new(Self { command, addresses, last_run: Mutex::new(last_run) }))
     }
 
@@ -55,7 +55,7 @@ impl Listing {
 
     /// The current address at `index`. Falls back to the previous one if the command fails or takes
     /// too long.
-    pub(super) async fn address(self: &Arc<Self>, index: usize) -> Option<String> {
+    pub(super) async fn refreshed_address(self: &Arc<Self>, index: usize) -> Option<String> {
         let (done, is_done) = oneshot::channel();
         let listing = Arc::clone(self);
         // The thread is detached, so the process can exit while a command hangs.
@@ -66,7 +66,7 @@ impl Listing {
             _ = done.send(());
         };
         if thread.spawn(refresh).is_ok() {
-            _ = timeout(DEADLINE, is_done).await;
+            _ = timeout(COMMAND_TIMEOUT, is_done).await;
         }
         self.addresses().get(index).cloned()
     }
@@ -76,9 +76,9 @@ impl Listing {
         if last_run.elapsed() < REFRESH_AFTER {
             return;
         }
-        match run(&self.command) {
+        match run_command(&self.command) {
             Ok(listed) => {
-                reassign(
+                replace_stale_addresses(
                     &mut self.addresses.lock().unwrap_or_else(PoisonError::into_inner),
                     &listed,
                 );
@@ -95,7 +95,7 @@ impl Listing {
     }
 }
 
-fn run(command: &str) -> Result<Vec<String>, HostPortError> {
+fn run_command(command: &str) -> Result<Vec<String>, HostPortError> {
     let failed = |cause: String| HostPortError::Command { command: command.to_owned(), cause };
     let ended = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).output();
     let ended = ended.map_err(|error| failed(error.to_string()))?;
@@ -119,7 +119,7 @@ fn run(command: &str) -> Result<Vec<String>, HostPortError> {
 
 /// Addresses that are still listed keep their index, whatever the printed order. New addresses
 /// replace the others. So no coordinator is dialled twice.
-fn reassign(addresses: &mut [String], listed: &[String]) {
+fn replace_stale_addresses(addresses: &mut [String], listed: &[String]) {
     let new: Vec<_> = listed.iter().filter(|name| !addresses.contains(name)).cloned().collect();
     let left = addresses.iter_mut().filter(|name| !listed.contains(name));
     for (address, name) in left.zip(new) {
@@ -138,21 +138,21 @@ mod tests {
     #[test]
     fn known_coordinators_keep_their_indices_when_their_addresses_are_rediscovered() {
         let mut addresses = names("a:1 b:1 c:1");
-        reassign(&mut addresses, &names("c:1 d:1 a:1"));
+        replace_stale_addresses(&mut addresses, &names("c:1 d:1 a:1"));
         assert_eq!(addresses, names("a:1 d:1 c:1"));
-        reassign(&mut addresses, &names("a:1"));
+        replace_stale_addresses(&mut addresses, &names("a:1"));
         assert_eq!(addresses, names("a:1 d:1 c:1"), "who is not listed may come back");
     }
 
     #[test]
     fn discovery_command_yields_addresses_or_a_clear_error() {
-        assert_eq!(run("printf 'a:1, b:1\\na:1\\n'").unwrap(), names("a:1 b:1"));
+        assert_eq!(run_command("printf 'a:1, b:1\\na:1\\n'").unwrap(), names("a:1 b:1"));
         for (command, says) in [
             ("true", "printed nothing"),
             ("echo no tag >&2; exit 3", "no tag"),
             ("echo a", "\"a\" is not an address"),
         ] {
-            let error = run(command).unwrap_err().to_string();
+            let error = run_command(command).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
     }

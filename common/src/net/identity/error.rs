@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use rustls::pki_types::pem;
 use x509_parser::error::X509Error;
 
-use crate::net::hint;
+use crate::net::advice_if_kind;
 use crate::net::peer::PeerIdentityError;
 use crate::net::tls::TlsError;
 
@@ -16,15 +16,15 @@ pub enum IdentityError {
     #[error(
         "cannot read {path}{hint}",
         path = path.display(),
-        hint = hint(source, io::ErrorKind::NotFound, " (copy the whole identity folder that `allhands init` created)")
+        hint = advice_if_kind(source, io::ErrorKind::NotFound, " (copy the whole identity folder that `allhands init` created)")
     )]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} holds {bytes} bytes instead of 32; copy the identity's folder again", path = path.display())]
-    ResetKey { path: PathBuf, bytes: usize },
+    BadResetKeyLength { path: PathBuf, bytes: usize },
     #[error("{path} is not a PEM file with the expected certificate or key", path = path.display())]
     NotPem { path: PathBuf, source: pem::Error },
     #[error("{path} holds no certificate", path = path.display())]
-    Empty { path: PathBuf },
+    NoCertificate { path: PathBuf },
     #[error("{path} is not an X.509 certificate", path = path.display())]
     NotX509 { path: PathBuf, source: X509Error },
     #[error("{path} is not an allhands certificate", path = path.display())]
@@ -40,7 +40,7 @@ pub enum IdentityError {
     #[error("the certificate in {place} was replaced by one for {found}, but this process runs as {own}; restart the process with the right certificate", place = place.display())]
     IdentityChanged { place: PathBuf, found: String, own: String },
     #[error("cannot use {path}", path = path.display())]
-    Authority { path: PathBuf, source: TlsError },
+    BadAuthority { path: PathBuf, source: TlsError },
     #[error("cannot use {path}", path = path.display())]
     Invalid { path: PathBuf, source: rustls::Error },
 }

@@ -9,10 +9,10 @@ use allhands_os::disk::{Disk as _, RealDisk};
 
 use super::IdentityError;
 
-pub(super) const CERT: &str = "cert.pem";
-pub(super) const KEY: &str = "key.pem";
-pub(super) const CA: &str = "ca.pem";
-const RESET: &str = "reset.key";
+pub(super) const CERT_FILE: &str = "cert.pem";
+pub(super) const KEY_FILE: &str = "key.pem";
+pub(super) const CA_FILE: &str = "ca.pem";
+const RESET_KEY_FILE: &str = "reset.key";
 
 /// Contents of an identity's directory.
 #[derive(Clone)]
@@ -37,14 +37,14 @@ impl IdentityFiles {
             let path = directory.join(name);
             fs::read(&path).map_err(|source| IdentityError::Unreadable { path, source })
         };
-        let reset = read(RESET)?;
+        let reset = read(RESET_KEY_FILE)?;
         Ok(Self {
             directory: directory.to_owned(),
-            cert_pem: read(CERT)?,
-            key_pem: read(KEY)?,
-            ca_pem: read(CA)?,
-            reset_key: reset.as_slice().try_into().map_err(|_| IdentityError::ResetKey {
-                path: directory.join(RESET),
+            cert_pem: read(CERT_FILE)?,
+            key_pem: read(KEY_FILE)?,
+            ca_pem: read(CA_FILE)?,
+            reset_key: reset.as_slice().try_into().map_err(|_| IdentityError::BadResetKeyLength {
+                path: directory.join(RESET_KEY_FILE),
                 bytes: reset.len(),
             })?,
         })
@@ -54,15 +54,15 @@ impl IdentityFiles {
     /// overwritten.
     pub fn save(&self) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.directory)?;
-        write_new(&self.directory.join(CERT), &self.cert_pem, 0o644)?;
-        write_new(&self.directory.join(KEY), &self.key_pem, 0o600)?;
-        write_new(&self.directory.join(CA), &self.ca_pem, 0o644)?;
-        write_new(&self.directory.join(RESET), &self.reset_key, 0o600)
+        write_new(&self.directory.join(CERT_FILE), &self.cert_pem, 0o644)?;
+        write_new(&self.directory.join(KEY_FILE), &self.key_pem, 0o600)?;
+        write_new(&self.directory.join(CA_FILE), &self.ca_pem, 0o644)?;
+        write_new(&self.directory.join(RESET_KEY_FILE), &self.reset_key, 0o600)
     }
 
     /// Replaces the directory's certificate with a renewed one.
     pub(in crate::net) fn replace_certificate(&self) -> io::Result<()> {
-        let path = self.directory.join(CERT);
+        let path = self.directory.join(CERT_FILE);
         RealDisk.replace(&path, &self.cert_pem)?;
         fs::set_permissions(path, Permissions::from_mode(0o644))
     }

@@ -35,15 +35,15 @@ pub enum JoinError {
     #[error("cannot open a socket")]
     Socket(#[from] io::Error),
     #[error("cannot start a connection to {address}")]
-    Invalid { address: SocketAddr, source: quinn::ConnectError },
+    ConnectSetup { address: SocketAddr, source: quinn::ConnectError },
     #[error("cannot connect to {address}")]
-    Failed { address: SocketAddr, source: Cause },
+    ConnectFailed { address: SocketAddr, source: Cause },
     #[error(transparent)]
     Exchange(#[from] ExchangeError),
     #[error("cannot set up TLS with the join token")]
     Tls(#[from] TlsError),
     #[error("cannot create this machine's identity")]
-    Key(#[from] AuthorityError),
+    KeyGeneration(#[from] AuthorityError),
     #[error("cannot use the certificate that the cluster issued")]
     Identity(#[from] IdentityError),
 }
@@ -59,16 +59,16 @@ impl JoinError {
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Refused(refusal) => refusal.retry_can_help(),
-            Self::Failed { source, .. } => source.retry_can_help(),
+            Self::ConnectFailed { source, .. } => source.retry_can_help(),
             Self::Exchange(error) => error.retry_can_help(),
             Self::Unresolved(_) => true,
             Self::NoCoordinator { .. }
             | Self::NoAddress
             | Self::OtherAuthority
             | Self::Socket(_)
-            | Self::Invalid { .. }
+            | Self::ConnectSetup { .. }
             | Self::Tls(_)
-            | Self::Key(_)
+            | Self::KeyGeneration(_)
             | Self::Identity(_) => false,
         }
     }

@@ -17,17 +17,17 @@ pub enum LinkError {
     #[error("cannot encode a message to {peer} (this is a bug in allhands)")]
     Encode { peer: Arc<str>, source: EncodeError },
     #[error("{peer} sent an invalid message (a bug in allhands, or incompatible releases)")]
-    Frame { peer: Arc<str>, source: FrameError },
+    BadFrame { peer: Arc<str>, source: FrameError },
     #[error("{peer} sent an unreadable message (a bug in allhands, or incompatible releases)")]
     Decode { peer: Arc<str>, source: DecodeError },
     #[error("{peer} sent a malformed message (this is a bug in allhands)")]
-    Bulk { peer: Arc<str>, source: BulkMismatch },
+    BulkLengthMismatch { peer: Arc<str>, source: BulkMismatch },
     #[error("{peer} ended the link in the middle of a message")]
     Truncated { peer: Arc<str> },
     #[error("{peer} aborted the link")]
-    Abandoned { peer: Arc<str> },
+    AbortedByPeer { peer: Arc<str> },
     #[error("{peer} has stopped reading messages from this process")]
-    Stopped { peer: Arc<str> },
+    PeerStoppedReading { peer: Arc<str> },
     #[error("the link to {peer} failed before and cannot be used any more")]
     AlreadyClosed { peer: Arc<str> },
     #[error("the connection to {peer} was lost")]
@@ -38,13 +38,13 @@ impl LinkError {
     /// Whether a new link to the same peer may work.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            Self::Abandoned { .. } | Self::Stopped { .. } | Self::AlreadyClosed { .. } => true,
+            Self::AbortedByPeer { .. } | Self::PeerStoppedReading { .. } | Self::AlreadyClosed { .. } => true,
             Self::Lost { source, .. } => source.retry_can_help(),
             Self::Oversized { .. }
             | Self::Encode { .. }
-            | Self::Frame { .. }
+            | Self::BadFrame { .. }
             | Self::Decode { .. }
-            | Self::Bulk { .. }
+            | Self::BulkLengthMismatch { .. }
             | Self::Truncated { .. } => false,
         }
     }
@@ -52,7 +52,7 @@ impl LinkError {
     pub(super) fn from_read_error(peer: &Arc<str>, error: ReadError) -> Self {
         let peer = Arc::clone(peer);
         match error {
-            ReadError::Reset(_) => Self::Abandoned { peer },
+            ReadError::Reset(_) => Self::AbortedByPeer { peer },
             ReadError::ConnectionLost(error) => {
                 Self::Lost { peer, source: Cause::from_error(&error) }
             }
@@ -67,7 +67,7 @@ impl LinkError {
     pub(super) fn from_write_error(peer: &Arc<str>, error: WriteError) -> Self {
         let peer = Arc::clone(peer);
         match error {
-            WriteError::Stopped(_) => Self::Stopped { peer },
+            WriteError::Stopped(_) => Self::PeerStoppedReading { peer },
             WriteError::ConnectionLost(error) => {
                 Self::Lost { peer, source: Cause::from_error(&error) }
             }

@@ -13,11 +13,11 @@ use tokio::time::{Instant, sleep_until};
 
 /// Buffers per round trip, about as many as are unacknowledged at a time: the walk then costs under
 /// a microsecond. On a LAN this still is half a million flushes per second.
-const BUFFERS_PER_TRIP: usize = 512;
+const BUFFERS_PER_ROUND_TRIP: usize = 512;
 
 /// The shortest pacing interval. Under load, acknowledgements arrive no more often than this, and
 /// timers are no finer.
-const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
+const PACING_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct Pacer {
@@ -27,7 +27,7 @@ pub(super) struct Pacer {
 
 impl Pacer {
     pub(super) fn new() -> Self {
-        Self { buffers_left: BUFFERS_PER_TRIP, refill_at: Instant::now() + ROUND_TRIP_MIN }
+        Self { buffers_left: BUFFERS_PER_ROUND_TRIP, refill_at: Instant::now() + PACING_INTERVAL_MIN }
     }
 
     /// Waits until at least one buffer may be handed over.
@@ -36,8 +36,8 @@ impl Pacer {
             return;
         }
         sleep_until(self.refill_at).await;
-        self.buffers_left = BUFFERS_PER_TRIP;
-        self.refill_at = Instant::now() + connection.rtt().max(ROUND_TRIP_MIN);
+        self.buffers_left = BUFFERS_PER_ROUND_TRIP;
+        self.refill_at = Instant::now() + connection.rtt().max(PACING_INTERVAL_MIN);
     }
 
     pub(super) fn consume(&mut self, buffers: usize) {

@@ -23,11 +23,11 @@ use crate::net::cause::CloseCode;
 use crate::net::connection::Connection;
 
 /// How many packets are read from the stream at once, under one lock.
-const READ_BATCH: usize = 32;
+const PACKETS_PER_READ: usize = 32;
 
 /// The part of the frame that is being received.
 #[derive(Debug)]
-enum Stage {
+enum FrameStage {
     Header,
     Head(Header),
     Bulk(Header, Bytes),
@@ -40,37 +40,37 @@ pub(in crate::net) struct FrameReader {
     /// Packets that were received and not yet parsed.
     packets: VecDeque<Bytes>,
     /// The bytes that an unfinished [`Self::read_exact`] has collected so far.
-    partial: BytesMut,
-    stage: Stage,
+    partial_read: BytesMut,
+    stage: FrameStage,
     /// The uncopied bulk pieces, if the caller joins them itself.
-    scattered: Option<Box<ScatteredBulk>>,
+    scattered_bulk: Option<Box<ScatteredBulk>>,
     /// Bytes received, including incomplete frames.
     received_bytes: u64,
     /// The peer's newest protocol version; 0 before its first frame.
-    version: u16,
+    peer_version: u16,
     connection: Connection,
 }
 
 /// The maximum number of uncopied pieces; a mebibyte has about 900. Each piece keeps its whole
 /// packet alive, so a peer that sends one byte at a time could otherwise fill the memory.
-const PIECES_MAX: usize = 1 << 12;
+const UNCOPIED_PIECES_MAX: usize = 1 << 12;
 
 #[derive(Debug, Default)]
 struct ScatteredBulk {
     pieces: Vec<Bytes>,
     /// Number of leading pieces that are joined copies, and hold no packet.
-    joined: usize,
-    bytes: usize,
+    copied_pieces: usize,
+    collected_bytes: usize,
 }
 
 impl ScatteredBulk {
     fn push(&mut self, piece: Bytes) {
-        self.bytes += piece.len();
+        self.collected_bytes += piece.len();
         self.pieces.push(piece);
-        if self.pieces.len() - self.joined > PIECES_MAX {
-            let packets = self.pieces.split_off(self.joined);
+        if self.pieces.len() - self.copied_pieces > UNCOPIED_PIECES_MAX {
+            let packets = self.pieces.split_off(self.copied_pieces);
             self.pieces.push(packets.concat().into());
-            self.joined += 1;
+            self.copied_pieces += 1;
         }
     }
 }
@@ -80,30 +80,30 @@ impl FrameReader {
         Self {
             stream,
             packets: VecDeque::new(),
-            partial: BytesMut::new(),
-            stage: Stage::Header,
-            scattered: None,
+            partial_read: BytesMut::new(),
+            stage: FrameStage::Header,
+            scattered_bulk: None,
             received_bytes: 0,
-            version: 0,
+            peer_version: 0,
             connection: connection.clone(),
         }
     }
 
     /// As [`Self::message`], with the bulk in the pieces in which it came in, uncopied.
-    pub(super) async fn scattered<T: Message>(
+    pub(super) async fn read_scattered<T: Message>(
         &mut self,
     ) -> Result<Option<(T, Vec<Bytes>)>, LinkError> {
-        self.scattered.get_or_insert_default();
-        let Some((message, _)) = self.message().await? else { return Ok(None) };
-        let pieces = self.scattered.take().map(|scattered| scattered.pieces);
+        self.scattered_bulk.get_or_insert_default();
+        let Some((message, _)) = self.read_message().await? else { return Ok(None) };
+        let pieces = self.scattered_bulk.take().map(|scattered| scattered.pieces);
         Ok(Some((message, pieces.unwrap_or_default())))
     }
 
     /// The next message of type `T`, or `None` at the orderly end.
-    pub(in crate::net) async fn message<T: Message>(
+    pub(in crate::net) async fn read_message<T: Message>(
         &mut self,
     ) -> Result<Option<(T, Bytes)>, LinkError> {
-        match self.frame(&[T::KIND]).await? {
+        match self.read_frame(&[T::KIND]).await? {
             Some((_, head, bulk)) => Ok(Some((self.decode(&head)?, bulk))),
             None => Ok(None),
         }
@@ -111,74 +111,74 @@ impl FrameReader {
 
     pub(in crate::net) fn decode<T: Message>(&self, head: &[u8]) -> Result<T, LinkError> {
         codec::decode(head).map_err(|source| {
-            self.close_on_violation(LinkError::Decode { peer: self.peer(), source })
+            self.close_on_violation(LinkError::Decode { peer: self.peer_label(), source })
         })
     }
 
     /// Distributes a frame's bulk over the fields of its message.
-    pub(super) fn attach<T: HasBulk>(&self, message: &mut T, bulk: Bytes) -> Result<(), LinkError> {
+    pub(super) fn attach_bulk<T: HasBulk>(&self, message: &mut T, bulk: Bytes) -> Result<(), LinkError> {
         bulk::attach(message, bulk).map_err(|source| {
-            self.close_on_violation(LinkError::Bulk { peer: self.peer(), source })
+            self.close_on_violation(LinkError::BulkLengthMismatch { peer: self.peer_label(), source })
         })
     }
 
     /// As [`Self::attach`], for bulk that is joined elsewhere.
-    pub(super) fn check<T: HasBulk>(&self, message: &mut T, bytes: usize) -> Result<(), LinkError> {
-        bulk::check(message, bytes).map_err(|source| {
-            self.close_on_violation(LinkError::Bulk { peer: self.peer(), source })
+    pub(super) fn check_bulk_length<T: HasBulk>(&self, message: &mut T, bytes: usize) -> Result<(), LinkError> {
+        bulk::check_length(message, bytes).map_err(|source| {
+            self.close_on_violation(LinkError::BulkLengthMismatch { peer: self.peer_label(), source })
         })
     }
 
     /// The next frame, if it is one of `kinds`. Its lengths are checked before anything is
     /// allocated.
-    pub(in crate::net) async fn frame(
+    pub(in crate::net) async fn read_frame(
         &mut self,
         kinds: &[Kind],
     ) -> Result<Option<(Kind, Bytes, Bytes)>, LinkError> {
         loop {
             self.stage = match &self.stage {
-                Stage::Header => {
+                FrameStage::Header => {
                     let Some(bytes) = self.read_exact(HEADER_BYTES, false).await? else {
                         return Ok(None);
                     };
-                    let header = self.header(&bytes, kinds)?;
-                    self.version = header.version();
-                    Stage::Head(header)
+                    let header = self.parse_header(&bytes, kinds)?;
+                    self.peer_version = header.version();
+                    FrameStage::Head(header)
                 }
-                Stage::Head(header) => {
+                FrameStage::Head(header) => {
                     let header = *header;
                     let head = self.read_exact(header.head_bytes(), false).await?;
-                    Stage::Bulk(header, head.ok_or_else(|| self.truncated())?)
+                    FrameStage::Bulk(header, head.ok_or_else(|| self.truncated_error())?)
                 }
-                Stage::Bulk(header, head) => {
+                FrameStage::Bulk(header, head) => {
                     let header = *header;
                     let head = head.clone();
-                    let bulk = if self.scattered.is_some() {
-                        self.scatter(header.bulk_bytes()).await?;
+                    let bulk = if self.scattered_bulk.is_some() {
+                        self.read_exact_scattered(header.bulk_bytes()).await?;
                         Bytes::new()
                     } else {
                         let bulk = self.read_exact(header.bulk_bytes(), true).await?;
-                        bulk.ok_or_else(|| self.truncated())?
+                        bulk.ok_or_else(|| self.truncated_error())?
                     };
-                    self.stage = Stage::Header;
+                    self.stage = FrameStage::Header;
                     return Ok(Some((header.kind(), head, bulk)));
                 }
             }
         }
     }
 
-    fn header(&self, bytes: &[u8], kinds: &[Kind]) -> Result<Header, LinkError> {
+    fn parse_header(&self, bytes: &[u8], kinds: &[Kind]) -> Result<Header, LinkError> {
         let mut exact = [0; HEADER_BYTES];
         exact.copy_from_slice(bytes);
         let header = Header::decode(&exact)
             // If several kinds are allowed, the error names the first.
             .and_then(|header| match kinds {
-                [expected, ..] if !kinds.contains(&header.kind()) => header.expect(*expected),
+                [expected, ..] if !kinds.contains(&header.kind()) => header.expect_kind(*expected),
                 _ => Ok(header),
             });
         header.map_err(|source| {
             let other_version = matches!(source, FrameError::Version { .. });
-            let error = LinkError::Frame { peer: self.peer(), source };
+            let error = LinkError::BadFrame { peer: self.peer_label(), source };
             if other_version { error } else { self.close_on_violation(error) }
         })
     }
@@ -192,64 +192,64 @@ impl FrameReader {
         }
         loop {
             if !copy
-                && self.partial.is_empty()
+                && self.partial_read.is_empty()
                 && let Some(packet) = self.packets.front_mut()
                 && packet.len() >= want
             {
                 return Ok(Some(packet.split_to(want)));
             }
-            self.partial.reserve(want - self.partial.len());
-            while self.partial.len() < want {
+            self.partial_read.reserve(want - self.partial_read.len());
+            while self.partial_read.len() < want {
                 let Some(packet) = self.packets.front_mut() else {
                     break;
                 };
-                let piece = packet.split_to(packet.len().min(want - self.partial.len()));
-                self.partial.extend_from_slice(&piece);
+                let piece = packet.split_to(packet.len().min(want - self.partial_read.len()));
+                self.partial_read.extend_from_slice(&piece);
                 if packet.is_empty() {
                     self.packets.pop_front();
                 }
             }
-            if self.partial.len() == want {
-                return Ok(Some(core::mem::take(&mut self.partial).freeze()));
+            if self.partial_read.len() == want {
+                return Ok(Some(core::mem::take(&mut self.partial_read).freeze()));
             }
-            if !self.receive().await? {
-                return if self.partial.is_empty() { Ok(None) } else { Err(self.truncated()) };
+            if !self.receive_packets().await? {
+                return if self.partial_read.is_empty() { Ok(None) } else { Err(self.truncated_error()) };
             }
         }
     }
 
     /// Like [`Self::read_exact`], but collects the uncopied pieces in `self.scattered`.
-    async fn scatter(&mut self, want: usize) -> Result<(), LinkError> {
+    async fn read_exact_scattered(&mut self, want: usize) -> Result<(), LinkError> {
         loop {
-            if let Some(scattered) = &mut self.scattered {
-                while scattered.bytes < want
+            if let Some(scattered) = &mut self.scattered_bulk {
+                while scattered.collected_bytes < want
                     && let Some(packet) = self.packets.front_mut()
                 {
-                    let piece = packet.split_to(packet.len().min(want - scattered.bytes));
+                    let piece = packet.split_to(packet.len().min(want - scattered.collected_bytes));
                     scattered.push(piece);
                     if packet.is_empty() {
                         self.packets.pop_front();
                     }
                 }
-                if scattered.bytes == want {
-                    scattered.bytes = 0;
+                if scattered.collected_bytes == want {
+                    scattered.collected_bytes = 0;
                     return Ok(());
                 }
             }
-            if !self.receive().await? {
-                return Err(self.truncated());
+            if !self.receive_packets().await? {
+                return Err(self.truncated_error());
             }
         }
     }
 
     /// Reads more packets from the stream. Returns `false` at its graceful end.
-    async fn receive(&mut self) -> Result<bool, LinkError> {
-        let mut batch = [const { Bytes::new() }; READ_BATCH];
+    async fn receive_packets(&mut self) -> Result<bool, LinkError> {
+        let mut batch = [const { Bytes::new() }; PACKETS_PER_READ];
         let read = self
             .stream
             .read_chunks(&mut batch)
             .await
-            .map_err(|error| LinkError::from_read_error(self.connection.label(), error))?;
+            .map_err(|error| LinkError::from_read_error(self.connection.peer_label(), error))?;
         for packet in batch.into_iter().take(read.unwrap_or(0)) {
             self.received_bytes += packet.len() as u64;
             self.packets.push_back(packet);
@@ -261,22 +261,22 @@ impl FrameReader {
         self.received_bytes
     }
 
-    pub(super) const fn version(&self) -> u16 {
-        self.version
+    pub(super) const fn peer_version(&self) -> u16 {
+        self.peer_version
     }
 
     fn close_on_violation(&self, error: LinkError) -> LinkError {
         let source = core::error::Error::source(&error).map(ToString::to_string);
-        self.connection.close(CloseCode::Protocol, &source.unwrap_or_default());
+        self.connection.close(CloseCode::ProtocolViolation, &source.unwrap_or_default());
         error
     }
 
-    fn truncated(&self) -> LinkError {
-        LinkError::Truncated { peer: self.peer() }
+    fn truncated_error(&self) -> LinkError {
+        LinkError::Truncated { peer: self.peer_label() }
     }
 
-    fn peer(&self) -> Arc<str> {
-        Arc::clone(self.connection.label())
+    fn peer_label(&self) -> Arc<str> {
+        Arc::clone(self.connection.peer_label())
     }
 }
 
@@ -291,8 +291,8 @@ mod tests {
         for at in 0..100_000 {
             scattered.push(packet(at).slice(7..8));
         }
-        assert!(scattered.pieces.len() <= PIECES_MAX + 100_000 / PIECES_MAX + 1);
-        assert_eq!(scattered.bytes, 100_000);
+        assert!(scattered.pieces.len() <= UNCOPIED_PIECES_MAX + 100_000 / UNCOPIED_PIECES_MAX + 1);
+        assert_eq!(scattered.collected_bytes, 100_000);
         let expected: Vec<u8> = (0..100_000_u32).map(|at| at as u8).collect();
         assert!(scattered.pieces.concat() == expected);
     }

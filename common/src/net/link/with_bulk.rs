@@ -24,7 +24,7 @@ impl<In: Message + HasBulk> LinkReceiver<In> {
     /// As [`LinkReceiver::recv`], and when the bulk is not what the message announces.
     pub async fn recv_message(&mut self) -> Result<Option<In>, LinkError> {
         let Some((mut message, bulk)) = self.recv().await? else { return Ok(None) };
-        self.reader.attach(&mut message, bulk)?;
+        self.reader.attach_bulk(&mut message, bulk)?;
         Ok(Some(message))
     }
 
@@ -40,8 +40,8 @@ impl<In: Message + HasBulk> LinkReceiver<In> {
     /// # Errors
     /// As [`Self::recv_message`].
     pub async fn recv_scattered(&mut self) -> Result<Option<(In, Vec<Bytes>)>, LinkError> {
-        let Some((mut message, pieces)) = self.reader.scattered().await? else { return Ok(None) };
-        self.reader.check(&mut message, pieces.iter().map(Bytes::len).sum())?;
+        let Some((mut message, pieces)) = self.reader.read_scattered().await? else { return Ok(None) };
+        self.reader.check_bulk_length(&mut message, pieces.iter().map(Bytes::len).sum())?;
         Ok(Some((message, pieces)))
     }
 }

@@ -22,14 +22,14 @@ const QUEUE_BYTES_MAX: usize = 1 << 20;
 const INLINE_BULK_BYTES_MAX: usize = 4 << 10;
 
 /// The reset code of an abandoned stream. The number has no meaning.
-const ABANDONED_CODE: VarInt = VarInt::from_u32(0);
+const STREAM_RESET_CODE: VarInt = VarInt::from_u32(0);
 
 /// The sending half of a stream. Dropping it without [`Self::finish`] resets the stream.
 #[derive(Debug)]
 pub(in crate::net) struct FrameWriter {
     stream: SendStream,
     /// The buffer into which new frames are encoded. It is sent after `queue`.
-    tail: Vec<u8>,
+    encode_buffer: Vec<u8>,
     queue: VecDeque<Bytes>,
     /// Bytes in `queue`.
     queued_bytes: usize,
@@ -41,7 +41,7 @@ impl FrameWriter {
     pub(in crate::net) fn new(stream: SendStream, connection: &Connection) -> Self {
         Self {
             stream,
-            tail: Vec::new(),
+            encode_buffer: Vec::new(),
             queue: VecDeque::new(),
             queued_bytes: 0,
             pacer: Pacer::new(),
@@ -50,17 +50,17 @@ impl FrameWriter {
     }
 
     /// Encodes a frame behind those already queued. On error the queue is as it was.
-    pub(in crate::net) fn queue<T: Message>(
+    pub(in crate::net) fn enqueue<T: Message>(
         &mut self,
         message: &T,
         bulk: Bytes,
     ) -> Result<(), LinkError> {
-        let start = self.tail.len();
-        self.append_head(start, message, bulk.len()).inspect_err(|_| self.tail.truncate(start))?;
+        let start = self.encode_buffer.len();
+        self.append_head(start, message, bulk.len()).inspect_err(|_| self.encode_buffer.truncate(start))?;
         if bulk.len() <= INLINE_BULK_BYTES_MAX {
-            self.tail.extend_from_slice(&bulk);
+            self.encode_buffer.extend_from_slice(&bulk);
         } else {
-            self.seal_tail();
+            self.queue_encode_buffer();
             self.queued_bytes += bulk.len();
             self.queue.push_back(bulk);
         }
@@ -73,29 +73,29 @@ impl FrameWriter {
         message: &T,
         bulk_bytes: usize,
     ) -> Result<(), LinkError> {
-        self.tail.resize(start + HEADER_BYTES, 0);
-        codec::encode(message, &mut self.tail)
-            .map_err(|source| LinkError::Encode { peer: self.peer(), source })?;
-        let head_bytes = self.tail.len() - start - HEADER_BYTES;
+        self.encode_buffer.resize(start + HEADER_BYTES, 0);
+        codec::encode(message, &mut self.encode_buffer)
+            .map_err(|source| LinkError::Encode { peer: self.peer_label(), source })?;
+        let head_bytes = self.encode_buffer.len() - start - HEADER_BYTES;
         let header = Header::new(T::KIND, head_bytes, bulk_bytes)
-            .map_err(|source| LinkError::Oversized { peer: self.peer(), source })?;
-        self.tail[start..start + HEADER_BYTES].copy_from_slice(&header.encode());
+            .map_err(|source| LinkError::Oversized { peer: self.peer_label(), source })?;
+        self.encode_buffer[start..start + HEADER_BYTES].copy_from_slice(&header.encode());
         Ok(())
     }
 
-    fn peer(&self) -> Arc<str> {
-        Arc::clone(self.connection.label())
+    fn peer_label(&self) -> Arc<str> {
+        Arc::clone(self.connection.peer_label())
     }
 
-    fn seal_tail(&mut self) {
-        if !self.tail.is_empty() {
-            self.queued_bytes += self.tail.len();
-            self.queue.push_back(core::mem::take(&mut self.tail).into());
+    fn queue_encode_buffer(&mut self) {
+        if !self.encode_buffer.is_empty() {
+            self.queued_bytes += self.encode_buffer.len();
+            self.queue.push_back(core::mem::take(&mut self.encode_buffer).into());
         }
     }
 
     pub(in crate::net) async fn flush_if_full(&mut self) -> Result<(), LinkError> {
-        if self.queued_bytes + self.tail.len() < QUEUE_BYTES_MAX {
+        if self.queued_bytes + self.encode_buffer.len() < QUEUE_BYTES_MAX {
             Ok(())
         } else {
             self.flush().await
@@ -103,14 +103,14 @@ impl FrameWriter {
     }
 
     pub(in crate::net) async fn flush(&mut self) -> Result<(), LinkError> {
-        self.seal_tail();
+        self.queue_encode_buffer();
         while !self.queue.is_empty() {
             self.pacer.ready(self.connection.quinn()).await;
             let written = self
                 .stream
                 .write_chunks(self.queue.make_contiguous())
                 .await
-                .map_err(|error| LinkError::from_write_error(self.connection.label(), error))?;
+                .map_err(|error| LinkError::from_write_error(self.connection.peer_label(), error))?;
             self.queue.drain(..written.chunks);
             self.pacer.consume(written.chunks.max(1));
             self.queued_bytes -= written.bytes;
@@ -120,11 +120,11 @@ impl FrameWriter {
 
     pub(in crate::net) async fn finish(mut self) -> Result<(), LinkError> {
         self.flush().await?;
-        self.stream.finish().map_err(|_| LinkError::AlreadyClosed { peer: self.peer() })?;
+        self.stream.finish().map_err(|_| LinkError::AlreadyClosed { peer: self.peer_label() })?;
         match self.stream.stopped().await {
             Ok(None) => Ok(()),
-            Ok(Some(_)) => Err(LinkError::Stopped { peer: self.peer() }),
-            Err(error) => Err(LinkError::from_write_error(self.connection.label(), error.into())),
+            Ok(Some(_)) => Err(LinkError::PeerStoppedReading { peer: self.peer_label() }),
+            Err(error) => Err(LinkError::from_write_error(self.connection.peer_label(), error.into())),
         }
     }
 }
@@ -133,6 +133,6 @@ impl Drop for FrameWriter {
     fn drop(&mut self) {
         // An error means that the stream is already finished or gone. quinn's own drop would finish
         // it, and the peer would mistake the truncation for the orderly end.
-        let _ = self.stream.reset(ABANDONED_CODE);
+        let _ = self.stream.reset(STREAM_RESET_CODE);
     }
 }

@@ -23,46 +23,46 @@ use crate::net::endpoint::udp_socket;
 
 /// After this long without input, the near end counts as gone, although `sshd` may not notice for
 /// hours.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A peer that has not answered for so long has no connection any more, and is dialled from a fresh
 /// port.
-const UNANSWERED_MAX: Duration = Duration::from_secs(3);
+const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of fresh ports. Each is an open file.
-const PORTS_MAX: usize = 256;
+const FRESH_PORTS_MAX: usize = 256;
 
 /// Since when each peer has left datagrams unanswered.
-type Unanswered = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
+type PeerSilenceTimes = Arc<Mutex<BTreeMap<SocketAddr, Instant>>>;
 
 /// A socket, and the task that receives on it.
 struct Port {
     socket: Arc<dyn AsyncUdpSocket>,
-    writable: Pin<Box<dyn UdpPoller>>,
+    write_poller: Pin<Box<dyn UdpPoller>>,
     has_ipv6: bool,
-    _receiving: JoinSet<()>,
+    _receive_task: JoinSet<()>,
 }
 
 impl Port {
-    fn open(outbox: &Outbox, unanswered: &Unanswered) -> io::Result<Self> {
+    fn open(outbox: &Outbox, silent_since: &PeerSilenceTimes) -> io::Result<Self> {
         let socket = udp_socket((Ipv6Addr::UNSPECIFIED, 0).into(), false)
             .or_else(|_| udp_socket((Ipv4Addr::UNSPECIFIED, 0).into(), false))?;
         let socket = TokioRuntime.wrap_udp_socket(socket.into())?;
-        let mut _receiving = JoinSet::new();
-        _receiving.spawn(receive(Arc::clone(&socket), outbox.clone(), Arc::clone(unanswered)));
-        let writable = Arc::clone(&socket).create_io_poller();
+        let mut _receive_task = JoinSet::new();
+        _receive_task.spawn(forward_from_udp(Arc::clone(&socket), outbox.clone(), Arc::clone(silent_since)));
+        let write_poller = Arc::clone(&socket).create_io_poller();
         let has_ipv6 = socket.local_addr()?.is_ipv6();
-        Ok(Self { socket, writable, has_ipv6, _receiving })
+        Ok(Self { socket, write_poller, has_ipv6, _receive_task })
     }
 }
 
 /// Records that a datagram is sent to `peer`. Returns whether the peer has been silent for so long
 /// that another port should be tried.
-fn is_stuck(unanswered: &Unanswered, peer: SocketAddr) -> bool {
-    let mut unanswered = unanswered.lock().unwrap_or_else(PoisonError::into_inner);
+fn record_send_and_check_timeout(silent_since: &PeerSilenceTimes, peer: SocketAddr) -> bool {
+    let mut silent_since = silent_since.lock().unwrap_or_else(PoisonError::into_inner);
     let now = Instant::now();
-    let since = unanswered.entry(to_ipv6_mapped(peer)).or_insert(now);
-    (now - *since > UNANSWERED_MAX).then(|| *since = now).is_some()
+    let since = silent_since.entry(to_ipv6_mapped(peer)).or_insert(now);
+    (now - *since > PEER_SILENCE_TIMEOUT).then(|| *since = now).is_some()
 }
 
 /// Serves until `input` ends. Must be called inside a tokio runtime.
@@ -74,34 +74,34 @@ pub async fn serve(
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
     output.write_all(GREETING).await?;
-    let (outbox, mut queued) = stream::queue();
+    let (outbox, mut queued) = stream::frame_queue();
     let ended = tokio::select! {
-        ended = send(BufReader::with_capacity(BUFFER_BYTES, input), &outbox) => ended,
-        ended = queued.write(&mut output) => ended,
+        ended = forward_to_udp(BufReader::with_capacity(BUFFER_BYTES, input), &outbox) => ended,
+        ended = queued.write_loop(&mut output) => ended,
     };
     ended.or_else(|error| (error.kind() == io::ErrorKind::UnexpectedEof).then_some(()).ok_or(error))
 }
 
-async fn send(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<()> {
-    let unanswered = Unanswered::default();
-    let mut usual = Port::open(outbox, &unanswered)?;
+async fn forward_to_udp(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<()> {
+    let silent_since = PeerSilenceTimes::default();
+    let mut usual = Port::open(outbox, &silent_since)?;
     let mut fresh = BTreeMap::new();
     loop {
-        let Datagrams { peer, stride, bytes } = match stream::read(&mut input, SILENCE_MAX).await? {
+        let Datagrams { peer, stride, bytes } = match stream::read_frame(&mut input, INPUT_TIMEOUT).await? {
             Frame::Datagrams(datagrams) => datagrams,
             Frame::Lookup(name) => {
-                tokio::spawn(look_up(name, outbox.clone()));
+                tokio::spawn(resolve_and_reply(name, outbox.clone()));
                 continue;
             }
             Frame::Heartbeat | Frame::Resolved(..) => continue,
         };
-        if is_stuck(&unanswered, peer) {
+        if record_send_and_check_timeout(&silent_since, peer) {
             fresh.remove(&peer);
-            if fresh.len() < PORTS_MAX {
-                fresh.insert(peer, Port::open(outbox, &unanswered)?);
+            if fresh.len() < FRESH_PORTS_MAX {
+                fresh.insert(peer, Port::open(outbox, &silent_since)?);
             }
         }
-        let Port { socket, writable, has_ipv6, .. } = fresh.get_mut(&peer).unwrap_or(&mut usual);
+        let Port { socket, write_poller, has_ipv6, .. } = fresh.get_mut(&peer).unwrap_or(&mut usual);
         let destination = match has_ipv6 {
             true => to_ipv6_mapped(peer),
             false => SocketAddr::new(peer.ip().to_canonical(), peer.port()),
@@ -112,20 +112,20 @@ async fn send(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<
                 Transmit { destination, ecn: None, contents, segment_size, src_ip: None };
             // Any other failure is a lost packet.
             while socket.try_send(&transmit).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
-                poll_fn(|context| writable.as_mut().poll_writable(context)).await?;
+                poll_fn(|context| write_poller.as_mut().poll_writable(context)).await?;
             }
         }
     }
 }
 
-async fn look_up(name: String, outbox: Outbox) {
+async fn resolve_and_reply(name: String, outbox: Outbox) {
     let addresses = lookup_host(&name).await.map(Iterator::collect).unwrap_or_default();
     outbox.send(Frame::Resolved(name, addresses));
 }
 
 /// Forwards the socket's datagrams into the tunnel. If the socket fails, its peers seem silent, and
 /// are moved to other ports.
-async fn receive(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, unanswered: Unanswered) {
+async fn forward_from_udp(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, silent_since: PeerSilenceTimes) {
     let mut buffer = vec![0; DATAGRAMS_BYTES_MAX];
     let mut metas = [RecvMeta::default()];
     loop {
@@ -134,7 +134,7 @@ async fn receive(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, unanswered: Un
             return;
         }
         let [RecvMeta { addr: peer, len, stride, .. }] = metas;
-        unanswered.lock().unwrap_or_else(PoisonError::into_inner).remove(&to_ipv6_mapped(peer));
+        silent_since.lock().unwrap_or_else(PoisonError::into_inner).remove(&to_ipv6_mapped(peer));
         let bytes = Bytes::copy_from_slice(&buffer[..len]);
         outbox.send(Frame::Datagrams(Datagrams { peer, stride, bytes }));
     }

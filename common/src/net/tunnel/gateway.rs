@@ -6,7 +6,7 @@ use std::process::Command;
 use std::{fmt, fs, io};
 
 use crate::net::access::Role;
-use crate::net::host_port::{ADDRESSES_FILE, command_of};
+use crate::net::host_port::{ADDRESSES_FILE, parse_exec_command};
 use crate::net::identity::Identity;
 
 /// The file in a cluster's directory that has a gateway on each line: `HOST`, `HOST COMMAND` or
@@ -16,7 +16,7 @@ pub const GATEWAYS_FILE: &str = "ssh";
 /// A way to run `allhands` in a place from which UDP reaches the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
-    /// The destination as `ssh` takes it. Without a host, the command runs on this machine.
+    /// The destination as `ssh_command` takes it. Without a host, the command runs on this machine.
     pub host: Option<String>,
     /// What starts `allhands` in a shell, as in `kubectl exec -i POD -- allhands`.
     pub command: String,
@@ -27,16 +27,16 @@ impl Gateway {
     /// `identity`. Daemons have none. `warn` gets a message for the user if the file, or a line of
     /// it, cannot be read.
     pub fn load_all(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
-        let is_person = matches!(identity.own().role, Role::Client | Role::Admin);
+        let is_person = matches!(identity.subject().role, Role::Client | Role::Admin);
         let directory = identity.directory().parent();
         let directory = directory.filter(|one| is_person && one.join(ADDRESSES_FILE).is_file());
-        directory.map(|one| read(&one.join(GATEWAYS_FILE), warn)).unwrap_or_default()
+        directory.map(|one| read_gateways_file(&one.join(GATEWAYS_FILE), warn)).unwrap_or_default()
     }
 
     /// The process that runs `allhands WORDS` at the gateway. A shell reads the words.
-    pub fn run(&self, words: &str) -> Command {
+    pub fn allhands_command(&self, arguments: &str) -> Command {
         let (mut process, prefix) = match &self.host {
-            Some(host) => (Self::ssh(host, &["-o", "ClearAllForwardings=yes"]), ""),
+            Some(host) => (Self::ssh_command(host, &["-o", "ClearAllForwardings=yes"]), ""),
             None => {
                 let mut shell = Command::new("sh");
                 shell.arg("-c");
@@ -44,7 +44,7 @@ impl Gateway {
                 (shell, "exec env ")
             }
         };
-        process.arg(format!("{prefix}{} {words}", self.command));
+        process.arg(format!("{prefix}{} {arguments}", self.command));
         process
     }
 
@@ -54,7 +54,7 @@ impl Gateway {
     }
 
     /// An `ssh` command to `host` with `options`. It never prompts, since no user may be present.
-    pub fn ssh(host: &str, options: &[&str]) -> Command {
+    pub fn ssh_command(host: &str, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);
         // Use an existing control master, but never become one, or ending this process would end
@@ -75,7 +75,7 @@ impl fmt::Display for Gateway {
     }
 }
 
-fn read(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway> {
+fn read_gateways_file(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway> {
     let name = file.display();
     let bytes = fs::read(file).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
@@ -95,7 +95,7 @@ fn read(file: &Path, mut warn: impl FnMut(String)) -> Vec<Gateway> {
         ));
     }
     let gateways = lines.into_iter().map(|line| {
-        if let Some(command) = command_of(line) {
+        if let Some(command) = parse_exec_command(line) {
             return Gateway { host: None, command: command.trim().to_owned() };
         }
         let (host, command) = line.split_once(char::is_whitespace).unwrap_or((line, "allhands"));
@@ -131,7 +131,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut said = String::new();
         fs::write(&file, bytes).unwrap();
-        let gateways = read(file.path(), |warning| said += &warning);
+        let gateways = read_gateways_file(file.path(), |warning| said += &warning);
         (gateways.iter().map(Gateway::to_string).collect(), said)
     }
 
@@ -152,7 +152,7 @@ mod tests {
     fn gateway_may_be_any_command() {
         assert_eq!(lines(b"exec: A=1 tool 'a b' # a pod").0, ["exec:A=1 tool 'a b'"]);
         let gateway = Gateway { host: None, command: "A=1 printf %s, 'a b'".into() };
-        assert_eq!(gateway.run("tunnel").output().unwrap().stdout, b"a b,tunnel,");
+        assert_eq!(gateway.allhands_command("tunnel").output().unwrap().stdout, b"a b,tunnel,");
     }
 
     #[test]
@@ -162,14 +162,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut said = Vec::new();
         for file in [directory.path().join("missing"), directory.path().into()] {
-            read(&file, |warning| said.push(warning));
+            read_gateways_file(&file, |warning| said.push(warning));
         }
         assert!(said.len() == 1 && said[0].contains("cannot be read"), "{said:?}");
     }
 
     #[test]
     fn ssh_to_a_gateway_never_becomes_the_master_of_other_sessions() {
-        let ssh = Gateway::ssh("a", &[]);
+        let ssh = Gateway::ssh_command("a", &[]);
         assert!(ssh.get_args().any(|word| word == "ControlMaster=no"));
     }
 }

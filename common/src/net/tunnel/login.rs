@@ -15,33 +15,33 @@ use super::gateway::Gateway;
 use super::stream::{BUFFER_BYTES, GREETING};
 
 /// How long a login may take. Through a jump host on another continent it takes some four seconds.
-pub const LOGIN_DEADLINE: Duration = Duration::from_secs(12);
+pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A tunnel that is silent for so long is broken. That leaves time for a login within a session's
 /// lease.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The most that is read of a banner, or kept of an error.
-const TEXT_BYTES_MAX: u64 = 64 << 10;
+const LOGIN_OUTPUT_BYTES_MAX: u64 = 64 << 10;
 
 /// A running tunnel process, whose remote end has sent its greeting.
-pub(super) struct Login {
+pub(super) struct TunnelProcess {
     pub(super) input: UnixStream,
     pub(super) output: BufReader<UnixStream>,
-    _process: Process,
+    _process: KillOnDrop,
 }
 
-struct Process(Child);
+struct KillOnDrop(Child);
 
-impl Login {
+impl TunnelProcess {
     /// Starts the process and waits for the greeting. The error is the last line of its standard
     /// error.
     pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
         let (mut login, errors) = Self::spawn(gateway)
             .map_err(|error| format!("cannot start it ({error}); is it installed?"))?;
         let last_error = tokio::spawn(last_line(errors));
-        let deadline = Instant::now() + LOGIN_DEADLINE;
-        let late = |_| format!("the tunnel did not open within {} s", LOGIN_DEADLINE.as_secs());
+        let deadline = Instant::now() + LOGIN_TIMEOUT;
+        let late = |_| format!("the tunnel did not open within {} s", LOGIN_TIMEOUT.as_secs());
         if timeout_at(deadline, login.skip_banner()).await.map_err(late)? {
             return Ok(login);
         }
@@ -72,17 +72,17 @@ impl Login {
         let (input, stdin) = pair()?;
         let (output, stdout) = pair()?;
         let (errors, stderr) = pair()?;
-        let mut command = gateway.run("tunnel");
+        let mut command = gateway.allhands_command("tunnel");
         command.stdin(stdin).stdout(stdout).stderr(stderr);
         // Ctrl-C must not end it: the program still has to cancel its job.
-        let process = Process(command.process_group(0).spawn()?);
+        let process = KillOnDrop(command.process_group(0).spawn()?);
         let output = BufReader::with_capacity(BUFFER_BYTES, output);
         Ok((Self { input, output, _process: process }, errors))
     }
 
     /// Reads past what the login shell prints. Returns whether the exit's greeting came.
     async fn skip_banner(&mut self) -> bool {
-        let mut output = (&mut self.output).take(TEXT_BYTES_MAX);
+        let mut output = (&mut self.output).take(LOGIN_OUTPUT_BYTES_MAX);
         let mut line = Vec::new();
         while matches!(output.read_until(b'\n', &mut line).await, Ok(1..)) {
             if line.ends_with(GREETING) {
@@ -98,7 +98,7 @@ async fn last_line(errors: UnixStream) -> Option<String> {
     let mut last = None;
     loop {
         let mut line = Vec::new();
-        let Ok(1..) = (&mut errors).take(TEXT_BYTES_MAX).read_until(b'\n', &mut line).await else {
+        let Ok(1..) = (&mut errors).take(LOGIN_OUTPUT_BYTES_MAX).read_until(b'\n', &mut line).await else {
             return last;
         };
         let line = String::from_utf8_lossy(&line).replace(char::is_control, "");
@@ -106,7 +106,7 @@ async fn last_line(errors: UnixStream) -> Option<String> {
     }
 }
 
-impl Drop for Process {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // Both fail only if the program has reaped it.
         _ = self.0.kill();

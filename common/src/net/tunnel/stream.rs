@@ -30,7 +30,7 @@ pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
 /// The capacity of the queue of frames. With single Ethernet packets that is 12 MB, more than `ssh`
 /// has in flight.
-const QUEUED_MAX: usize = 8192;
+const SEND_QUEUE_FRAMES: usize = 8192;
 
 /// Datagrams that have waited so long are dropped. TCP loses nothing, so only this tells QUIC to
 /// send more slowly, before the delay reaches its idle timeout.
@@ -64,8 +64,8 @@ pub(super) struct Outbox(mpsc::Sender<(Instant, Frame)>);
 #[derive(Debug)]
 pub(super) struct FrameQueue(mpsc::Receiver<(Instant, Frame)>);
 
-pub(super) fn queue() -> (Outbox, FrameQueue) {
-    let (outbox, queued) = mpsc::channel(QUEUED_MAX);
+pub(super) fn frame_queue() -> (Outbox, FrameQueue) {
+    let (outbox, queued) = mpsc::channel(SEND_QUEUE_FRAMES);
     (Outbox(outbox), FrameQueue(queued))
 }
 
@@ -78,7 +78,7 @@ impl Outbox {
 
 impl FrameQueue {
     /// Writes frames until all outboxes are dropped.
-    pub(super) async fn write(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    pub(super) async fn write_loop(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut bytes = Vec::new();
         loop {
             let beat = |_| Some((Instant::now(), Frame::Heartbeat));
@@ -88,7 +88,7 @@ impl FrameQueue {
             }
             while let Some((since, frame)) = next {
                 if since.elapsed() < QUEUE_DELAY_MAX || !matches!(frame, Frame::Datagrams(_)) {
-                    append(&frame, &mut bytes)?;
+                    encode_frame(&frame, &mut bytes)?;
                 }
                 next =
                     (bytes.len() < DATAGRAMS_BYTES_MAX).then(|| self.0.try_recv().ok()).flatten();
@@ -99,7 +99,7 @@ impl FrameQueue {
     }
 }
 
-fn append(frame: &Frame, bytes: &mut Vec<u8>) -> io::Result<()> {
+fn encode_frame(frame: &Frame, bytes: &mut Vec<u8>) -> io::Result<()> {
     let start = bytes.len();
     bytes.extend([0; 4]);
     codec::encode(frame, bytes).map_err(io::Error::other)?;
@@ -109,7 +109,7 @@ fn append(frame: &Frame, bytes: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Reads the next frame. Fails if none arrives within `read_timeout`.
-pub(super) async fn read(
+pub(super) async fn read_frame(
     from: &mut (impl AsyncRead + Unpin),
     read_timeout: Duration,
 ) -> io::Result<Frame> {
@@ -142,7 +142,7 @@ mod tests {
 
     #[tokio::test]
     async fn tunnel_drops_datagrams_that_were_queued_too_long_but_keeps_control_frames() {
-        let (outbox, mut queued) = queue();
+        let (outbox, mut queued) = frame_queue();
         let old = Instant::now() - QUEUE_DELAY_MAX;
         let new = Instant::now() + TIMEOUT;
         let lookup = || Frame::Lookup("a:1".into());
@@ -151,15 +151,15 @@ mod tests {
         }
         drop(outbox);
         let mut written = Vec::new();
-        queued.write(&mut written).await.unwrap();
+        queued.write_loop(&mut written).await.unwrap();
         let mut written = written.as_slice();
-        assert_eq!(read(&mut written, TIMEOUT).await.unwrap(), lookup());
-        assert_eq!(read(&mut written, TIMEOUT).await.unwrap(), datagrams(b"new"));
+        assert_eq!(read_frame(&mut written, TIMEOUT).await.unwrap(), lookup());
+        assert_eq!(read_frame(&mut written, TIMEOUT).await.unwrap(), datagrams(b"new"));
         assert!(written.is_empty());
     }
 
     #[tokio::test]
     async fn stray_text_in_the_tunnel_stream_is_an_error() {
-        assert!(read(&mut &b"You have new mail.\n"[..], TIMEOUT).await.is_err());
+        assert!(read_frame(&mut &b"You have new mail.\n"[..], TIMEOUT).await.is_err());
     }
 }

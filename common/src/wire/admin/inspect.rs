@@ -52,7 +52,7 @@ named_fields! {
 
 impl WorkerDetails {
     /// The most general of the reasons for which the worker is passed over.
-    pub fn into_refusal(self) -> Option<String> {
+    pub fn into_refusal_reason(self) -> Option<String> {
         self.disk_fault.or(self.program_failure).or(self.exclusion)
     }
 }

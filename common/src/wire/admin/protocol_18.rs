@@ -14,9 +14,9 @@ impl AdminRequest {
                 if version < INSPECT_VERSION =>
             {
                 match (pool_resources, pool_arch) {
-                    (Some(offer), Some(arch)) => Self::DemandForArch { offer, arch },
+                    (Some(worker_resources), Some(arch)) => Self::DemandForArch { worker_resources, arch },
                     (Some(offer), None) => Self::Demand(offer),
-                    (None, _) => Self::Paths,
+                    (None, _) => Self::PathModes,
                 }
             }
             other => other,
@@ -34,7 +34,7 @@ impl AdminResponse {
                 demand,
                 ..InspectResponse::default()
             }),
-            Self::Paths(paths) => {
+            Self::PathModes(paths) => {
                 let workers = paths.into_iter().map(|(id, paths)| {
                     (id, WorkerDetails { paths: Some(paths), ..WorkerDetails::default() })
                 });
@@ -58,15 +58,15 @@ mod tests {
 
     #[test]
     fn only_protocol_18_gets_the_separate_requests() {
-        let offer = Resources::cpus(4);
+        let worker_resources = Resources::cpus(4);
         let workers = InspectRequest { workers: Some(true), ..InspectRequest::default() };
         let pool =
-            InspectRequest { pool_resources: Some(offer.clone()), ..InspectRequest::default() };
+            InspectRequest { pool_resources: Some(worker_resources.clone()), ..InspectRequest::default() };
         let arm_pool = InspectRequest { pool_arch: Some("aarch64".into()), ..pool.clone() };
         for (selection, old) in [
-            (workers, AdminRequest::Paths),
-            (pool, AdminRequest::Demand(offer.clone())),
-            (arm_pool, AdminRequest::DemandForArch { offer, arch: "aarch64".into() }),
+            (workers, AdminRequest::PathModes),
+            (pool, AdminRequest::Demand(worker_resources.clone())),
+            (arm_pool, AdminRequest::DemandForArch { worker_resources, arch: "aarch64".into() }),
         ] {
             let new = AdminRequest::Inspect(selection);
             assert_eq!(new.clone().for_protocol(18), old);
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn replies_of_protocol_18_fill_their_fields() {
-        let paths = AdminResponse::Paths(alloc::vec![(WorkerId(7), PathMode::Same)]);
+        let paths = AdminResponse::PathModes(alloc::vec![(WorkerId(7), PathMode::Same)]);
         let workers = paths.into_inspection().unwrap().workers.unwrap();
         assert_eq!(workers[&WorkerId(7)].paths, Some(PathMode::Same));
 

@@ -77,7 +77,7 @@ impl Blob {
     /// # Errors
     /// There is no room, even after evicting everything possible.
     pub fn reserve(&self, range: Range<u64>) -> Result<InUse, ReserveError> {
-        let chunks = self.manifest().chunks_of(range);
+        let chunks = self.manifest().chunks_covering(range);
         let bytes = self.body.disk_bytes_of(std::slice::from_ref(&chunks));
         self.store().retry_while_full(bytes, || {
             let in_use = InUse::new(self, chunks.clone());
@@ -135,17 +135,17 @@ impl Blob {
 
     /// Whether the bytes `range` are here, as far as is known.
     pub fn has(&self, range: Range<u64>) -> bool {
-        self.body.has(self.manifest().chunks_of(range))
+        self.body.has(self.manifest().chunks_covering(range))
     }
 
     /// Whether the bytes `range` are here and need no check before they are handed out.
     pub fn has_verified(&self, range: Range<u64>) -> bool {
-        self.body.has_verified(self.manifest().chunks_of(range))
+        self.body.has_verified(self.manifest().chunks_covering(range))
     }
 
     /// Protects the chunks that cover the bytes `range` from eviction.
     pub fn protect(&self, range: Range<u64>) -> InUse {
-        InUse::new(self, self.manifest().chunks_of(range))
+        InUse::new(self, self.manifest().chunks_covering(range))
     }
 
     /// Maps the bytes `range`. Only the chunks that cover it must be here, and only they are
@@ -155,7 +155,7 @@ impl Blob {
     /// A chunk is not here or is damaged, the blob is shorter, or the system refuses.
     pub fn map(&self, range: Range<u64>) -> Result<Map, ReadError> {
         let length = self.check_range(&range)?;
-        let file = self.body.open_verified(self.manifest().chunks_of(range.clone()))?;
+        let file = self.body.open_verified(self.manifest().chunks_covering(range.clone()))?;
         crate::map::map(file.as_fd(), range.start, length).map_err(|source| self.map_error(source))
     }
 
@@ -165,7 +165,7 @@ impl Blob {
     /// As [`Blob::map`].
     pub fn file_range(&self, range: Range<u64>) -> Result<FileRange, ReadError> {
         let bytes = self.check_range(&range)?;
-        let file = self.body.open_verified(self.manifest().chunks_of(range.clone()))?;
+        let file = self.body.open_verified(self.manifest().chunks_covering(range.clone()))?;
         let file = file.as_fd().try_clone_to_owned().map_err(|source| {
             let path = self.body.paths.bytes.clone();
             ReadError::Io { id: self.id(), path, source }

@@ -196,7 +196,7 @@ impl Body {
     /// The length needs its own check: the manifest's author may have hashed a chunk of another
     /// length.
     pub(super) fn has_length(&self, index: u32, bytes: &[u8]) -> bool {
-        let range = self.manifest.range_of(index);
+        let range = self.manifest.chunk_byte_range(index);
         range.is_some_and(|range| range.end - range.start == bytes.len() as u64)
     }
 
@@ -326,7 +326,7 @@ impl Body {
     /// Reads a chunk into `bytes` if it is here and intact.
     pub(super) fn read_chunk(&self, index: u32, bytes: &mut Buffer) -> Result<(), ReadError> {
         let id = self.id;
-        let (Some(range), Some(chunk)) = (self.manifest.range_of(index), self.chunk(index)) else {
+        let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk(index)) else {
             let at = u64::from(index) * u64::from(CHUNK_BYTES);
             return Err(ReadError::OutOfRange { id, bytes: self.manifest.bytes(), at });
         };

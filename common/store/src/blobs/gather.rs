@@ -50,7 +50,7 @@ impl Blob {
         range: Range<u64>,
         file: Option<&File>,
     ) -> Result<InUse, GatherError> {
-        let chunks = self.manifest().chunks_of(range.clone());
+        let chunks = self.manifest().chunks_covering(range.clone());
         let in_use = self.reserve(range).map_err(GatherError::NoSpace)?;
         self.body.scrub(chunks.clone()).map_err(GatherError::VerifyExisting)?;
         let here = self.body.presence();
@@ -71,7 +71,7 @@ impl Blob {
 
     /// Copies a chunk from `file`, if the file has the right bytes there.
     fn copy_from(&self, file: &File, index: u32, bytes: &mut Buffer) -> Result<(), GatherError> {
-        let Some(range) = self.manifest().range_of(index) else { return Ok(()) };
+        let Some(range) = self.manifest().chunk_byte_range(index) else { return Ok(()) };
         let is_read =
             file.read_exact_at(bytes.resize(range.end - range.start), range.start).is_ok();
         if is_read && self.body.check_chunk(index, bytes).is_ok() {

@@ -384,10 +384,10 @@ impl<'s> IncomingFile<'s> {
     fn complete(&self, blob: Blob) -> Result<Blob, PutError> {
         let all = 0..blob.manifest().bytes();
         let _in_use = blob.reserve(all.clone()).map_err(no_space)?;
-        blob.body.scrub(blob.manifest().chunks_of(all)).map_err(PutError::VerifyExisting)?;
+        blob.body.scrub(blob.manifest().chunks_covering(all)).map_err(PutError::VerifyExisting)?;
         let mut bytes = Buffer::take();
         for index in blob.missing().into_iter().flatten() {
-            let Range { start, end } = blob.manifest().range_of(index).unwrap_or_default();
+            let Range { start, end } = blob.manifest().chunk_byte_range(index).unwrap_or_default();
             let read = self.file.read_at(bytes.resize(end - start), start);
             read.map_err(|source| self.io_error(source))?;
             blob.write_chunk(index, &bytes).map_err(|error| match error {

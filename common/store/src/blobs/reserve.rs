@@ -65,7 +65,7 @@ impl Store {
         range: Range<u64>,
         partial: bool,
     ) -> Result<Blob, ReserveError> {
-        let chunks = manifest.chunks_of(range);
+        let chunks = manifest.chunks_covering(range);
         let blob = match self.find(&manifest.id(), partial) {
             Some(blob) => blob,
             None => self.create_blob(manifest, chunks.clone(), partial)?,

@@ -36,7 +36,7 @@ fn user_file_can_be_mapped_and_hashed_without_a_copy() {
     assert!(matches!(file.map(0..end + 1), Err(InPlaceError::OutOfRange { .. })));
 
     let manifest = file.manifest().unwrap();
-    assert_eq!(*manifest, Manifest::of(&content).unwrap());
+    assert_eq!(*manifest, Manifest::from_data(&content).unwrap());
     assert!(file.read_chunk(&manifest, 3).unwrap() == content[3 * CHUNK_BYTES as usize..]);
     assert!(matches!(file.read_chunk(&manifest, 4), Err(InPlaceError::OutOfRange { .. })));
 }
@@ -139,6 +139,6 @@ fn non_regular_file_is_rejected() {
 fn an_empty_file_is_an_empty_blob() {
     let (_dir, path) = file(b"");
     let file = FileInPlace::open(&path).unwrap();
-    assert_eq!(*file.manifest().unwrap(), Manifest::of(b"").unwrap());
+    assert_eq!(*file.manifest().unwrap(), Manifest::from_data(b"").unwrap());
     assert_eq!(&*file.map(0..0).unwrap(), b"");
 }

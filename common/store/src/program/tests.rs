@@ -13,7 +13,7 @@ fn build(chunks: u8) -> Vec<u8> {
 
 /// Puts a program together from one who has `bytes`: which chunks travelled.
 fn fetch(directory: &Path, bytes: &[u8]) -> Result<Vec<u32>, AssemblyError> {
-    let manifest = Manifest::of(bytes).unwrap();
+    let manifest = Manifest::from_data(bytes).unwrap();
     let source = tempfile::tempfile().unwrap();
     source.write_all_at(bytes, 0).unwrap();
     let list = encode_manifest(&manifest).unwrap();
@@ -47,7 +47,7 @@ fn rebuilt_program_transfers_only_changed_chunks() {
 fn valid_chunks_are_reused_after_a_crash() {
     let directory = tempfile::tempdir().unwrap();
     let bytes = build(4);
-    let part = directory.path().join(format!("{}.part", id_of(&Manifest::of(&bytes).unwrap())));
+    let part = directory.path().join(format!("{}.part", id_of(&Manifest::from_data(&bytes).unwrap())));
     let mut torn = bytes[..2 * CHUNK + 9].to_vec();
     torn[7] ^= 1;
     fs::write(part, torn).unwrap();
@@ -59,8 +59,8 @@ fn program_download_rejects_a_wrong_manifest_or_chunk() {
     let directory = tempfile::tempdir().unwrap();
     let bytes = build(2);
     let other = build(1);
-    let manifest = Manifest::of(&bytes).unwrap();
-    let others = Manifest::of(&other).unwrap();
+    let manifest = Manifest::from_data(&bytes).unwrap();
+    let others = Manifest::from_data(&other).unwrap();
     let mut list = Vec::new();
     codec::encode(&others, &mut list).unwrap();
     let id = id_of(&manifest);
@@ -84,7 +84,7 @@ fn program_download_rejects_a_wrong_manifest_or_chunk() {
 #[test]
 fn chunk_is_readable_as_soon_as_it_arrives() {
     let directory = tempfile::tempdir().unwrap();
-    let manifest = Manifest::of(b"abc").unwrap();
+    let manifest = Manifest::from_data(b"abc").unwrap();
     let list = encode_manifest(&manifest).unwrap();
     let assembly = Assembly::begin(directory.path(), id_of(&manifest), &list, 3).unwrap();
     assert_eq!(assembly.read(0).unwrap(), None);

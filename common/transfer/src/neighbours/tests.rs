@@ -50,7 +50,7 @@ struct InPlace(File);
 
 impl Lender for InPlace {
     fn lend(&self, _: BlobId) -> Option<LentBlob> {
-        let manifest = Arc::new(Manifest::of(&content()).unwrap());
+        let manifest = Arc::new(Manifest::from_data(&content()).unwrap());
         Some(LentBlob { manifest, file: self.0.try_clone().unwrap().into(), stored: false })
     }
 }
@@ -83,7 +83,7 @@ async fn blob_in_a_writable_file_on_the_same_machine_is_copied_instead_of_hard_l
     let lender = Arc::new(InPlace(file.try_clone().unwrap()));
     let lender = start(&machine, CLUSTER, 1 << 30, |_| lender);
     let requester = start(&machine, CLUSTER, 1 << 30, of_store);
-    let blob = BlobRef { id: Manifest::of(&content()).unwrap().id(), bytes: BYTES };
+    let blob = BlobRef { id: Manifest::from_data(&content()).unwrap().id(), bytes: BYTES };
     let part = requester.neighbours.fetch(blob, CHUNK..2 * CHUNK).await.unwrap();
     file.write_all_at(b"changed", 0).unwrap();
     assert!(requester.neighbours.fetch(blob, 0..5).await.is_none());

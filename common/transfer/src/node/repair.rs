@@ -78,7 +78,7 @@ async fn fetch(
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let Some(manifest) = store_io::manifest(Arc::clone(&store), blob).await? else { return Ok(()) };
-    let bytes = manifest.range_of(chunk);
+    let bytes = manifest.chunk_byte_range(chunk);
     let local = store_io::open_existing(store, blob, bytes.clone()).await?;
     let (done, outcome) = oneshot::channel();
     let length = manifest.bytes();

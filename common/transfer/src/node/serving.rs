@@ -107,7 +107,7 @@ async fn serve_link(
     counter: &TrafficCounter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let link: Link<DataResponse, DataRequest> = applicant.welcome(BUILD).await?;
+    let link: Link<DataResponse, DataRequest> = applicant.accept(BUILD).await?;
     let (sender, receiver) = link.split();
     let (responses, queue) = mpsc::channel(RESPONSES_MAX);
     // The queue identifies the link. It stays open as long as the loop holds its sender.

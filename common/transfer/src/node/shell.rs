@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use allhands_common::blob::{BlobId, chunks_of};
+use allhands_common::blob::{BlobId, chunks_covering};
 use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
@@ -119,7 +119,7 @@ impl BlobWaiters {
     /// All chunks that the blob can have, by the greatest length that a waiter expects.
     fn all_chunks(&self) -> ChunkRange {
         let bytes = self.waiters.values().map(|waiter| waiter.length).max();
-        let chunks = chunks_of(0..bytes.unwrap_or(0));
+        let chunks = chunks_covering(0..bytes.unwrap_or(0));
         ChunkRange::new(chunks.start, chunks.end)
     }
 
@@ -127,7 +127,7 @@ impl BlobWaiters {
     fn needs(&self, chunk: u32) -> bool {
         self.waiters.values().any(|waiter| {
             let bytes = waiter.bytes.clone().unwrap_or(0..waiter.length);
-            chunks_of(bytes).contains(&chunk)
+            chunks_covering(bytes).contains(&chunk)
         })
     }
 }

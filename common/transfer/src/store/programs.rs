@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use allhands_common::blob::{BlobId, Manifest, chunks_of};
+use allhands_common::blob::{BlobId, Manifest, chunks_covering};
 use allhands_common::program::ProgramId;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::program::{self, Assembly};
@@ -61,7 +61,7 @@ impl ProgramOverlay {
     /// A complete program, and its number of chunks. It is not hashed here: the receiver does that.
     fn file(&self, blob: BlobId) -> Option<(File, u32)> {
         let file = File::open(program::path(self.directory.as_ref()?, ProgramId(blob.0))).ok()?;
-        let chunks = chunks_of(0..file.metadata().ok()?.len()).end;
+        let chunks = chunks_covering(0..file.metadata().ok()?.len()).end;
         Some((file, chunks))
     }
 }
@@ -144,7 +144,7 @@ fn first_chunks(chunks: u32) -> ChunkSet {
 }
 
 fn present(assembly: &Assembly) -> ChunkSet {
-    let mut present = first_chunks(chunks_of(0..assembly.manifest().bytes()).end);
+    let mut present = first_chunks(chunks_covering(0..assembly.manifest().bytes()).end);
     for chunk in assembly.missing() {
         present.remove(ChunkRange::new(chunk, chunk + 1));
     }
@@ -180,7 +180,7 @@ mod tests {
         let data = Store::open(blobs.path(), ClusterId([1; 16]), 1 << 20).unwrap();
         let store = ProgramOverlay::new(Some(programs.path().into()), Arc::new(data.clone()));
         let chunks = [Bytes::from(vec![1; CHUNK_BYTES as usize]), Bytes::from("the end")];
-        let manifest = Manifest::of(&chunks.concat()).unwrap();
+        let manifest = Manifest::from_data(&chunks.concat()).unwrap();
         let blob = manifest.id();
         let list = program::encode_manifest(&manifest).unwrap();
         let assembly = Assembly::begin(programs.path(), ProgramId(blob.0), &list, u64::MAX);

@@ -11,7 +11,7 @@ use allhands_common::codec;
 use allhands_common::frame::{Header, Kind};
 use allhands_common::id::BlobId;
 use allhands_common::net::access::Role;
-use allhands_common::net::cause::{Cause, CloseCode, PeerCode};
+use allhands_common::net::cause::{Cause, CloseCode, PeerCloseCode};
 use allhands_common::wire::data::{ChunkRange, DataRequest, DataResponse, Holder, Node};
 use allhands_transfer::node::FetchError;
 use proptest::prelude::*;
@@ -78,7 +78,7 @@ fn hostile_responses() -> Vec<Attack> {
     let cut = encoded(&DataResponse::Have {
         blob: BlobId(blob),
         chunks: vec![ChunkRange::new(0, 4)],
-        others: Vec::new(),
+        other_requesters: Vec::new(),
     });
     let mut all = attacks(kind, Kind::ChunkRequest);
     all.extend([
@@ -97,7 +97,7 @@ fn encoded<T: serde::Serialize>(message: &T) -> Vec<u8> {
 }
 
 fn assert_told(attack: &Attack, cause: &Cause) {
-    let Cause::ClosedByPeer { code: PeerCode::Known(CloseCode::Protocol), reason } = cause else {
+    let Cause::ClosedByPeer { code: PeerCloseCode::Known(CloseCode::ProtocolViolation), reason } = cause else {
         panic!("{}: {cause}", attack.name)
     };
     assert!(!reason.is_empty() && reason.contains(attack.told), "{}: {reason}", attack.name);
@@ -142,7 +142,7 @@ fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
             for request in 0..8 {
                 let blob = put.blob();
                 let chunk = request as u32 % 3;
-                let ask = DataRequest::Chunk { request, blob, chunk, failed: Vec::new() };
+                let ask = DataRequest::Chunk { request, blob, chunk, failed_holders: Vec::new() };
                 asks.extend(frame(Kind::ChunkRequest, &encoded(&ask), 0));
             }
             send.write_all(&asks).await.unwrap();
@@ -202,7 +202,7 @@ proptest! {
     fn truncated_message_does_not_decode(request in any::<u64>(), chunk in any::<u32>(), at in 0_usize..1000) {
         let node = Node { role: Role::Worker, name: "w".to_owned() };
         let blob = BlobId([7; 32]);
-        let ask = encoded(&DataRequest::Chunk { request, blob, chunk, failed: vec![node.clone()] });
+        let ask = encoded(&DataRequest::Chunk { request, blob, chunk, failed_holders: vec![node.clone()] });
         let cut = at % ask.len();
         prop_assert!(codec::decode::<DataRequest>(&ask[..cut]).is_err());
         let holder = Holder { node, addresses: vec![LOOPBACK] };

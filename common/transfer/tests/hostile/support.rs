@@ -72,7 +72,7 @@ impl Put {
     }
 
     pub(crate) fn of(bytes: &[u8]) -> Self {
-        Self { blob: Manifest::of(bytes).unwrap().id(), length: bytes.len() as u64 }
+        Self { blob: Manifest::from_data(bytes).unwrap().id(), length: bytes.len() as u64 }
     }
 }
 
@@ -84,7 +84,7 @@ impl Cluster {
     }
 
     pub(crate) fn endpoint(&self, role: Role, name: &str) -> Endpoint {
-        let validity = Validity::days(SystemTime::now(), 1);
+        let validity = Validity::for_days(SystemTime::now(), 1);
         let files = self.0.issue(role, name, validity, PathBuf::from(name)).unwrap();
         let identity = Identity::verify(&files, SystemTime::now()).unwrap();
         // Nobody is dead because this machine stalls.
@@ -169,7 +169,7 @@ impl Honest {
 /// Opens a link for chunks, and gives its bare stream.
 pub(crate) async fn raw_hello(connection: &Connection) -> (quinn::SendStream, quinn::RecvStream) {
     let (mut send, mut receive) = connection.quinn().open_bi().await.unwrap();
-    let hello = Hello { cluster: CLUSTER, purpose: Purpose::Chunks, build: String::new() };
+    let hello = Hello { cluster: CLUSTER, purpose: Purpose::Chunks, build_version: String::new() };
     write_frame(&mut send, Kind::Hello, &hello).await;
     let mut header = [0; 16];
     soon(receive.read_exact(&mut header)).await.unwrap();
@@ -182,7 +182,7 @@ pub(crate) async fn raw_hello(connection: &Connection) -> (quinn::SendStream, qu
 pub(crate) async fn respond_to_with(endpoint: Endpoint, bytes: Vec<u8>) -> Cause {
     let connection = endpoint.accept().await.unwrap().establish().await.unwrap();
     let (mut send, _receive) = connection.quinn().accept_bi().await.unwrap();
-    write_frame(&mut send, Kind::Welcome, &Welcome { build: String::new() }).await;
+    write_frame(&mut send, Kind::Welcome, &Welcome { build_version: String::new() }).await;
     // The other side may stop the stream before all is written.
     let _ = send.write_all(&bytes).await;
     let _ = send.finish();

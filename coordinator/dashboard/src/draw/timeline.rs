@@ -123,7 +123,7 @@ impl Shape<'_, '_> {
             false => ("several tasks".into(), phase.text().into()),
         };
         let link = match self.is_single_bar {
-            true => task_link(run.summary.job, span.stretch.first()),
+            true => task_link(run.summary.job, span.stretch.first_task()),
             false => format!(
                 "/jobs/{}/timeline?from={}&to={}",
                 run.summary.job, self.during.start, self.during.end
@@ -164,7 +164,7 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
     {
         let during = bar.during.start.max(window.start)..bar.during.end.min(window.end);
         let tasks = bar.span.stretch.range.len().into();
-        let failed = bar.span.stretch.failed.into();
+        let failed = bar.span.stretch.failed_tasks.into();
         let busy = during.end - during.start;
         let is_narrow = |during: &Range<u64>| during.end - during.start < narrow;
         let last = shapes.iter_mut().rfind(|shape| shape.first.phase == bar.phase).filter(|last| {

@@ -116,7 +116,7 @@ pub(super) async fn coordinators(
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
     let observer = check_access(&site, &viewer)?;
-    let members = observer.members().all;
+    let members = observer.members().coordinators;
     let own = members.iter().map(async |one| {
         match observer
             .ask_coordinator(one.coordinator, viewer.name(), AdminRequest::NodeStatus)

@@ -73,9 +73,9 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     let mut opened: Vec<&Span> = Vec::new();
     if let Some(open) = open {
         opened.extend(
-            run.spans_by_task().filter(|span| span.stretch.is_try() && node_of(span) == Some(open)),
+            run.spans_by_task().filter(|span| span.stretch.counts_as_try() && node_of(span) == Some(open)),
         );
-        opened.sort_by_key(|span| span.stretch.submitted);
+        opened.sort_by_key(|span| span.stretch.submitted_at);
         let all = opened.len();
         opened = opened.into_iter().skip(params.skip).take(EXPANDED_BOXES_MAX).collect();
         let skip = Some(params.skip.saturating_add(EXPANDED_BOXES_MAX))
@@ -89,13 +89,13 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     }
     nodes.extend(opened.iter().map(|span| {
         let title = run.title(span);
-        let link = task_link(job.job, span.stretch.first());
+        let link = task_link(job.job, span.stretch.first_task());
         Some(Node {
             title,
             text: state(span),
             link,
             is_group: false,
-            has_failed: span.stretch.failed > 0,
+            has_failed: span.stretch.failed_tasks > 0,
             colour: Colour::of(run, run.function_path(span)),
         })
     }));

@@ -58,12 +58,12 @@ pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Pag
             }
         }
         p.facts {
-            span { b { (count(counts.done)) } @if let Some(total) = job.total() { " of " (count(total)) } " tasks done" }
+            span { b { (count(counts.done)) } @if let Some(total) = job.total_tasks() { " of " (count(total)) } " tasks done" }
             @for (number, what) in others { @if number > 0 { span { b { (count(number)) } " " (what) } } }
             span { (job_duration(job)) }
             span.quiet { (job.program) ", started by " (job.owner) " on " (time(job.started_ms)) }
         }
-        (progress(&counts, job.total()))
+        (progress(&counts, job.total_tasks()))
         @if let Some(text) = exit_text(job) { pre.error.exit { (text) } }
         nav.tabs aria-label="Job" {
             @for (name, end, key) in TABS {

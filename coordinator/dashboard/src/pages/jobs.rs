@@ -106,9 +106,9 @@ fn row(job: &Summary) -> Markup {
                 }
             }
             td { (badge(job.state())) }
-            td { (progress(&job.counts, job.total())) }
-            td.number data-unit=(tasks_unit(job.total())) {
-                @match job.total() { Some(total) => (count(total)), None => { (count(job.counts.tasks)) "+" } }
+            td { (progress(&job.counts, job.total_tasks())) }
+            td.number data-unit=(tasks_unit(job.total_tasks())) {
+                @match job.total_tasks() { Some(total) => (count(total)), None => { (count(job.counts.tasks)) "+" } }
             }
             (count_cell(job.counts.failed, "failed"))
             td { (job_duration(job)) }

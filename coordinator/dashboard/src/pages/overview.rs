@@ -49,7 +49,7 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
     let rows = track_rows(run, &tracks);
     // For calls that the program has not sent yet, only the total is known, not the function.
     let total_of = |tasks| {
-        job.total()
+        job.total_tasks()
             .filter(|total| job.functions.len() == 1 || *total == job.counts.tasks)
             .map(|total| total - job.counts.tasks + tasks)
     };
@@ -86,7 +86,7 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
                     (count_cell(counts.retries, "retries"))
                     (count_cell(counts.cached, "cache hits"))
                     td.number data-unit="each" { (mean_us(run, name).map(duration).unwrap_or_default()) }
-                    @let used = job.report.used.iter().find(|(of, _)| of == name).map(|(_, used)| used);
+                    @let used = job.report.function_usage.iter().find(|(of, _)| of == name).map(|(_, used)| used);
                     @let percent = used.and_then(|used| used.cpu_percent());
                     td.number.zero[percent.is_none()] data-unit="of a core" { @if let Some(percent) = percent { (percent) " %" } }
                     td.number.zero[used.is_none()] data-unit="at most" { @if let Some(used) = used { (MemorySize(used.peak_bytes)) } }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
-use allhands_common::wire::usage::{RunningTasks, RunningView};
+use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
 use allhands_history::formatting::{duration, short_name};
 use allhands_history::running::{NO_STACK, fetch_stacks, straggler_note};
 use axum::Extension;
@@ -56,12 +56,12 @@ pub(super) async fn stacks(
     Ok(Page { refresh: Refresh::Never, ..page.await? })
 }
 
-fn table<'a>(job: JobId, tasks: impl Iterator<Item = &'a RunningView>, has_stacks: bool) -> Markup {
+fn table<'a>(job: JobId, tasks: impl Iterator<Item = &'a RunningTaskView>, has_stacks: bool) -> Markup {
     wrapping_table(
         &["Call", "Worker", "#Age", "#Processor", "#Memory"],
         html! {
             @for task in tasks {
-                @let running = &task.running;
+                @let running = &task.sample;
                 tr {
                     td.wraps {
                         a href=(task_link(job, running.task)) { (short_name(&running.call)) }

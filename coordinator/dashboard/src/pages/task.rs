@@ -34,7 +34,7 @@ pub(super) async fn page(
         // Use the leader's response only for a task of this job: the viewer may not be allowed to
         // see others.
         let recorded = run.explain(task).ok_or_else(unknown_task)?;
-        let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end.is_none());
+        let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end_reason.is_none());
         let explanation = match response {
             Ok(AdminResponse::Explanation(lines)) if is_open => lines,
             _ => recorded,
@@ -63,19 +63,19 @@ fn details(run: &Run, task: TaskId) -> Markup {
             html! { span { (state(span)) @if let Some(worker) = worker { " on " (worker) } } };
         Row { label, worker: None, bars: Cow::Owned(bars(run, span)) }
     });
-    let start = tries[0].stretch.submitted.0;
-    let window = start..last.stretch.finished.map_or(run.end, |at| at.0).max(start + 1);
-    let arguments = last.stretch.edges.iter().filter(|edge| edge.index == task.index);
+    let start = tries[0].stretch.submitted_at.0;
+    let window = start..last.stretch.finished_at.map_or(run.end, |at| at.0).max(start + 1);
+    let arguments = last.stretch.edges.iter().filter(|edge| edge.dependent_index == task.index);
     let errors: Vec<_> = run.errors().filter(|(error, _)| error.task == task).collect();
     let neighbours =
         [("previous task", task.index.checked_sub(1)), ("next task", task.index.checked_add(1))];
     html! {
-        @if run.call(task).is_none() && last.stretch.started.is_some() {
+        @if run.call(task).is_none() && last.stretch.started_at.is_some() {
             p.quiet { "This task's arguments were not recorded: they are too large, or it was one of many quick tasks." }
         }
         p.facts {
             @if let Some(parent) = last.parent { span { "called by " (link(parent)) } }
-            @for edge in arguments.take(LISTED_MAX) { span { "takes " (link(edge.on)) } }
+            @for edge in arguments.take(LISTED_MAX) { span { "takes " (link(edge.target)) } }
             @if run.spans.iter().any(|span| span.parent == Some(task)) {
                 a href={ "/jobs/" (job) "/timeline?by=calls&under=" (task) } { "its calls" }
             }
@@ -113,9 +113,9 @@ pub(super) fn state(span: &Span) -> String {
     let stretch = &span.stretch;
     let word = match State::of(stretch) {
         State::Failed if stretch.range.len() > 1 => {
-            return format!("{} failed", count(stretch.failed.into()));
+            return format!("{} failed", count(stretch.failed_tasks.into()));
         }
-        State::NotRun if span.queued_for == QueueReason::Cache => "cached",
+        State::NotRun if span.queue_reason == QueueReason::Cache => "cached",
         State::Round => "done",
         State::DependencyFailed => "failed",
         State::Bystander => "killed",

@@ -70,7 +70,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
                         aria-current=[(which == params.by).then_some("true")] { (name) }
                 }
                 @if let Some(caller) = under.and_then(|task| run.tries(task).pop()) {
-                    span { "called by " a href=(task_link(run.summary.job, caller.stretch.first())) { (run.title(caller)) } }
+                    span { "called by " a href=(task_link(run.summary.job, caller.stretch.first_task())) { (run.title(caller)) } }
                 }
             }
             (zoom_buttons(run, &window, &params))
@@ -119,7 +119,7 @@ struct Node<'a> {
 impl<'a> Tree<'a> {
     fn new(run: &'a Run, window: &'a Range<u64>) -> Self {
         let mut calls = BTreeMap::<_, Vec<&Span>>::new();
-        for span in run.spans_by_task().filter(|span| span.stretch.is_try()) {
+        for span in run.spans_by_task().filter(|span| span.stretch.counts_as_try()) {
             calls.entry(span.parent).or_default().push(span);
         }
         // Calls of an unrecorded task go to the top level.
@@ -128,7 +128,7 @@ impl<'a> Tree<'a> {
         let orphans: Vec<_> = calls.extract_if(.., |task, _| is_unknown(task)).collect();
         calls.entry(None).or_default().extend(orphans.into_iter().flat_map(|(_, spans)| spans));
         for spans in calls.values_mut() {
-            spans.sort_by_cached_key(|span| span.stretch.started.map_or(u64::MAX, |at| at.0));
+            spans.sort_by_cached_key(|span| span.stretch.started_at.map_or(u64::MAX, |at| at.0));
         }
         Self { run, window, calls }
     }
@@ -161,7 +161,7 @@ impl<'a> Tree<'a> {
     }
 
     fn children(&self, span: &Span) -> impl Iterator<Item = &'a Span> {
-        let first = span.stretch.first();
+        let first = span.stretch.first_task();
         let end = span.stretch.range.end;
         let theirs = self.calls.range(Some(first)..Some(TaskId { index: end, ..first }));
         theirs.flat_map(|(_, spans)| spans).copied()
@@ -171,8 +171,8 @@ impl<'a> Tree<'a> {
     /// calls may end much later.
     fn is_shown(&self, span: &Span) -> bool {
         let stretch = &span.stretch;
-        let is_over = stretch.finished.is_some_and(|at| at.0 < self.window.start);
-        stretch.submitted.0 <= self.window.end && (!is_over || self.children(span).next().is_some())
+        let is_over = stretch.finished_at.is_some_and(|at| at.0 < self.window.start);
+        stretch.submitted_at.0 <= self.window.end && (!is_over || self.children(span).next().is_some())
     }
 
     fn row(&self, Node { span, depth, is_open }: Node<'a>, params: &Params) -> Row<'a, 'a> {
@@ -180,7 +180,7 @@ impl<'a> Tree<'a> {
         let caller = self.children(span).next().and_then(|child| child.parent).filter(|_| !is_open);
         let label = html! {
             span.indent { ("\u{2003}".repeat(depth)) }
-            a href=(task_link(self.run.summary.job, span.stretch.first())) title=(title) { (title) }
+            a href=(task_link(self.run.summary.job, span.stretch.first_task())) title=(title) { (title) }
             @if let Some(task) = caller {
                 a.more href=(query_link(&Params { under: Some(task.to_string()), page: 0, ..params.clone() })) title="Show the tasks that this task submitted" {
                     "+" (count(self.children(span).count() as u64))

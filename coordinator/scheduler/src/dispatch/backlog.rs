@@ -451,7 +451,7 @@ impl Backlog {
         }
         let Some(active) = self.get(&id) else {
             // No task was ever assigned, so all are pending.
-            let all = RangeSet::of(TaskRange::new(0, batch.tasks));
+            let all = RangeSet::from_range(TaskRange::new(0, batch.tasks));
             return can_cut_range(&all, fixed, batch).then_some(position);
         };
         // Batches called by a task keep their order, because the task may wait for the first one.
@@ -633,7 +633,7 @@ impl TaskHandler<'_> {
         {
             let policy = &batch.spec.policy;
             let late =
-                policy.queue_timeout_ms.map(|limit| earliest_start(batch, argument).after(limit));
+                policy.queue_timeout_ms.map(|limit| earliest_start(batch, argument).plus_ms(limit));
             let after_ms = u64::from(argument.after_ms);
             let deadline = policy.task_deadline_ms.map(|limit| after_ms.saturating_add(limit));
             let deadline = deadline.map(|limit| deadline_after(batch.opened_at, limit));

@@ -28,8 +28,8 @@ use core::ops::Bound;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, WorkerId};
-use allhands_common::limit::{HOLDERS_LISTED_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX};
-use allhands_common::result_refs::blobs_of;
+use allhands_common::limit::{HOLDERS_LISTED_MAX, WORKER_BLOBS_MAX, WORKER_BLOB_REQUESTS_MAX};
+use allhands_common::result_refs::required_blobs;
 use allhands_common::role::Role;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -181,9 +181,9 @@ impl Blobs {
     pub(super) fn note_uploads(&mut self, worker: WorkerId, outcomes: &Bytes) {
         let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
         let mut strings = [&[][..]; ARITY_MAX];
-        for row in 0..outcomes.tasks() {
+        for row in 0..outcomes.task_count() {
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
-            for blob in blobs_of(tag, &strings[..arity]).unwrap_or_default() {
+            for blob in required_blobs(tag, &strings[..arity]).unwrap_or_default() {
                 self.add_holder(worker, blob, true);
             }
         }
@@ -259,7 +259,7 @@ impl Blobs {
     fn add_want(&mut self, worker: WorkerId, reference: BlobRef, availability: Availability) {
         let blob = reference.id;
         let Some(store) = self.stores.get_mut(&worker) else { return };
-        if !store.wants.contains(&blob) && store.wants.len() >= WORKER_WANTS_MAX {
+        if !store.wants.contains(&blob) && store.wants.len() >= WORKER_BLOB_REQUESTS_MAX {
             return;
         }
         store.wants.insert(blob);
@@ -403,9 +403,9 @@ impl BlobHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         self.blobs.remove_worker(worker);
-        let StoreInfo { node, mut addresses, blobs, .. } = store_info;
+        let StoreInfo { node_name, mut addresses, blobs, .. } = store_info;
         addresses.truncate(ADDRESSES_MAX);
-        let holder = Holder { node: Node { role: Role::Worker, name: node }, addresses };
+        let holder = Holder { node: Node { role: Role::Worker, name: node_name }, addresses };
         let store = WorkerStore { holder, blobs: SortedSet::new(), wants: SortedSet::new() };
         self.blobs.stores.insert(worker, store);
         let is_all = blobs.len() < WORKER_BLOBS_MAX;
@@ -524,8 +524,8 @@ impl BlobHandler<'_> {
         out.push(Action::Holders { worker, blob, holders });
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
         for session in named.clients {
-            if let Some(by) = by.clone() {
-                self.clients.send(session, ToClient::BlobWanted { blob, by }, out);
+            if let Some(requester) = by.clone() {
+                self.clients.send(session, ToClient::BlobWanted { blob, requester }, out);
             }
         }
     }

@@ -11,7 +11,7 @@ use core::time::Duration;
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, RequestId, SessionId, Term, WorkerId};
-use allhands_common::limit::SUBMIT_BYTES_MAX;
+use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
@@ -78,7 +78,7 @@ const WORKER_NAMES_PER_MESSAGE: usize = 4096;
 
 /// From this many committed bytes on, a notice is sent at once, because the client may run out of
 /// credit.
-const NOTICE_FLUSH_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
+const NOTICE_FLUSH_BYTES: u64 = UNCOMMITTED_SUBMIT_BYTES_MAX as u64 / 16;
 
 /// How many cancelled jobs a leader remembers for disconnected programs. Operators cancel jobs one
 /// at a time, so this is ample.
@@ -421,7 +421,7 @@ impl Dispatcher {
             FromClient::OpenBatch {
                 batch,
                 sequence,
-                call,
+                call_sequence,
                 job,
                 spec,
                 context,
@@ -440,7 +440,7 @@ impl Dispatcher {
                     session,
                     batch,
                     sequence,
-                    call,
+                    call: call_sequence,
                     job,
                     spec,
                     context,
@@ -451,8 +451,8 @@ impl Dispatcher {
                     dependencies,
                 }
             }
-            FromClient::Append { batch, first, tasks, segment, dependencies } if mine(&batch) => {
-                Command::Append { batch, first, tasks, segment, dependencies }
+            FromClient::Append { batch, first_task, tasks, segment, dependencies } if mine(&batch) => {
+                Command::Append { batch, first: first_task, tasks, segment, dependencies }
             }
             FromClient::Seal { batch, tasks } if mine(&batch) => Command::Seal { batch, tasks },
             FromClient::Acknowledge(mut batches) => {
@@ -523,8 +523,8 @@ impl Dispatcher {
             FromClient::Release { blobs } => {
                 return self.blob_handler().release_session_claims(session, &blobs);
             }
-            FromClient::Needs { batch, first, needs } if mine(&batch) => {
-                return self.blobs.set_needs(state, session, batch, first, needs);
+            FromClient::Needs { batch, first_task, needs } if mine(&batch) => {
+                return self.blobs.set_needs(state, session, batch, first_task, needs);
             }
             FromClient::Needs { .. } => return,
             FromClient::Persist { job, blobs } => Command::Persist { session, job, blobs },

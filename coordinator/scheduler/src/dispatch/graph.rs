@@ -21,7 +21,7 @@ use allhands_common::bulk::Bulk;
 use allhands_common::execution::{Awaited, DependencyKind, OutcomeReply, SEGMENT_IDS_START};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, SessionId, TaskId, WorkerId};
-use allhands_common::limit::AWAITED_MAX;
+use allhands_common::limit::AWAITED_OUTCOMES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
@@ -169,9 +169,9 @@ impl Graph {
             }
             (
                 TaskStatus::Fault(FaultKind::ReturnedErrWithoutText | FaultKind::ReturnedErr(_)),
-                DependencyKind::Returned,
+                DependencyKind::ValueOrErr,
             ) => DependencyState::Met,
-            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), DependencyKind::End) => {
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), DependencyKind::Completion) => {
                 DependencyState::Met
             }
             (TaskStatus::Unknown, _) if state.batches.contains_key(&end.batch) => {
@@ -205,7 +205,7 @@ impl Graph {
     /// Handles a client's request for outcomes.
     pub(super) fn add_client_waits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
         for awaited in of {
-            if self.awaited_counts.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
+            if self.awaited_counts.get(&session).copied().unwrap_or(0) < AWAITED_OUTCOMES_MAX {
                 self.respond_to_client(state, session, awaited);
             }
         }
@@ -411,7 +411,7 @@ impl TaskHandler<'_> {
         for (index, named) in links.dependencies.range(range.start..range.end) {
             let task = TaskId { batch: id, index: *index };
             let needs: SortedSet<&(TaskId, DependencyKind)> =
-                named.iter().filter(|(_, need)| need.waits()).collect();
+                named.iter().filter(|(_, need)| need.delays_start()).collect();
             let mut waits = 0;
             let mut failure = None;
             for (on, need) in needs {
@@ -424,7 +424,7 @@ impl TaskHandler<'_> {
             if waits == 0 && failure.is_none() {
                 // The dependencies were already met at submission, or this leader is new and does
                 // not know when they were met.
-                if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
+                if self.workers.is_resuming() && named.iter().any(|(_, need)| need.delays_start()) {
                     self.start_queue_timeout(id, *index);
                 }
                 self.prioritize_if_consumer(task);
@@ -548,12 +548,12 @@ impl TaskHandler<'_> {
 
 /// The order that sends an outcome to tasks of `owner`. The shell fills in the outcome.
 fn outcome_order(owner: Option<&str>, of: Awaited) -> Order {
-    Order::AwaitedOutcome { owner: owner.map(Into::into), given: outcome_placeholder(of) }
+    Order::AwaitedOutcome { owner: owner.map(Into::into), reply: outcome_placeholder(of) }
 }
 
 /// A response whose outcome the shell has yet to fill in.
 pub(super) fn outcome_placeholder(awaited: Awaited) -> OutcomeReply {
-    OutcomeReply { awaited, first: 0, outcome: Bulk::default() }
+    OutcomeReply { awaited, first_task_index: 0, outcome: Bulk::default() }
 }
 
 /// Approximate size of a kept task's outcome, or of a segment, as a task gets it: with its resident

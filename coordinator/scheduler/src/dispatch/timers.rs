@@ -95,7 +95,7 @@ impl Timers {
     /// Converts local time to cluster time.
     pub(super) fn cluster_time(&self, now: Instant) -> ClusterTime {
         let (then, at) = self.epoch;
-        at.after(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
+        at.plus_ms(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
     }
 
     /// The cluster's time in microseconds, for the record.

@@ -13,7 +13,7 @@ use core::time::Duration;
 use allhands_common::id::{TaskId, WorkerId};
 use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::range::TaskRange;
-use allhands_common::resident::{Replica, Resident, ValueId};
+use allhands_common::resident::{Replica, ResidentRef, ValueId};
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::resident::Value;
@@ -69,7 +69,7 @@ impl LargeValues {
         values
     }
 
-    pub(super) fn add(&mut self, resident: &Resident) {
+    pub(super) fn add(&mut self, resident: &ResidentRef) {
         self.by_replicas.entry(resident.replicas).or_default().tasks.insert(resident.id.task);
     }
 
@@ -81,7 +81,7 @@ impl LargeValues {
         task: TaskId,
         place: ValueLocation,
     ) {
-        if let ValueLocation::Resident(Resident { replicas, .. }) = place {
+        if let ValueLocation::Resident(ResidentRef { replicas, .. }) = place {
             if let Some(pair) = self.by_replicas.get_mut(&replicas)
                 && pair.tasks.remove(&task)
                 && pair.tasks.is_empty()
@@ -128,7 +128,7 @@ impl LargeValues {
     pub(super) fn is_in_doubt(
         &self,
         state: &State,
-        Resident { id, replicas, .. }: Resident,
+        ResidentRef { id, replicas, .. }: ResidentRef,
     ) -> bool {
         let may_have =
             |it: &Replica| !state.is_gone(*it) && !self.missing_at.contains(&(id.task, *it));
@@ -224,7 +224,7 @@ impl LargeValues {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        let may_come = |Resident { id, replicas, .. }: Resident| {
+        let may_come = |ResidentRef { id, replicas, .. }: ResidentRef| {
             let away_since = self.by_replicas.get(&replicas).and_then(|pair| pair.away_since);
             let lacks = |replica: &Replica| self.missing_at.contains(&(id.task, *replica));
             let may_return = !replicas.iter().any(lacks)
@@ -266,11 +266,11 @@ impl LargeValues {
                 workers.is_replica_present(*it) && !self.missing_at.contains(&(task, *it))
             };
             if !self.storing.contains_key(&task)
-                && let Some(Resident { id, bytes, replicas }) = state.resident(task)
+                && let Some(ResidentRef { id, value_bytes, replicas }) = state.resident(task)
                 && let Some(replica) = replicas.into_iter().find(has_it)
             {
-                storing_bytes += bytes as usize;
-                self.storing.insert(task, (replica, bytes));
+                storing_bytes += value_bytes as usize;
+                self.storing.insert(task, (replica, value_bytes));
                 asked.entry(replica.worker).or_default().push(id);
             }
         }

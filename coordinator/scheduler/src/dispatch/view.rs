@@ -63,7 +63,7 @@ impl Dispatcher {
                 draining: worker_state.is_some_and(|worker| worker.draining),
                 resources: record.resources.clone(),
                 tasks: held(id),
-                refusal_reason: self.worker_details(*id).into_refusal(),
+                refusal_reason: self.worker_details(*id).into_refusal_reason(),
                 lost: None,
             }
         });

@@ -262,7 +262,7 @@ impl Batch {
     /// The tasks of `range` that have not ended, in order.
     pub fn unfinished(&self, range: TaskRange) -> RangeSet {
         match self.progress() {
-            None => RangeSet::of(range),
+            None => RangeSet::from_range(range),
             Some(progress) => progress.ended.gaps(range).collect(),
         }
     }

@@ -28,7 +28,7 @@ impl State {
             led.chain(links.wanted_by.range(range.start..range.end).map(|(index, _)| *index))
                 .collect()
         });
-        let mut alone = RangeSet::of(range);
+        let mut alone = RangeSet::from_range(range);
         for index in &shared {
             alone.remove(TaskRange::new(*index, *index + 1));
         }

@@ -25,7 +25,7 @@ impl State {
             parent,
             attempt,
             batch,
-            call,
+            call_number,
             spec,
             context,
             tasks,
@@ -62,7 +62,7 @@ impl State {
         let mut opened = Batch {
             job,
             sequence,
-            call,
+            call: call_number,
             tasks: 0,
             spec,
             opened_at: self.at,

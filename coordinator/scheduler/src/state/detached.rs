@@ -36,7 +36,7 @@ impl Detached {
     /// When the job expires, unless a client attaches. `None` while batches are open.
     pub const fn expires_at(&self) -> Option<ClusterTime> {
         match self.open_batches {
-            0 => Some(self.ended_at.after(self.retention_ms)),
+            0 => Some(self.ended_at.plus_ms(self.retention_ms)),
             _ => None,
         }
     }

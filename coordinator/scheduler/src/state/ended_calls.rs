@@ -155,8 +155,8 @@ impl State {
     pub(super) fn note_ended_call(&mut self, batch: BatchId, outcomes: &Segment) {
         let is_call = |batch_state: &Batch| batch_state.tasks == 1 && batch_state.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)
-            && outcomes.runs().all(|(tag, _)| tag == DONE)
-            && outcomes.ranges_with_names().next().is_none()
+            && outcomes.tag_ranges().all(|(tag, _)| tag == DONE)
+            && outcomes.ranges_with_result_refs().next().is_none()
         {
             self.ended_calls.unshrunk.push_back(batch);
         }

@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 
 use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::limit::FORWARDS_MAX;
+use allhands_common::limit::FORWARD_CHAIN_MAX;
 use allhands_common::policy::{BatchSpec, EqualCalls};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, MERGED, Segment, SegmentBuilder, split_argument_tag};
@@ -134,7 +134,7 @@ impl State {
     /// Ends `task` by merging it into the equal call `target`.
     fn merge_into(&mut self, task: TaskId, target: TaskId, out: &mut Vec<Effect>) {
         let target = self.merged_into(target);
-        let TaskId { batch, index } = task;
+        let TaskId { batch, index: dependent_index } = task;
         if let Some(batch_state) = self.batches.get_mut(&target.batch)
             && !batch_state.has_ended(target.index)
         {
@@ -144,7 +144,7 @@ impl State {
         // Tasks that were merged into `task` are now merged into `target`.
         let theirs = self.batches.get_mut(&batch);
         let theirs = theirs.and_then(|batch_state| {
-            batch_state.links_mut().wanted_by.update(|wanted| wanted.remove(&index))
+            batch_state.links_mut().wanted_by.update(|wanted| wanted.remove(&dependent_index))
         });
         if let (Some(theirs), Some(batch_state)) = (theirs, self.batches.get_mut(&target.batch))
             && let Some(wanted) = batch_state.links_mut().wanted_by.get_mut(&target.index)
@@ -155,16 +155,16 @@ impl State {
             }
             wanted.extend(theirs);
         }
-        let one = TaskRange::new(index, index + 1);
+        let one = TaskRange::new(dependent_index, dependent_index + 1);
         let outcome = SegmentBuilder::repeated(0, MERGED, &[&target.to_bytes()], 1);
-        let dependency = Dependency { index, on: target, need: DependencyKind::Handle };
+        let dependency = Dependency { dependent_index, target: target, kind: DependencyKind::Handle };
         self.accept_outcomes(batch, one, outcome, &[dependency], SurvivingChildren::All, out);
     }
 
     /// The task that `task` was merged into. Usually `task` itself.
     pub fn merged_into(&self, task: TaskId) -> TaskId {
         let mut end = task;
-        for _ in 0..FORWARDS_MAX {
+        for _ in 0..FORWARD_CHAIN_MAX {
             let links = self.batches.get(&end.batch).and_then(Batch::links);
             let links = links.filter(|links| links.merged.contains(&end.index));
             match links.and_then(|links| links.forwards.get(&end.index)) {

@@ -12,7 +12,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::id::{BatchId, BlobId, JobId, SessionId};
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::range::RangeSet;
-use allhands_common::result_refs::blobs_of;
+use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::PersistRequest;
@@ -155,11 +155,11 @@ impl State {
         let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
         let Some(detached) = detached else { return };
         let mut blobs = Vec::new();
-        let rows = outcomes.ranges_with_names().flat_map(|rows| rows.start..rows.end);
+        let rows = outcomes.ranges_with_result_refs().flat_map(|rows| rows.start..rows.end);
         for row in rows.filter(|row| accepted.contains(first + row)) {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
-            for blob in blobs_of(tag, &strings[..arity]).unwrap_or_default() {
+            for blob in required_blobs(tag, &strings[..arity]).unwrap_or_default() {
                 if detached.blobs.add_reference(batch, blob) {
                     blobs.push(blob.id);
                 }

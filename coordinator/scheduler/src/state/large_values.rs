@@ -12,7 +12,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
-use allhands_common::resident::{Replica, Resident, ValueId};
+use allhands_common::resident::{Replica, ResidentRef, ValueId};
 use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{RESIDENT, STORED, Segment};
 use allhands_common::time::ClusterTime;
@@ -52,7 +52,7 @@ pub struct LargeValue {
 /// Where the bytes of a [`LargeValue`] are.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum ValueLocation {
-    Resident(Resident),
+    Resident(ResidentRef),
     /// It was resident, and the coordinators have stored it since.
     Stored(ValueId, SegmentId),
     /// In blobs that this worker has made: a stored result, or arrays.
@@ -60,7 +60,7 @@ pub enum ValueLocation {
 }
 
 impl ValueLocation {
-    const fn resident(self) -> Option<Resident> {
+    const fn resident(self) -> Option<ResidentRef> {
         match self {
             Self::Resident(resident) => Some(resident),
             Self::Stored(..) | Self::Blobs(_) => None,
@@ -80,18 +80,18 @@ impl ValueLocation {
 
 /// The rows of a segment whose outcomes are large values, with the length and the location of each.
 pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, ValueLocation)> {
-    let residents = outcomes.runs().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
-    let rows = residents.chain(outcomes.ranges_with_names()).flat_map(|rows| rows.start..rows.end);
+    let residents = outcomes.tag_ranges().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
+    let rows = residents.chain(outcomes.ranges_with_result_refs()).flat_map(|rows| rows.start..rows.end);
     rows.filter_map(|row| {
-        let (tag, string) = outcomes.value(row)?;
-        if let Some(resident) = Resident::from_outcome(tag, string) {
-            return Some((row, resident.bytes.into(), ValueLocation::Resident(resident)));
+        let (tag, string) = outcomes.tag_and_value(row)?;
+        if let Some(resident) = ResidentRef::from_outcome(tag, string) {
+            return Some((row, resident.value_bytes.into(), ValueLocation::Resident(resident)));
         }
-        let names = ResultRefs::read(outcomes.names(row)?).ok()?;
+        let names = ResultRefs::decode(outcomes.result_refs(row)?).ok()?;
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
         // An array that is only handed on adds no bytes, but its worker holds it for this outcome
         // too.
-        let arrays = names.contents.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
+        let arrays = names.referenced_data.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
         Some((
             row,
             arrays.chain(stored).reduce(u64::saturating_add)?,
@@ -181,7 +181,7 @@ impl State {
     ) -> impl Iterator<Item = (TaskId, &'a LargeValue)> {
         let links = batch.links().filter(|_| self.has_large_values());
         let named = links.and_then(|links| links.dependencies.get(&index)).into_iter().flatten();
-        let inputs = named.filter(|(_, need)| need.waits()).map(|(on, _)| self.follow(*on).0);
+        let inputs = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| self.follow(*on).0);
         inputs.filter_map(|task| Some((task, self.large_value(task)?)))
     }
 
@@ -205,13 +205,13 @@ impl State {
     }
 
     /// The value of a task, while it is resident.
-    pub(crate) fn resident(&self, task: TaskId) -> Option<Resident> {
+    pub(crate) fn resident(&self, task: TaskId) -> Option<ResidentRef> {
         self.large_value(task)?.place.resident()
     }
 
     /// The resident values that readers of a batch get: its own, and those of the executions that
     /// it has returned.
-    pub(crate) fn residents_of(&self, batch: BatchId) -> impl Iterator<Item = Resident> {
+    pub(crate) fn residents_of(&self, batch: BatchId) -> impl Iterator<Item = ResidentRef> {
         let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
         let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
         // A shrunk call has one task, and no links.
@@ -226,7 +226,7 @@ impl State {
         self.workers.get(&replica.worker).is_none_or(|worker| worker.boot != replica.boot)
     }
 
-    pub(crate) fn is_lost(&self, value: Resident) -> bool {
+    pub(crate) fn is_lost(&self, value: ResidentRef) -> bool {
         value.replicas.into_iter().all(|replica| self.is_gone(replica))
     }
 
@@ -253,10 +253,10 @@ impl State {
     ) {
         let Some(values) = &mut self.values else { return };
         let returned =
-            named.iter().filter(|it| !it.need.takes_value() && accepted.contains(it.index));
+            named.iter().filter(|it| !it.kind.takes_value() && accepted.contains(it.dependent_index));
         let is_of_program =
             |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
-        values.returned.extend(returned.map(|it| it.on).filter(is_of_program));
+        values.returned.extend(returned.map(|it| it.target).filter(is_of_program));
         let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.kept) else { return };
         for (row, bytes, place) in large_values(outcomes) {
             let task = TaskId { index: first.index + row, ..first };

@@ -20,7 +20,7 @@ use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
-use allhands_common::limit::FORWARDS_MAX;
+use allhands_common::limit::FORWARD_CHAIN_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, MERGED, Segment};
 use serde::{Deserialize, Serialize};
@@ -205,16 +205,16 @@ impl Batch {
             links.outcome_positions.insert(part.start, place);
         }
         let is_indexed = |tag: &u16| matches!(*tag, ERROR | FAILED | FORWARDED | MERGED);
-        for (tag, rows) in outcomes.runs().filter(|(tag, _)| is_indexed(tag)) {
+        for (tag, rows) in outcomes.tag_ranges().filter(|(tag, _)| is_indexed(tag)) {
             let tasks = TaskRange::new(first + rows.start, first + rows.end).intersection(part);
             for task in tasks.start..tasks.end {
                 let one = TaskRange::new(task, task + 1);
-                let text = outcomes.value(task - first).map_or(&[][..], |(_, text)| text);
+                let text = outcomes.tag_and_value(task - first).map_or(&[][..], |(_, text)| text);
                 match tag {
                     ERROR => links
-                        .note_fault(one, failure_fault(text, outcomes.description(task - first))),
+                        .note_fault(one, failure_fault(text, outcomes.failure_description(task - first))),
                     FAILED => links
-                        .note_fault(one, returned_error_fault(outcomes.description(task - first))),
+                        .note_fault(one, returned_error_fault(outcomes.failure_description(task - first))),
                     FORWARDED | MERGED => {
                         if tag == MERGED {
                             links.merged.insert(task);
@@ -295,7 +295,7 @@ impl State {
     /// Follows forwards from `task`. Returns the last task, usually `task` itself, and its status.
     pub fn follow(&self, task: TaskId) -> (TaskId, TaskStatus<'_>) {
         let mut end = task;
-        for _ in 0..FORWARDS_MAX {
+        for _ in 0..FORWARD_CHAIN_MAX {
             match self.task_status(end) {
                 TaskStatus::Forwarded(to) => end = to,
                 status => return (end, status),
@@ -312,15 +312,15 @@ impl State {
         range: TaskRange,
         dependencies: &[Dependency],
     ) {
-        for dependency in dependencies.iter().filter(|dependency| range.contains(dependency.index))
+        for dependency in dependencies.iter().filter(|dependency| range.contains(dependency.dependent_index))
         {
-            self.pin(dependency.on.batch);
+            self.pin(dependency.target.batch);
             if let Some(batch_state) = self.batches.get_mut(&batch) {
                 let named =
-                    batch_state.links_mut().dependencies.entry(dependency.index).or_default();
-                named.push((dependency.on, dependency.need));
+                    batch_state.links_mut().dependencies.entry(dependency.dependent_index).or_default();
+                named.push((dependency.target, dependency.kind));
                 for values in &mut self.values {
-                    values.add_user(dependency.on);
+                    values.add_user(dependency.target);
                 }
             }
         }
@@ -439,12 +439,12 @@ impl State {
         dependencies: &[Dependency],
     ) {
         // A batch that its own outcomes pin would stay for ever.
-        let others = |dependency: &&Dependency| dependency.on.batch != batch;
-        let named = dependencies.iter().filter(|dependency| accepted.contains(dependency.index));
+        let others = |dependency: &&Dependency| dependency.target.batch != batch;
+        let named = dependencies.iter().filter(|dependency| accepted.contains(dependency.dependent_index));
         for dependency in named.filter(others) {
-            self.pin(dependency.on.batch);
+            self.pin(dependency.target.batch);
             if let Some(batch_state) = self.batches.get_mut(&batch) {
-                batch_state.links_mut().pinned_batches.push(dependency.on.batch);
+                batch_state.links_mut().pinned_batches.push(dependency.target.batch);
             }
         }
     }
@@ -490,7 +490,7 @@ impl State {
 
     fn leads_to(&self, from: TaskId, to: TaskId) -> bool {
         let mut end = from;
-        for _ in 0..FORWARDS_MAX {
+        for _ in 0..FORWARD_CHAIN_MAX {
             match self.task_status(end) {
                 _ if end == to => return true,
                 TaskStatus::Forwarded(next) => end = next,

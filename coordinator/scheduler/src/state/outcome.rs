@@ -34,7 +34,7 @@ impl State {
             return;
         }
         let Ok(outcomes) = Segment::parse(bytes.clone()) else { return };
-        if outcomes.tasks() != range.len() {
+        if outcomes.task_count() != range.len() {
             return;
         }
         let attempt = match by {
@@ -43,7 +43,7 @@ impl State {
         };
         let range = batch_state.valid_prefix(batch, range, dependencies, attempt);
         let accepted = match crate::planted("outcome_accepted_twice") {
-            true => RangeSet::of(range),
+            true => RangeSet::from_range(range),
             false => batch_state.unfinished(range),
         };
         if accepted.is_empty() {
@@ -299,8 +299,8 @@ impl Batch {
             true => self.outcome_of(index).is_some_and(|outcome| outcome.attempt == attempt),
             false => range.contains(index),
         };
-        let taken = dependencies.iter().filter(|one| one.need.takes_value() && one.on.batch == id);
-        let first_invalid = taken.filter(|one| !is_there(one.on.index)).map(|one| one.index).min();
+        let taken = dependencies.iter().filter(|one| one.kind.takes_value() && one.target.batch == id);
+        let first_invalid = taken.filter(|one| !is_there(one.target.index)).map(|one| one.dependent_index).min();
         match first_invalid.filter(|_| !crate::planted("chain_without_its_first")) {
             Some(end) => range.intersection(TaskRange::new(0, end)),
             None => range,
@@ -317,10 +317,10 @@ impl Batch {
         outcomes: &Segment,
         is_read: bool,
     ) {
-        let errors_count = self.spec.policy.errors_count;
+        let errors_count = self.spec.policy.err_is_failure;
         let bytes = u64::try_from(Stub::real_bytes(outcomes.bytes())).unwrap_or(u64::MAX);
         let progress = self.progress_mut();
-        for (tag, rows) in outcomes.runs() {
+        for (tag, rows) in outcomes.tag_ranges() {
             let tasks = TaskRange::new(range.start + rows.start, range.start + rows.end);
             let count: u32 = accepted.intersection(tasks).map(TaskRange::len).sum();
             if !is_value(tag) {

@@ -44,8 +44,8 @@ impl State {
         let mut results = batch_state.unfinished(fresh);
         // Results with handles on executions are not cached: a handle is only valid while its
         // execution exists.
-        for one in dependencies.iter().filter(|one| one.need == DependencyKind::Handle) {
-            results.remove(TaskRange::new(one.index, one.index.saturating_add(1)));
+        for one in dependencies.iter().filter(|one| one.kind == DependencyKind::Handle) {
+            results.remove(TaskRange::new(one.dependent_index, one.dependent_index.saturating_add(1)));
         }
         for part in results.iter() {
             for argument in batch_state.arguments_of(part) {

@@ -118,7 +118,7 @@ impl State {
     ) {
         let Some((summary, function)) = self.summary_mut(batch) else { return };
         let (function, of_function) = &mut summary.functions[function];
-        for (tag, rows) in outcomes.runs() {
+        for (tag, rows) in outcomes.tag_ranges() {
             for part in accepted.intersection(TaskRange::new(first + rows.start, first + rows.end))
             {
                 let task = TaskId { batch, index: part.start };
@@ -207,13 +207,13 @@ fn cancelled_count(batch: &Batch) -> u32 {
 }
 
 fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
-    let (_, bytes) = outcomes.value(row).filter(|(tag, _)| *tag == ERROR)?;
+    let (_, bytes) = outcomes.tag_and_value(row).filter(|(tag, _)| *tag == ERROR)?;
     Some(codec::decode::<Failed>(bytes).ok()?.cause)
 }
 
 /// The history's description of a row of `outcomes` that is not a value.
 pub(crate) fn describe_error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
-    let description = outcomes.description(row).unwrap_or(function);
+    let description = outcomes.failure_description(row).unwrap_or(function);
     let (call, returned) = description.split_once('\n').unwrap_or((description, ""));
     let cause: String = match cause(outcomes, row) {
         Some(cause) => cause.to_string(),

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use allhands_common::id::{SessionId, TokenId};
 use allhands_common::role::Role;
 use allhands_common::trust::{
-    IDENTITIES_MAX, IssuedIdentity, REVOKED_MAX, RevokedName, Serial, TOKENS_MAX, Token,
+    IDENTITIES_MAX, IssuedIdentity, REVOKED_NAMES_MAX, RevokedName, Serial, TOKENS_MAX, Token,
     TrustChange, TrustError,
 };
 use serde::{Deserialize, Serialize};
@@ -37,29 +37,29 @@ impl Trust {
     /// Returns the reason why the change is refused.
     pub fn check(&self, change: &TrustChange) -> Result<(), TrustError> {
         let room = |taken: usize, max: usize, what: &str| {
-            let full = || TrustError::Full { count: max as u32, what: what.into() };
+            let full = || TrustError::LimitReached { count: max as u32, what: what.into() };
             if taken < max { Ok(()) } else { Err(full()) }
         };
         match change {
-            TrustChange::AddToken { at, .. } => {
-                let live = self.tokens.values().filter(|token| token.expires_at > *at);
+            TrustChange::AddToken { created_at, .. } => {
+                let live = self.tokens.values().filter(|token| token.expires_at > *created_at);
                 room(live.count(), TOKENS_MAX, "tokens")
             }
             TrustChange::RemoveToken { id } => {
                 self.tokens.get(id).map(|_| ()).ok_or(TrustError::UnknownToken)
             }
-            TrustChange::Issue { id, name, issued, at } => {
+            TrustChange::Issue { id, name, issued, issued_at } => {
                 let token = self.tokens.get(id).ok_or(TrustError::UnknownToken)?;
                 if token.role != issued.role {
                     return Err(TrustError::WrongRole { theirs: token.role, ours: issued.role });
                 }
                 let existing =
-                    self.identities.get(name).filter(|existing| existing.expires_at > *at);
+                    self.identities.get(name).filter(|existing| existing.expires_at > *issued_at);
                 if existing.is_some_and(|existing| existing.serial == issued.serial) {
                     // A repeated request: the response was lost.
                     return Ok(());
                 }
-                if token.expires_at <= *at {
+                if token.expires_at <= *issued_at {
                     return Err(TrustError::Expired);
                 }
                 if token.uses == 0 {
@@ -77,20 +77,20 @@ impl Trust {
                 room(self.identities.len(), IDENTITIES_MAX, "identities")
             }
             TrustChange::Revoke { name } if self.revoked.contains_key(name) => Ok(()),
-            TrustChange::Revoke { .. } => room(self.revoked.len(), REVOKED_MAX, "revoked names"),
+            TrustChange::Revoke { .. } => room(self.revoked.len(), REVOKED_NAMES_MAX, "revoked names"),
         }
     }
 
     fn apply(&mut self, change: &TrustChange) -> Result<(), TrustError> {
         self.check(change)?;
         match change {
-            TrustChange::AddToken { id, token, at } => {
-                self.tokens.retain(|_, entry| entry.expires_at > *at);
+            TrustChange::AddToken { id, token, created_at } => {
+                self.tokens.retain(|_, entry| entry.expires_at > *created_at);
                 self.tokens.entry(*id).or_insert_with(|| token.clone());
             }
             TrustChange::RemoveToken { id } => _ = self.tokens.remove(id),
-            TrustChange::Issue { id, name, issued, at } => {
-                self.identities.retain(|_, entry| entry.expires_at > *at);
+            TrustChange::Issue { id, name, issued, issued_at } => {
+                self.identities.retain(|_, entry| entry.expires_at > *issued_at);
                 let former = self.identities.insert(name.clone(), issued.clone());
                 let is_new = former.is_none_or(|former| former.serial != issued.serial);
                 if let Some(token) = self.tokens.get_mut(id).filter(|_| is_new) {

@@ -11,7 +11,7 @@
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
-use allhands_common::result_refs::blobs_of;
+use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::SegmentBuilder;
 
 /// Bytes before the names and the value.
@@ -64,8 +64,8 @@ impl Outcome<'_> {
     /// The blobs that the outcome needs; `None` if it cannot be cached.
     pub(super) fn blobs(self) -> Option<Vec<BlobRef>> {
         match self.names {
-            [] => blobs_of(self.tag, &[self.value]),
-            names => blobs_of(self.tag, &[self.value, names]),
+            [] => required_blobs(self.tag, &[self.value]),
+            names => required_blobs(self.tag, &[self.value, names]),
         }
     }
 }

@@ -30,7 +30,7 @@ impl HitsBuilder {
         let goes_on = self.open.as_ref().is_some_and(|(tasks, open)| {
             tasks.end == index
                 && open.codec() == outcome.codec
-                && open.bytes() + bytes <= SEGMENT_BYTES_TARGET
+                && open.estimated_bytes() + bytes <= SEGMENT_BYTES_TARGET
         });
         if !goes_on {
             self.finish_segment();

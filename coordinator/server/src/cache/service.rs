@@ -696,7 +696,7 @@ impl Service {
 /// now on.
 fn without_worker(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
-    if let Ok((names, outputs)) = ResultRefs::split(names) {
+    if let Ok((names, outputs)) = ResultRefs::decode_with_outputs(names) {
         // Encoding numbers cannot fail.
         _ = codec::encode(&ResultRefs { worker: None, ..names }, &mut string);
         string.extend_from_slice(outputs);

@@ -60,7 +60,7 @@ fn arguments(numbers: &[u32]) -> Rows {
 
 fn rows(builder: &mut SegmentBuilder) -> Rows {
     let segment = Segment::parse(builder.finish()).unwrap();
-    let rows = TaskRange::new(0, segment.tasks());
+    let rows = TaskRange::new(0, segment.task_count());
     Rows { segment, rows, first: 10 }
 }
 
@@ -109,10 +109,10 @@ fn look_up(
     let mut found = Vec::new();
     for (range, bytes) in response.outcomes {
         let segment = Segment::parse(bytes).unwrap();
-        assert_eq!(segment.tasks(), range.len());
+        assert_eq!(segment.task_count(), range.len());
         for (row, index) in (0..).zip(range.start..range.end) {
             assert!(response.hits.contains(index));
-            found.push((index - 10, segment.value(row).unwrap().1[0]));
+            found.push((index - 10, segment.tag_and_value(row).unwrap().1[0]));
         }
     }
     assert_eq!(found.len(), response.hits.len() as usize);
@@ -207,7 +207,7 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
         [false, true, false, true]
     );
     let values = response.outcomes.into_iter().map(|(_, bytes)| Segment::parse(bytes).unwrap());
-    assert!(values.zip([1, 2]).all(|(segment, n)| segment.value(0).unwrap().1 == [n]));
+    assert!(values.zip([1, 2]).all(|(segment, n)| segment.tag_and_value(0).unwrap().1 == [n]));
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn large(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
     let blob = BlobRef { id: BlobId([number; 32]), bytes };
     let mut names = Vec::new();
     let worker = Some(WorkerId(9));
-    codec::encode(&ResultRefs { worker, contents: Vec::new(), has_called: false }, &mut names)
+    codec::encode(&ResultRefs { worker, referenced_data: Vec::new(), has_called_tasks: false }, &mut names)
         .unwrap();
     (blob, [blob.to_bytes().to_vec(), names])
 }
@@ -304,8 +304,8 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let needs = [(10, vec![BlobId([2; 32])]), (12, vec![BlobId([3; 32])])];
     assert_eq!((response.hits.len(), response.needed_blobs), (2, needs.to_vec()));
     let segment = Segment::parse(response.outcomes[0].1.clone()).unwrap();
-    assert_eq!(segment.value(0), Some((STORED, &large(2, 300 << 20).1[0][..])));
-    assert_eq!(ResultRefs::read(segment.names(0).unwrap()).unwrap().worker, None);
+    assert_eq!(segment.tag_and_value(0), Some((STORED, &large(2, 300 << 20).1[0][..])));
+    assert_eq!(ResultRefs::decode(segment.result_refs(0).unwrap()).unwrap().worker, None);
     drop(cache);
     // Whoever leads next tells them again.
     let mut cache = Cache::new(config(dir.path(), 800 << 20));

@@ -103,7 +103,7 @@ impl Shell {
                     Ok(segment) => {
                         let range = outcome.tasks;
                         let segment = segment.into();
-                        ToClient::Outcomes { batch, sequence, range, segment, last }
+                        ToClient::Outcomes { batch, sequence, range, segment, is_last: last }
                     }
                     Err(reason) => {
                         let segment = outcome.segment;
@@ -147,7 +147,7 @@ impl Shell {
     /// Tells a client that attaches to `job` where the tasks of that job may write.
     fn send_job_outputs(&self, session: SessionId, job: JobId) {
         let named =
-            self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.outputs.as_ref());
+            self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.output_paths_hex.as_ref());
         let named: BTreeSet<&String> = named.collect();
         if !named.is_empty() {
             let outputs = ToClient::JobOutputs(named.into_iter().cloned().collect());
@@ -253,7 +253,7 @@ impl Shell {
                     *given = self.read_awaited(given.awaited, owner);
                 }
             }
-            Order::AwaitedOutcome { owner, given } => {
+            Order::AwaitedOutcome { owner, reply: given } => {
                 *given = self.read_awaited(given.awaited, owner.as_deref());
             }
             Order::Batch(shared) => {
@@ -295,9 +295,9 @@ impl Shell {
             }
             OutcomeLocation::Failed(failed) => Err(failed),
         };
-        let (first, outcome) =
+        let (first_task_index, outcome) =
             read.unwrap_or_else(|failed| (awaited.task.index, error_segment(&failed)));
-        OutcomeReply { awaited, first, outcome: outcome.into() }
+        OutcomeReply { awaited, first_task_index, outcome: outcome.into() }
     }
 
     fn read_outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {

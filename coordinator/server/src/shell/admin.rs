@@ -53,13 +53,13 @@ impl Shell {
                     &dispatcher.explain(self.now(), state, *task),
                 )
             }
-            AdminRequest::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
-                Some(notes) => AdminResponse::Notes(notes),
+            AdminRequest::LogsAndProgress(job) => match dispatcher.notes(self.now(), state, *job) {
+                Some(notes) => AdminResponse::LogsAndProgress(notes),
                 None => self.unknown_job(*job),
             },
-            AdminRequest::Record { job, from } => {
-                match dispatcher.record_page(self.now(), state, *job, *from) {
-                    Some(page) => AdminResponse::Record(Box::new(page)),
+            AdminRequest::AttemptRecord { job, cursor } => {
+                match dispatcher.record_page(self.now(), state, *job, *cursor) {
+                    Some(page) => AdminResponse::AttemptRecord(Box::new(page)),
                     None => self.unknown_job(*job),
                 }
             }
@@ -74,7 +74,7 @@ impl Shell {
                 let used = dispatcher.used_by(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
-                live.summary.report.used = used;
+                live.summary.report.function_usage = used;
                 AdminResponse::LiveJob(Box::new(live))
             }
             AdminRequest::Batches(prefix) => self.batches_with_prefix(*prefix, None),
@@ -90,8 +90,8 @@ impl Shell {
             }
             AdminRequest::Inspect(selection) => AdminResponse::Inspect(self.inspect(selection)),
             AdminRequest::Demand(offer) => AdminResponse::Demand(self.demand(offer, None)),
-            AdminRequest::DemandForArch { offer, arch } => {
-                AdminResponse::Demand(self.demand(offer, Some(arch)))
+            AdminRequest::DemandForArch { worker_resources, arch } => {
+                AdminResponse::Demand(self.demand(worker_resources, Some(arch)))
             }
             AdminRequest::DismissWorkers => {
                 self.links.announce_shutdown();
@@ -100,8 +100,8 @@ impl Shell {
                         .into(),
                 )
             }
-            AdminRequest::Drain { worker, now } => self.drain(&name, *worker, *now),
-            AdminRequest::Paths => AdminResponse::Paths(dispatcher.paths()),
+            AdminRequest::Drain { worker, immediately } => self.drain(&name, *worker, *immediately),
+            AdminRequest::PathModes => AdminResponse::PathModes(dispatcher.paths()),
             AdminRequest::Blobs => AdminResponse::Blobs(dispatcher.blobs()),
             AdminRequest::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -109,7 +109,7 @@ impl Shell {
             }
             AdminRequest::Identities => AdminResponse::Identities(self.identities()),
             // A leader handles this in `trust.rs`.
-            AdminRequest::Trust(_) => AdminResponse::NotLeader { leader: None },
+            AdminRequest::ChangeTrust(_) => AdminResponse::NotLeader { leader: None },
             // A leader passes this request to the cache, so only a follower gets it here.
             AdminRequest::Cache(_) => AdminResponse::NotLeader { leader: None },
             // The coordinator answers these before they reach the loop.
@@ -165,7 +165,7 @@ impl Shell {
                         "task {task} was not submitted: its batch has {} task(s) so far",
                         batch.tasks
                     );
-                    return AdminResponse::Unknown(text);
+                    return AdminResponse::NotFound(text);
                 }
                 if batch.is_over() || batch.unfinished(one).is_empty() {
                     return nothing_to_cancel(*task);
@@ -177,7 +177,7 @@ impl Shell {
             AdminRequest::CancelTasks(id, range) => {
                 let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
                 if range.is_empty() || range.end > batch.tasks {
-                    return AdminResponse::Unknown(format!(
+                    return AdminResponse::NotFound(format!(
                         "the range is empty or out of bounds: batch {id} has {} task(s) so far",
                         batch.tasks
                     ));
@@ -228,8 +228,8 @@ impl Shell {
                 return self.batches_with_prefix(*prefix, Some(&owner));
             }
             AdminRequest::Job(job)
-            | AdminRequest::Notes(job)
-            | AdminRequest::Record { job, .. }
+            | AdminRequest::LogsAndProgress(job)
+            | AdminRequest::AttemptRecord { job, .. }
             | AdminRequest::Tasks { job, .. }
             | AdminRequest::LiveJob(job)
             | AdminRequest::CancelJob(job)
@@ -253,11 +253,11 @@ impl Shell {
             | AdminRequest::DemandForArch { .. }
             | AdminRequest::DismissWorkers
             | AdminRequest::Drain { .. }
-            | AdminRequest::Paths
+            | AdminRequest::PathModes
             | AdminRequest::Inspect(_)
             | AdminRequest::Blobs
             | AdminRequest::Cache(_)
-            | AdminRequest::Trust(_)
+            | AdminRequest::ChangeTrust(_)
             | AdminRequest::Tokens
             | AdminRequest::Identities
             | AdminRequest::Members
@@ -268,7 +268,7 @@ impl Shell {
             }
         };
         if job.is_none_or(|job| job.owner != owner) {
-            return AdminResponse::Unknown(format!(
+            return AdminResponse::NotFound(format!(
                 "{subject} is over, or does not belong to {owner}: `allhands jobs` lists your jobs"
             ));
         }
@@ -295,7 +295,7 @@ impl Shell {
 
     /// Tells a worker to drain, unless it is already draining. Only the worker's own report
     /// confirms that, so a change of leader loses nothing.
-    fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> AdminResponse {
+    fn drain(&self, operator: &str, worker: WorkerId, immediately: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
         if self.links.worker_link(worker).is_none() {
             return match self.state.workers.contains_key(&worker) {
@@ -303,13 +303,13 @@ impl Shell {
                 false => AdminResponse::Done("has left the cluster".into()),
             };
         }
-        if !now && self.dispatcher.as_ref().is_some_and(|it| it.is_draining(worker)) {
+        if !immediately && self.dispatcher.as_ref().is_some_and(|it| it.is_draining(worker)) {
             return AdminResponse::Done(
                 "takes no new tasks, and exits once its running ones have ended".into(),
             );
         }
-        tracing::info!(%worker, name, operator, now, "telling a worker to drain");
-        self.links.send_to_worker(worker, ToWorker::Drain { now });
+        tracing::info!(%worker, name, operator, now = immediately, "telling a worker to drain");
+        self.links.send_to_worker(worker, ToWorker::Drain { immediately });
         AdminResponse::InProgress(format!("worker {name} does not react"))
     }
 
@@ -342,7 +342,7 @@ impl Shell {
     }
 
     fn unknown_job(&self, id: JobId) -> AdminResponse {
-        AdminResponse::Unknown(if self.state.job_was_opened(id) {
+        AdminResponse::NotFound(if self.state.job_was_opened(id) {
             format!("job {id} is over and no longer kept: its program has disconnected")
         } else {
             format!("job {id} does not exist: `allhands jobs` lists those that do")
@@ -372,7 +372,7 @@ fn format_duration(ms: u64) -> String {
 }
 
 fn unknown_batch(id: BatchId) -> AdminResponse {
-    AdminResponse::Unknown(format!(
+    AdminResponse::NotFound(format!(
         "batch {id} is unknown: it is over and its results were read, or it was never submitted"
     ))
 }
@@ -415,7 +415,7 @@ fn format_explanation(
         Explanation::NotSubmitted { tasks } => {
             let text =
                 format!("task {task} was not submitted: its batch has {tasks} task(s) so far");
-            return AdminResponse::Unknown(text);
+            return AdminResponse::NotFound(text);
         }
         Explanation::Ended { ending, attempts, name } => {
             describe_end(ending, *attempts, name.as_deref())

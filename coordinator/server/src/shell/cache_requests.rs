@@ -10,7 +10,7 @@ use allhands_common::id::{AttemptId, BatchId, SegmentId, TaskId, WorkerId};
 use allhands_common::options::CacheStep;
 use allhands_common::policy::Policy;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::result_refs::blobs_of;
+use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, STORED, Segment, SegmentBuilder};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_scheduler::{Command, Event, OutcomeSegment};
@@ -63,8 +63,8 @@ impl Shell {
             FromClient::OpenBatch { batch, segment, spec, keeps_outcomes: true, .. } => {
                 (batch, 0, segment, Some(spec))
             }
-            FromClient::Append { batch, first, segment, .. } => {
-                (batch, *first, segment, kept_batch(batch).map(|batch_state| &batch_state.spec))
+            FromClient::Append { batch, first_task, segment, .. } => {
+                (batch, *first_task, segment, kept_batch(batch).map(|batch_state| &batch_state.spec))
             }
             _ => return,
         };
@@ -74,7 +74,7 @@ impl Shell {
         let caching = spec.and_then(|spec| spec.policy.caching.clone());
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
         let Ok(segment) = Segment::parse(segment.bytes.clone()) else { return };
-        let tasks = segment.tasks();
+        let tasks = segment.task_count();
         if tasks == 0 || tasks > PEEK_TASKS_MAX {
             return;
         }
@@ -351,7 +351,7 @@ impl Shell {
         let (tag, arity) = segment.row(row, &mut strings).ok_or(true)?;
         let mut timeout_ms = None;
         match tag {
-            DONE | STORED if blobs_of(tag, &strings[..arity]).is_some() => {}
+            DONE | STORED if required_blobs(tag, &strings[..arity]).is_some() => {}
             FAILED => {}
             ERROR => match codec::decode::<Failed>(strings[0]).map(|failed| failed.cause) {
                 Ok(

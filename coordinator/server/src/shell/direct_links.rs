@@ -84,7 +84,7 @@ impl Shell {
             |id: &&WorkerId| self.dialable_address(**id).is_some_and(|it| it.node.name == worker);
         let Some(&id) = self.links.registered.keys().find(is_it) else { return };
         let Some(relay) = self.relay_holder() else { return };
-        self.links.send_to_worker(id, ToWorker::BlobWanted { by: relay.clone() });
+        self.links.send_to_worker(id, ToWorker::BlobWanted { requester: relay.clone() });
         self.links.send_to_session(session, ToClient::DialRelay { relay, worker });
     }
 
@@ -102,7 +102,7 @@ impl Shell {
         worker: WorkerId,
         arguments: Arguments,
     ) {
-        if self.session_of(arguments.wanted.batch) == Some(from) {
+        if self.session_of(arguments.request.batch) == Some(from) {
             self.links.send_to_worker(worker, ToWorker::Arguments(arguments));
         }
     }

@@ -22,7 +22,7 @@ impl Shell {
                 self.announce_leader(|term, leader| {
                     let _ = out.send(ToClient::Leader { term, leader });
                 });
-                if !self.members.all.is_empty() {
+                if !self.members.coordinators.is_empty() {
                     let _ = out.send(ToClient::Members(self.members.clone()));
                 }
                 let all_hits = Arc::default();
@@ -40,7 +40,7 @@ impl Shell {
                 self.announce_leader(|term, leader| {
                     let _ = out.send(ToWorker::Leader { term, leader });
                 });
-                if !self.members.all.is_empty() {
+                if !self.members.coordinators.is_empty() {
                     let _ = out.send(ToWorker::Members(self.members.clone()));
                 }
                 let new = ConnectedWorker {
@@ -69,7 +69,7 @@ impl Shell {
             }
             LinkEvent::Admin {
                 requester: Requester::Operator(name),
-                request: AdminRequest::Trust(change),
+                request: AdminRequest::ChangeTrust(change),
                 response,
             } if self.is_leader() => {
                 self.change_trust(&name, change, response);
@@ -224,7 +224,7 @@ impl Shell {
         };
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
-            registration.store_info.node = link.node.clone();
+            registration.store_info.node_name = link.node.clone();
             link.holder = registration.store_info.holder();
             link.worker = Some(registration.worker);
             link.register = Some(message);

@@ -244,7 +244,7 @@ fn head_bytes(command: &Command) -> usize {
 /// Upper bound on the size of a command that carries `spec`.
 fn spec_bytes(spec: &BatchSpec) -> usize {
     let functions: usize = spec.functions.iter().map(|f| 16 + f.label.len()).sum();
-    let options = spec.options.bytes_max();
+    let options = spec.options.encoded_bytes_max();
     let custom = spec.policy.resources.custom.keys().map(|name| 8 + name.len());
     let group = spec.policy.group.as_ref().map_or(0, String::len);
     SPEC_BYTES + group + spec.name.len() + functions + options + custom.sum::<usize>()

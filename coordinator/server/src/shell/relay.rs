@@ -99,7 +99,7 @@ impl Relay {
     }
 
     fn start(&self) -> Result<RunningRelay, RelayError> {
-        let own = self.identity.own();
+        let own = self.identity.subject();
         let node = Node { role: own.role, name: own.name.clone() };
         let runtime = node::runtime()?;
         let handle = runtime.handle().clone();
@@ -170,12 +170,12 @@ impl Shell {
                 let by = || running.holder.clone();
                 let mut sources = Vec::new();
                 for (worker, holder, whole) in from {
-                    self.links.send_to_worker(worker, ToWorker::BlobWanted { by: by() });
+                    self.links.send_to_worker(worker, ToWorker::BlobWanted { requester: by() });
                     sources.push((holder, whole));
                 }
                 for (session, client) in clients {
                     self.links
-                        .send_to_session(session, ToClient::BlobWanted { blob: blob.id, by: by() });
+                        .send_to_session(session, ToClient::BlobWanted { blob: blob.id, requester: by() });
                     sources.push((client, true));
                 }
                 running.sources.insert(blob, sources);

@@ -75,10 +75,10 @@ impl Shell {
         let exit = reported.exit.clone().or_else(|| (!reported.has_detached).then_some(Exit::Lost));
         // A program that exits cleanly has withdrawn its unsent calls, so the plan counts only if
         // the program was lost.
-        let total = reported.planned_tasks.filter(|_| matches!(exit, Some(Exit::Lost)));
+        let total_tasks = reported.planned_tasks.filter(|_| matches!(exit, Some(Exit::Lost)));
         let ends = |job: &Job| job.session == session && job.detached.is_none();
         for (job, _) in self.state.jobs.iter().filter(|(_, job)| ends(job)) {
-            recorder.report(*job, Report { total, exit: exit.clone(), ..self.usage_report(*job) });
+            recorder.report(*job, Report { total_tasks, exit: exit.clone(), ..self.usage_report(*job) });
             self.recording.reports.recorded.insert(*job);
         }
     }
@@ -89,7 +89,7 @@ impl Shell {
         if let Some(recorder) = &self.recording.recorder
             && !self.recording.reports.recorded.contains(&job)
             && let report = self.usage_report(job)
-            && !report.used.is_empty()
+            && !report.function_usage.is_empty()
         {
             recorder.report(job, report);
         }
@@ -98,7 +98,7 @@ impl Shell {
     /// A report with only what a job's functions have used.
     fn usage_report(&self, job: JobId) -> Report {
         let used = self.dispatcher.iter().flat_map(|dispatcher| dispatcher.used_by(job));
-        Report { used: used.collect(), ..Report::default() }
+        Report { function_usage: used.collect(), ..Report::default() }
     }
 
     /// Fills in the report of each summary whose job is still in the state.
@@ -109,7 +109,7 @@ impl Shell {
         with_nested_calls.extend(called.map(|batch| batch.job));
         for summary in summaries {
             let Some(job) = self.state.jobs.get(&summary.job) else { continue };
-            let total = match by_session.get(&job.session) {
+            let total_tasks = match by_session.get(&job.session) {
                 _ if with_nested_calls.contains(&summary.job) => None,
                 // Its program has left, so all its tasks are here.
                 _ if !self.state.is_attached(job) => Some(summary.counts.tasks),
@@ -119,7 +119,7 @@ impl Shell {
             let straggler_ms = stragglers.as_ref().and_then(|all| all.get(&summary.job).copied());
             let exit = is_away.then_some(Exit::Lost);
             let straggler_ms = straggler_ms.unwrap_or(0);
-            summary.report = Report { total, exit, used: Vec::new(), straggler_ms };
+            summary.report = Report { total_tasks, exit, function_usage: Vec::new(), straggler_ms };
         }
     }
 }

@@ -111,7 +111,7 @@ impl Shell {
                     return Err("cannot create a join token: this coordinator has no key to issue identities with".into());
                 };
                 if credentials.issuing.is_none() {
-                    let coordinator = credentials.identity.own().name.clone();
+                    let coordinator = credentials.identity.subject().name.clone();
                     return Err(JoinRefusal::NoIssuer { coordinator }.to_string());
                 }
                 if !JOINABLE_ROLES.contains(&token.role) {
@@ -190,10 +190,10 @@ impl Shell {
 
     /// Handles a request to trade a token for a certificate.
     pub(crate) fn join(&mut self, request: &JoinRequest, responder: oneshot::Sender<JoinReply>) {
-        let id = request.token();
-        let at = now();
-        let standing = self.standing_token(request, at);
-        let (change, reply) = match self.certify(request, standing.as_ref(), at) {
+        let id = request.token_id();
+        let created_at = now();
+        let standing = self.standing_token(request, created_at);
+        let (change, reply) = match self.certify(request, standing.as_ref(), created_at) {
             Ok(certified) => certified,
             Err(refusal) => return drop(responder.send(JoinReply::Refused(refusal))),
         };
@@ -203,7 +203,7 @@ impl Shell {
         // the coordinators' files no longer name it.
         _ = self.proposals.push(
             self.now(),
-            Command::Trust(TrustChange::AddToken { id, token, at }),
+            Command::Trust(TrustChange::AddToken { id, token, created_at }),
             Urgency::Awaited,
         );
         self.propose_trust(change, waiter);
@@ -216,7 +216,7 @@ impl Shell {
 
     /// The terms of the request's token, if that is the standing token.
     fn standing_token(&self, request: &JoinRequest, at: UnixSeconds) -> Option<Token> {
-        let is_standing = self.credentials.as_ref()?.issuing.as_ref()?.is_standing(request.token());
+        let is_standing = self.credentials.as_ref()?.issuing.as_ref()?.is_standing(request.token_id());
         let expires_at = UnixSeconds(at.0 + 1);
         is_standing.then_some(Token {
             role: Role::Worker,
@@ -232,32 +232,32 @@ impl Shell {
         &self,
         request: &JoinRequest,
         standing: Option<&Token>,
-        at: UnixSeconds,
+        issued_at: UnixSeconds,
     ) -> Result<(TrustChange, JoinReply), JoinRefusal> {
         let credentials = self.credentials.as_ref().filter(|_| self.dispatcher.is_some());
         let Some(credentials) = credentials else {
             let leader = self.leadership.leader.map(|leader| leader.id);
             return Err(JoinRefusal::NotLeader { leader: leader.filter(|one| *one != self.id) });
         };
-        let coordinator = || credentials.identity.own().name.clone();
-        let seconds = at.0.abs_diff(request.clock.0);
+        let coordinator = || credentials.identity.subject().name.clone();
+        let seconds = issued_at.0.abs_diff(request.sent_at.0);
         if seconds > CLOCK_SKEW_MAX.as_secs() {
             return Err(JoinRefusal::ClockSkew { coordinator: coordinator(), seconds });
         }
         let issuing = credentials.issuing.as_ref();
         let issuing =
             issuing.ok_or_else(|| JoinRefusal::NoIssuer { coordinator: coordinator() })?;
-        let id = request.token();
+        let id = request.token_id();
         let token = standing.or_else(|| self.state.trust.tokens.get(&id));
         let token = token.ok_or(JoinRefusal::Trust(TrustError::UnknownToken))?;
         let name = token.name.as_ref().unwrap_or(&request.name).clone();
         self.check_name(&name).map_err(JoinRefusal::Trust)?;
-        let now = UNIX_EPOCH + Duration::from_secs(at.0);
-        let validity = Validity::days(now, token.validity_days);
-        let certified = issuing.certify(&request.request, request.role, &name, validity);
+        let now = UNIX_EPOCH + Duration::from_secs(issued_at.0);
+        let validity = Validity::for_days(now, token.validity_days);
+        let certified = issuing.certify(&request.signing_request, request.role, &name, validity);
         let certified = certified.map_err(|error| {
             tracing::warn!(error = chain(&error), "cannot issue a certificate to a joining node");
-            JoinRefusal::Unreadable
+            JoinRefusal::BadRequest
         })?;
         let until = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
         let issued = IssuedIdentity {
@@ -265,7 +265,7 @@ impl Shell {
             serial: certified.serial,
             expires_at: UnixSeconds(until.as_secs()),
         };
-        let change = TrustChange::Issue { id, name: name.clone(), issued, at };
+        let change = TrustChange::Issue { id, name: name.clone(), issued, issued_at };
         if standing.is_none() {
             self.state.trust.check(&change).map_err(JoinRefusal::Trust)?;
         }
@@ -348,11 +348,11 @@ impl Shell {
 
 /// Converts a token's times from the requester's clock to this machine's.
 fn to_local_clock(mut change: TrustChange) -> TrustChange {
-    if let TrustChange::AddToken { token, at, .. } = &mut change {
+    if let TrustChange::AddToken { token, created_at, .. } = &mut change {
         let now = now();
         token.expires_at =
-            UnixSeconds(now.0.saturating_add(token.expires_at.0.saturating_sub(at.0)));
-        *at = now;
+            UnixSeconds(now.0.saturating_add(token.expires_at.0.saturating_sub(created_at.0)));
+        *created_at = now;
     }
     change
 }

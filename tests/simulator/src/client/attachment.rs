@@ -448,7 +448,7 @@ impl World {
     ) -> Result<(), Violation> {
         let calm = self.climate.is_calm();
         let wrong = |rule, what: String| broken(rule, format!("read of {id}: {what}"));
-        let parsed = Segment::parse(bytes).ok().filter(|segment| segment.tasks() == range.len());
+        let parsed = Segment::parse(bytes).ok().filter(|segment| segment.task_count() == range.len());
         let segment = parsed
             .ok_or_else(|| wrong("outcomes are a segment of their tasks", format!("{range}")))?;
         let plan = self.oracle.plan_of(id);
@@ -483,7 +483,7 @@ impl World {
         events: &mut Vec<Event>,
     ) -> Result<(), Violation> {
         // The loss of the job is reported once, not per batch.
-        let batch_end::BatchEnd::Complete { rest } = end else { return Ok(()) };
+        let batch_end::BatchEnd::Complete { remaining_tasks_error } = end else { return Ok(()) };
         let Some(reading) =
             self.attachment(number).and_then(|attachment| attachment.reading.remove(&id))
         else {
@@ -491,7 +491,7 @@ impl World {
         };
         events.push(Event::Consumed { batch: id, segments: reading.delivered });
         let tasks = self.oracle.tasks_of(id);
-        match rest {
+        match remaining_tasks_error {
             None if reading.done.covers(TaskRange::new(0, tasks)) => {}
             None => {
                 let what = format!("read of {id}: {:?} of {tasks}", reading.done);

@@ -60,7 +60,7 @@ pub(super) fn forwards(
     let nodes = nodes.iter().skip(range.start as usize);
     let mut forwards = Vec::new();
     for (index, node) in (range.start..range.end).zip(nodes) {
-        let row = segment.value(index - range.start);
+        let row = segment.tag_and_value(index - range.start);
         let truth = row.and_then(|(tag, bytes)| committed_outcomes::read(tag, bytes));
         if let Some(Seen::Forwarded(task)) = truth.map(|truth| truth.seen) {
             forwards.push((Awaited { task, follow: true }, node.is_sure(task)));

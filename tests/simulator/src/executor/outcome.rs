@@ -26,17 +26,17 @@ impl Running {
         let awaited = Awaited { task, follow: true };
         plain.then(|| OutcomeReply {
             awaited,
-            first: self.index,
+            first_task_index: self.index,
             outcome: self.outcome(worker).0.into(),
         })
     }
 
     pub(super) fn dependency(&self) -> Option<Dependency> {
-        let index = self.index;
-        let need = DependencyKind::Handle;
+        let dependent_index = self.index;
+        let kind = DependencyKind::Handle;
         match (self.status, self.made) {
-            (Status::Value, Made::Value(_, Some(on)) | Made::Forward(on)) => {
-                Some(Dependency { index, on, need })
+            (Status::Value, Made::Value(_, Some(target)) | Made::Forward(target)) => {
+                Some(Dependency { dependent_index, target, kind })
             }
             _ => None,
         }

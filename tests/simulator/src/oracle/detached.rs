@@ -90,7 +90,7 @@ impl Oracle {
     pub(crate) fn forgets_at(&self, job: JobId) -> Option<ClusterTime> {
         let model = self.jobs.of.get(&job)?;
         let over = model.open == 0 && model.attached.is_none() && !model.forgotten;
-        over.then_some(model.quiet.0.after(self.owner_of(job)?.1))
+        over.then_some(model.quiet.0.plus_ms(self.owner_of(job)?.1))
     }
 
     /// The batches of a job that its client has opened, and how many tasks each has.

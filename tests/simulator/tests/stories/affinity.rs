@@ -12,7 +12,7 @@ fn submit_with_affinity(leader: &mut Leader, sequence: u32) -> Vec<Action> {
     leader.client(FromClient::OpenBatch {
         batch: batch(sequence),
         sequence,
-        call: sequence,
+        call_sequence: sequence,
         job: JobId(0),
         spec: spec_with(Policy::default(), |it| it.affinity = Some(0x7f)).into(),
         context: bytes::Bytes::new().into(),

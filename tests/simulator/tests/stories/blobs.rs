@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, BootId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::limit::{
-    HOLDERS_LISTED_MAX, SESSION_OFFERS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
+    HOLDERS_LISTED_MAX, SESSION_OFFERS_MAX, WORKER_BLOBS_MAX, WORKER_BLOB_REQUESTS_MAX,
 };
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
@@ -50,7 +50,7 @@ fn named_with_length(blobs: &[(BlobId, bool)]) -> Vec<(BlobRef, bool)> {
 
 fn store_info(worker: u64, blobs: &[(BlobId, bool)]) -> StoreInfo {
     let Holder { node, addresses } = holder(worker);
-    StoreInfo { node: node.name, addresses, blobs: named_with_length(blobs), results: Vec::new() }
+    StoreInfo { node_name: node.name, addresses, blobs: named_with_length(blobs), result_batches: Vec::new() }
 }
 
 fn register(leader: &mut Leader, worker: u64, blobs: &[(BlobId, bool)]) -> Vec<Action> {
@@ -107,7 +107,7 @@ fn named(actions: &[Action]) -> Vec<(u64, Vec<(Holder, bool)>)> {
 }
 
 fn wanted_by(worker: u64) -> ToClient {
-    ToClient::BlobWanted { blob: BLOB, by: holder(worker) }
+    ToClient::BlobWanted { blob: BLOB, requester: holder(worker) }
 }
 
 #[test]
@@ -386,11 +386,11 @@ fn leader_tracks_a_limited_number_of_blobs_per_worker_and_client() {
 
     register(&mut leader, 1, &[]);
     assert_eq!(leader.dispatcher.blobs().blobs.len(), 0);
-    for number in 0..WORKER_WANTS_MAX + 9 {
+    for number in 0..WORKER_BLOB_REQUESTS_MAX + 9 {
         leader.worker(1, want_of(blob(number), false));
     }
     let view = leader.dispatcher.blobs();
-    assert_eq!(view.blobs.len() as u64 + view.omitted, WORKER_WANTS_MAX as u64);
+    assert_eq!(view.blobs.len() as u64 + view.omitted, WORKER_BLOB_REQUESTS_MAX as u64);
 
     let blobs = (0..SESSION_OFFERS_MAX + 9).map(|number| offer_of(blob(number))).collect();
     leader.client(FromClient::Offer { blobs });

@@ -63,7 +63,7 @@ impl Leader {
             let segment = values(found).into();
             self.proposed.push(Command::CacheHit { batch, range: found, segment });
         }
-        let hits = found.map(RangeSet::of).unwrap_or_default();
+        let hits = found.map(RangeSet::from_range).unwrap_or_default();
         self.step(Event::CacheResponse { batch, range: tasks, keys, hits })
     }
 }

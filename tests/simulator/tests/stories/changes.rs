@@ -218,7 +218,7 @@ fn batch_id_of_another_client_is_rejected() {
     let actions = leader.step(say(FromClient::OpenBatch {
         batch: batch(0),
         sequence: 0,
-        call: 0,
+        call_sequence: 0,
         job: JobId(1),
         spec: spec(single()).into(),
         context: Bytes::new().into(),
@@ -443,7 +443,7 @@ fn resubmitting_a_batch_with_more_tasks_adds_them_without_duplicates() {
     let again = |tasks: u32, sealed| FromClient::OpenBatch {
         batch: batch(0),
         sequence: 0,
-        call: 0,
+        call_sequence: 0,
         job: JobId(0),
         spec: spec(Policy::default()).into(),
         context: Bytes::new().into(),

@@ -276,7 +276,7 @@ fn dependency_that_ends_as_a_deferred_call_returns_to_the_backlog_counts_once() 
     for sequence in 0..2 {
         leader.kept(sequence, 1, &[]);
     }
-    let both = [0, 1].map(|sequence| names(0, task(sequence, 0), DependencyKind::End));
+    let both = [0, 1].map(|sequence| names(0, task(sequence, 0), DependencyKind::Completion));
     leader.keep(2, 1, true, &both, Policy { delay_ms: None, ..deferred() });
     leader.slow = true;
     leader.keep(3, 1, true, &[], deferred());

@@ -66,8 +66,8 @@ fn task_starts_after_its_dependency_returns_err_unless_it_needs_the_ok_value() {
     leader.kept(0, 1, &[]);
     let all = [
         DependencyKind::Value,
-        DependencyKind::Returned,
-        DependencyKind::End,
+        DependencyKind::ValueOrErr,
+        DependencyKind::Completion,
         DependencyKind::Handle,
     ];
     for (sequence, need) in (1..).zip(all) {
@@ -81,7 +81,7 @@ fn task_starts_after_its_dependency_returns_err_unless_it_needs_the_ok_value() {
         [batch(2), batch(3)],
         "an Err is no value, but something that was returned"
     );
-    let mut leader = waiting(&[DependencyKind::End]);
+    let mut leader = waiting(&[DependencyKind::Completion]);
     let failed = ran(error(panic()), range(0, 1));
     let actions = leader.tell(1, attempt(0), task(0, 0), failed);
     assert!(full_runs(&actions)[0].1.input_outcomes.is_empty(), "it wants to know that, not what");
@@ -147,7 +147,7 @@ fn client_cannot_read_the_results_of_another_user() {
     let open = FromClient::OpenBatch {
         batch: batch(77),
         sequence: 0,
-        call: 0,
+        call_sequence: 0,
         job: JobId(1),
         spec: spec(Policy::default()).into(),
         context: Bytes::new().into(),
@@ -205,7 +205,7 @@ fn retried_dependant_still_gets_its_inputs() {
 
 #[test]
 fn new_leader_restores_waiting_dependants() {
-    let mut leader = waiting(&[DependencyKind::Value, DependencyKind::End]).succeed();
+    let mut leader = waiting(&[DependencyKind::Value, DependencyKind::Completion]).succeed();
     leader.register(1, Resources::cpus(1), vec![held(attempt(0), batch(0), &[range(0, 1)], &[])]);
     assert_eq!(runs(&leader.live(&[1], 100)), []);
     let started = given_out(&leader.done(1, attempt(0), task(0, 0)));

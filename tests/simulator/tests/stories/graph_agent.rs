@@ -8,7 +8,7 @@ use allhands_common::codec;
 use allhands_common::execution::{Awaited, DependencyKind, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{ExecutorId, JobId, TaskId, Term};
-use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
+use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, WATCHED_OUTCOMES_MAX};
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
@@ -69,7 +69,7 @@ fn run(number: u64, sequence: u32, range: TaskRange) -> Order {
         threads: 1,
         is_isolated: false,
         chained: false,
-        task_ns: None,
+        estimated_task_ns: None,
         input_outcomes: Vec::new(),
         previous_tries: Vec::new(),
         deadlines: Vec::new(),
@@ -99,14 +99,14 @@ fn block(worker: &mut TestWorker, parent: TaskId) {
 }
 
 fn give(owner: &str, given: &OutcomeReply) -> Order {
-    Order::AwaitedOutcome { owner: Some(owner.into()), given: given.clone() }
+    Order::AwaitedOutcome { owner: Some(owner.into()), reply: given.clone() }
 }
 
 /// What the worker has reported since it was last asked.
 fn reported(worker: &mut TestWorker) -> Vec<RangeReport> {
     let sent = std::mem::take(&mut worker.sent).into_iter();
     let reports = sent.filter_map(|message| match message {
-        FromWorker::Report { ended, .. } => Some(ended),
+        FromWorker::Report { ranges, .. } => Some(ranges),
         _ => None,
     });
     reports.flatten().collect()
@@ -238,7 +238,7 @@ fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     assert_eq!(ends, [waits, ended(attempt(0), batch(0), range(1, 4), RangeEnd::Returned)]);
     order(&mut worker, 1, 2, vec![run(1, 0, range(1, 4))]);
     assert_eq!(worker.loads.len(), 1, "on the same executor");
-    let given = |task| OutcomeReply { awaited: of(task), first: 0, outcome: Bytes::new().into() };
+    let given = |task| OutcomeReply { awaited: of(task), first_task_index: 0, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 1, 3, vec![give("ann", &given(task(9, 9)))]);
     assert_eq!(worker.other, [], "nobody here waits for that");
@@ -250,7 +250,7 @@ fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     assert_eq!(worker.other, [expected]);
     hear(&mut worker, ExecutorEvent::Resumed { attempt: attempt(0), index: 0 });
     hear(&mut worker, outcome(0));
-    let hows: Vec<_> = reported(&mut worker).into_iter().map(|ended| ended.how).collect();
+    let hows: Vec<_> = reported(&mut worker).into_iter().map(|ended| ended.end).collect();
     assert!(matches!(hows.as_slice(), [RangeEnd::Resumed, RangeEnd::Ran { .. }]), "{hows:?}");
 }
 
@@ -278,7 +278,7 @@ fn heartbeat_that_lists_many_tasks_is_split_and_reassembled() {
     let mut worker = TestWorker::new(1);
     register(&mut worker, 1);
     order(&mut worker, 1, 1, vec![shared(0, Policy::default())]);
-    let on: Vec<Awaited> = (0..BLOCKED_ON_MAX as u32).map(|index| of(task(9, index))).collect();
+    let on: Vec<Awaited> = (0..BLOCKED_ON_OUTCOMES_MAX as u32).map(|index| of(task(9, index))).collect();
     for index in 0..TASKS {
         let number = u64::from(index);
         order(&mut worker, 1, number + 2, vec![run(number, 0, range(index, index + 1))]);
@@ -433,8 +433,8 @@ fn watched(worker: &mut TestWorker) -> Vec<Awaited> {
 #[test]
 fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends() {
     let mut worker = working(Policy::default());
-    let all: Vec<Awaited> = (0..3 * WATCHED_MAX as u32).map(|index| of(task(9, index))).collect();
-    for of in all.chunks(WATCHED_MAX) {
+    let all: Vec<Awaited> = (0..3 * WATCHED_OUTCOMES_MAX as u32).map(|index| of(task(9, index))).collect();
+    for of in all.chunks(WATCHED_OUTCOMES_MAX) {
         let attempt = attempt(0);
         let of = of.to_vec();
         hear(&mut worker, ExecutorEvent::Watches { attempt, index: 0, of });
@@ -443,13 +443,13 @@ fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends
     worker.step(Instant(0), AgentEvent::Connected { term: Term(2) });
     worker.step(Instant(0), AgentEvent::Leader(ToWorker::Registered { term: Term(2) }));
     assert_eq!(watched(&mut worker), all, "a new leader knows nothing of it");
-    let given = OutcomeReply { awaited: all[1], first: 1, outcome: Bytes::new().into() };
+    let given = OutcomeReply { awaited: all[1], first_task_index: 1, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 2, 1, vec![give("ann", &given)]);
     assert_eq!(worker.other, [AgentAction::DeliverOutcome { executor: EXECUTOR, given }]);
     worker.step(Instant(1_000_000), AgentEvent::Tick);
     let few = watched(&mut worker);
-    assert!(few.len() < WATCHED_MAX && few[..2] == [all[0], all[2]], "{}", few.len());
+    assert!(few.len() < WATCHED_OUTCOMES_MAX && few[..2] == [all[0], all[2]], "{}", few.len());
     worker.step(Instant(2_000_000), AgentEvent::Tick);
     assert_eq!(watched(&mut worker)[0], all[few.len() + 1], "the next ones");
     let one = range(0, 1);
@@ -483,7 +483,7 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
     block(&mut worker, parent);
     let response =
-        OutcomeReply { awaited: of(child(parent, 0)), first: 0, outcome: Bytes::new().into() };
+        OutcomeReply { awaited: of(child(parent, 0)), first_task_index: 0, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 1, 2, vec![give("ann", &response)]);
     assert_eq!(worker.other, [], "it is about an earlier try");

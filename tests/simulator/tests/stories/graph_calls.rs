@@ -201,7 +201,7 @@ fn task_that_waits_for_an_already_finished_task_gets_the_result_at_once() {
     leader.tell(1, attempt(0), task(0, 0), blocked(&[on]));
     assert_eq!(gives(&leader.done(1, attempt(2), on)), [(1, on)]);
     let waits = vec![ended(attempt(1), batch(0), range(1, 2), blocked(&[on]))];
-    let late = leader.worker(1, FromWorker::Report { processed: 99, ended: waits });
+    let late = leader.worker(1, FromWorker::Report { last_processed_orders: 99, ranges: waits });
     assert_eq!(gives(&late), [(1, on)]);
 }
 
@@ -299,7 +299,7 @@ fn task_cannot_read_the_results_of_another_user() {
         FromClient::OpenBatch {
             batch: hers,
             sequence: 0,
-            call: 0,
+            call_sequence: 0,
             job: JobId(1),
             spec: spec(Policy::default()).into(),
             context: Bytes::new().into(),
@@ -317,7 +317,7 @@ fn task_cannot_read_the_results_of_another_user() {
     assert_eq!(messages.map(&mut says).concat(), [(hers, range(0, 1), attempt(1))]);
     let responses = |actions: &[Action]| -> Vec<_> {
         let given = orders(actions).into_iter().filter_map(|(_, order)| match order {
-            Order::AwaitedOutcome { owner, given } => Some((owner.unwrap(), given.awaited.task)),
+            Order::AwaitedOutcome { owner, reply } => Some((owner.unwrap(), reply.awaited.task)),
             _ => None,
         });
         given.collect()
@@ -354,7 +354,7 @@ fn retried_task_is_told_which_of_its_earlier_child_calls_failed() {
     let runs = full_runs(&rerun).into_iter().chain(full_runs(&leader.live(&[1, 2], 300)));
     let again = runs.map(|(_, run)| run).find(|run| run.batch == parent.batch).unwrap();
     assert!(again.attempt > attempt(0), "another attempt");
-    let earlier = EarlierTries { index: 0, round: 0, failed: vec![cancelled.batch] };
+    let earlier = EarlierTries { index: 0, round: 0, failed_calls: vec![cancelled.batch] };
     assert_eq!(again.previous_tries, [earlier], "what has a value is found, and so is what runs");
 }
 

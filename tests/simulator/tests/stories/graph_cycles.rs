@@ -23,7 +23,7 @@ fn running(tasks: u32) -> Leader {
 fn tasks_that_return_handles_to_each_other_fail_with_a_cycle_error() {
     let mut leader = running(2);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
-    leader.kept(2, 1, &[names(0, task(0, 0), DependencyKind::End)]);
+    leader.kept(2, 1, &[names(0, task(0, 0), DependencyKind::Completion)]);
     leader.tell(1, attempt(0), task(0, 0), forwarded(0, task(0, 1)));
     let actions = leader.tell(1, attempt(1), task(0, 1), forwarded(1, task(0, 0)));
     assert!(is_circle(&leader, task(0, 0)) && is_circle(&leader, task(0, 1)));
@@ -42,7 +42,7 @@ fn last_task_added_to_a_dependency_cycle_fails_with_a_cycle_error() {
     assert!(is_circle(&leader, task(0, 2)));
     assert_eq!(leader.root(task(0, 0)), Some(task(0, 2)));
     assert!(leader.state.batches[&batch(0)].is_over());
-    leader.kept(1, 1, &[names(0, task(1, 0), DependencyKind::End)]);
+    leader.kept(1, 1, &[names(0, task(1, 0), DependencyKind::Completion)]);
     assert!(is_circle(&leader, task(1, 0)), "it names itself");
 }
 

@@ -70,7 +70,7 @@ fn rerun_parent_reuses_its_finished_child_calls() {
 #[test]
 fn finished_child_calls_are_removed_with_their_parent_unless_referenced() {
     let (mut leader, parent, calls) = with_ended_calls();
-    let named = Dependency { index: 0, on: calls[0], need: DependencyKind::Handle };
+    let named = Dependency { dependent_index: 0, target: calls[0], kind: DependencyKind::Handle };
     leader.kept(1, 1, &[named]);
     let value = segment_of(&leader, calls[0]);
     leader.done(1, attempt(0), parent);

@@ -30,8 +30,8 @@ fn many(parent: TaskId, number: u32, tasks: u32, policy: Policy) -> ChildCall {
 
 /// The task waits for the `number`-th segment of its `call`-th call.
 fn next(parent: TaskId, call: u32, number: u32) -> RangeEnd {
-    let on = vec![Awaited::segment(child(parent, call).batch, number)];
-    RangeEnd::Blocked { on, run_us: None }
+    let awaited = vec![Awaited::segment(child(parent, call).batch, number)];
+    RangeEnd::Blocked { awaited, run_us: None }
 }
 
 fn segment_id(parent: TaskId, number: u32) -> TaskId {
@@ -73,7 +73,7 @@ fn new_leader_resumes_delivery_of_batch_outcomes() {
     leader.done(1, given[1].1, at(1));
     leader.tell(1, attempt(0), parent, next(parent, 0, 1));
     let mut leader = leader.succeed();
-    let RangeEnd::Blocked { on: awaited, .. } = next(parent, 0, 1) else { panic!() };
+    let RangeEnd::Blocked { awaited: awaited, .. } = next(parent, 0, 1) else { panic!() };
     let blocked = vec![Blocked { index: 0, awaited, waited_us: 0 }];
     let waits = InventoryEntry { blocked, ..held(attempt(0), parent.batch, &[range(0, 1)], &[]) };
     let other = held(given[0].1, at(0).batch, &[range(0, 1)], &[]);
@@ -119,7 +119,7 @@ fn batches_of_one_nested_parallel_run_share_its_n_jobs_limit() {
     let policy = || Policy { n_jobs: 2, ..Policy::default() };
     let (mut leader, parent, given) = with_many(2, policy());
     assert_eq!(given.len(), 2);
-    let same = ChildCall { call: 1 << 31, ..many(parent, 1, 2, policy()) };
+    let same = ChildCall { call_number: 1 << 31, ..many(parent, 1, 2, policy()) };
     let other = many(parent, 2, 1, policy());
     let out = |actions: &[Action]| -> Vec<_> {
         given_out(actions).into_iter().map(|(batch, ..)| batch).collect()

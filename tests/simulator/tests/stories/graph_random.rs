@@ -49,8 +49,8 @@ fn story() -> impl Strategy<Value = (u32, Names, Vec<Step>)> {
     (2u32..7).prop_flat_map(|tasks| {
         let needs = prop::sample::select(vec![
             DependencyKind::Value,
-            DependencyKind::Returned,
-            DependencyKind::End,
+            DependencyKind::ValueOrErr,
+            DependencyKind::Completion,
         ]);
         let names = prop::collection::vec((0..tasks, 0..tasks, needs), 0..6);
         (Just(tasks), names, prop::collection::vec(step(tasks), 0..14))

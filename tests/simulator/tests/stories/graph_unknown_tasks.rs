@@ -64,7 +64,7 @@ fn bereaved() -> Leader {
     other(FromClient::OpenBatch {
         batch: batch(9),
         sequence: 0,
-        call: 0,
+        call_sequence: 0,
         job: JobId(1),
         spec: spec(Policy::default()).into(),
         context: bytes::Bytes::new().into(),

@@ -10,7 +10,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, Run, SegmentNeeds};
+use allhands_common::wire::needs::{BlobPart, TaskRun, SegmentNeeds};
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Event};
 
@@ -25,9 +25,9 @@ const SLICE: u32 = 8;
 fn slices_of(slices: impl Iterator<Item = u32>) -> SegmentNeeds {
     let run = |slice| {
         let chunks = ChunkRange::new(slice * SLICE, (slice + 1) * SLICE);
-        Run { tasks: 1, parts: vec![BlobPart { blob: 0, chunks }] }
+        TaskRun { tasks: 1, parts: vec![BlobPart { blob: 0, chunks }] }
     };
-    SegmentNeeds { blobs: vec![BLOB], runs: slices.map(run).collect() }
+    SegmentNeeds { blobs: vec![BLOB], task_runs: slices.map(run).collect() }
 }
 
 fn slices(tasks: u32) -> SegmentNeeds {
@@ -37,11 +37,11 @@ fn slices(tasks: u32) -> SegmentNeeds {
 /// All of `tasks` tasks map the same `chunks` chunks.
 fn whole(tasks: u32, chunks: u32) -> SegmentNeeds {
     let parts = vec![BlobPart { blob: 0, chunks: ChunkRange::new(0, chunks) }];
-    SegmentNeeds { blobs: vec![BLOB], runs: vec![Run { tasks, parts }] }
+    SegmentNeeds { blobs: vec![BLOB], task_runs: vec![TaskRun { tasks, parts }] }
 }
 
 fn say(leader: &mut Leader, sequence: u32, needs: SegmentNeeds) -> Vec<Action> {
-    leader.client(FromClient::Needs { batch: batch(sequence), first: 0, needs })
+    leader.client(FromClient::Needs { batch: batch(sequence), first_task: 0, needs })
 }
 
 fn submit(leader: &mut Leader, sequence: u32, tasks: u32, needs: SegmentNeeds) -> Vec<Action> {
@@ -154,10 +154,10 @@ fn tasks_of_one_batch_are_split_between_the_workers_that_have_their_data() {
     let mut leader = Leader::with_workers(2, 1);
     let needs = || SegmentNeeds {
         blobs: vec![BLOB, BlobId([6; 32])],
-        runs: [(0, 40), (1, 60)]
+        task_runs: [(0, 40), (1, 60)]
             .map(|(blob, tasks)| {
                 let parts = vec![BlobPart { blob, chunks: ChunkRange::new(0, 1000) }];
-                Run { tasks, parts }
+                TaskRun { tasks, parts }
             })
             .into(),
     };
@@ -339,15 +339,15 @@ fn new_leader_learns_data_locations_from_workers() {
 fn data_locality_hints_of_a_client_are_bounded_and_removed_with_its_session() {
     let mut leader = Leader::with_workers(1, 1);
     let wrong =
-        |part| SegmentNeeds { blobs: vec![BLOB], runs: vec![Run { tasks: 1, parts: vec![part] }] };
+        |part| SegmentNeeds { blobs: vec![BLOB], task_runs: vec![TaskRun { tasks: 1, parts: vec![part] }] };
     let nothing = BlobPart { blob: 0, chunks: ChunkRange::new(3, 3) };
     say(&mut leader, 0, wrong(nothing));
     say(&mut leader, 0, wrong(BlobPart { blob: 7, chunks: ChunkRange::new(3, 4) }));
-    let far = Run { tasks: u32::MAX, ..whole(1, 1).runs[0].clone() };
-    say(&mut leader, 0, SegmentNeeds { blobs: vec![BLOB], runs: vec![far.clone(), far] });
+    let far = TaskRun { tasks: u32::MAX, ..whole(1, 1).task_runs[0].clone() };
+    say(&mut leader, 0, SegmentNeeds { blobs: vec![BLOB], task_runs: vec![far.clone(), far] });
     // Each twice: over another connection it is said again.
     let events = (0..3000).flat_map(|sequence| [sequence, sequence]).map(|sequence| {
-        let message = FromClient::Needs { batch: batch(sequence), first: 0, needs: slices(64) };
+        let message = FromClient::Needs { batch: batch(sequence), first_task: 0, needs: slices(64) };
         Event::Client { session: SESSION, owner: "ann".into(), message }
     });
     let events: Vec<Event> = events.collect();

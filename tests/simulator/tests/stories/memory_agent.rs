@@ -64,7 +64,7 @@ impl Host {
             threads: 1,
             is_isolated: false,
             chained: false,
-            task_ns: None,
+            estimated_task_ns: None,
             input_outcomes: Vec::new(),
             previous_tries: Vec::new(),
             deadlines: Vec::new(),
@@ -120,7 +120,7 @@ impl Host {
             ExecutorEvent::Died { running, culprit: None, cause: death() },
         ));
         self.worker.sent.iter().find_map(|message| match message {
-            FromWorker::Report { ended, .. } => Some(ended[0].how.clone()),
+            FromWorker::Report { ranges, .. } => Some(ranges[0].end.clone()),
             _ => None,
         })
     }

@@ -20,12 +20,12 @@ fn record_of(leader: &Leader, job: u64) -> Page {
     let ask =
         |from| leader.dispatcher.record_page(leader.now, &leader.state, JobId(job), from).unwrap();
     let mut all = ask(0);
-    while let Some(from) = all.next {
+    while let Some(from) = all.next_page {
         let page = ask(from);
         all.stretches.extend(page.stretches);
         all.batches.extend(page.batches);
         all.waiting = page.waiting;
-        all.next = page.next;
+        all.next_page = page.next_page;
     }
     all
 }
@@ -44,7 +44,7 @@ const fn at(ms: u64) -> Option<Moment> {
 }
 
 fn ranges(stretches: &[Stretch]) -> Vec<(BatchId, TaskRange, Option<EndReason>)> {
-    stretches.iter().map(|one| (one.batch, one.range, one.end)).collect()
+    stretches.iter().map(|one| (one.batch, one.range, one.end_reason)).collect()
 }
 
 fn ran_for(range: TaskRange, run_us: u64) -> RangeEnd {
@@ -71,11 +71,11 @@ fn timeline_has_a_timestamp_for_each_phase_of_a_task() {
     );
     let [first, second, third] = &page.stretches[..] else { panic!("{:?}", page.stretches) };
     assert_eq!((first.attempt, first.range), (Some((attempt(0), WorkerId(1))), range(0, 4)));
-    assert_eq!((Some(first.submitted), first.ready, first.assigned), (at(5), None, at(5)));
-    assert_eq!((first.started, first.finished, first.committed), (at(10), at(25), at(27)));
-    assert_eq!((first.end, first.failed, first.run_us), (Some(EndReason::Ran), 0, 15_000));
-    assert_eq!((second.range, second.assigned, second.end), (range(4, 8), at(5), None));
-    assert_eq!((third.batch, third.assigned), (batch(1), at(25)), "there was no room before");
+    assert_eq!((Some(first.submitted_at), first.ready_at, first.assigned_at), (at(5), None, at(5)));
+    assert_eq!((first.started_at, first.finished_at, first.committed_at), (at(10), at(25), at(27)));
+    assert_eq!((first.end_reason, first.failed_tasks, first.run_us), (Some(EndReason::Ran), 0, 15_000));
+    assert_eq!((second.range, second.assigned_at, second.end_reason), (range(4, 8), at(5), None));
+    assert_eq!((third.batch, third.assigned_at), (batch(1), at(25)), "there was no room before");
     assert_eq!(page.batches[0].function, "f");
 }
 
@@ -102,7 +102,7 @@ fn consecutive_tasks_with_similar_outcomes_merge_into_one_timeline_entry() {
             // What came between joined what was before it, and not what was behind.
             assert_eq!(ended, [(range(0, 6), 2000), (range(6, 10), 2000)]);
             let first = &page.stretches[0];
-            assert_eq!((first.started, first.finished, first.committed), (at(2), at(10), at(10)));
+            assert_eq!((first.started_at, first.finished_at, first.committed_at), (at(2), at(10), at(10)));
         }
     }
 }
@@ -117,8 +117,8 @@ fn blocked_periods_of_a_task_are_recorded() {
     later(&mut leader, 10);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
     leader.tell(1, attempt(0), task(0, 0), ran_for(range(0, 1), 1000));
-    let RangeEnd::Blocked { on: waits, .. } = blocked(&[on]) else { panic!() };
-    leader.tell(1, attempt(0), parent, RangeEnd::Blocked { on: waits, run_us: Some(8_000) });
+    let RangeEnd::Blocked { awaited: waits, .. } = blocked(&[on]) else { panic!() };
+    leader.tell(1, attempt(0), parent, RangeEnd::Blocked { awaited: waits, run_us: Some(8_000) });
     leader.tell(1, attempt(0), task(0, 2), RangeEnd::Returned);
     later(&mut leader, 30);
     leader.done(1, attempt(1), on);
@@ -134,10 +134,10 @@ fn blocked_periods_of_a_task_are_recorded() {
     let waited = find(parent);
     let pauses: Vec<_> = waited.pauses.iter().map(|p| (&p.awaited[..], p.since, p.until)).collect();
     assert_eq!(pauses, [(&[on][..], Moment(10_000), at(40))]);
-    assert_eq!((waited.range, waited.started, waited.finished), (range(1, 2), at(2), at(45)));
-    assert_eq!(find(task(0, 2)).end, Some(EndReason::Returned), "the first attempt at it");
+    assert_eq!((waited.range, waited.started_at, waited.finished_at), (range(1, 2), at(2), at(45)));
+    assert_eq!(find(task(0, 2)).end_reason, Some(EndReason::Returned), "the first attempt at it");
     let again = page.stretches.iter().rfind(|one| one.range == range(2, 3)).unwrap();
-    assert_eq!((again.attempt.unwrap().0 > attempt(0), again.ready), (true, at(10)));
+    assert_eq!((again.attempt.unwrap().0 > attempt(0), again.ready_at), (true, at(10)));
     let called = page.batches.iter().find(|one| one.batch == on.batch).unwrap();
     assert_eq!(called.parent, Some(parent));
 }
@@ -152,16 +152,16 @@ fn timeline_shows_dependencies_and_when_they_were_ready() {
     let page = record(&leader);
     let [waiting] = &page.waiting[..] else { panic!("{:?}", page.waiting) };
     assert_eq!(
-        (waiting.range, waiting.ready, &waiting.edges[..]),
+        (waiting.range, waiting.ready_at, &waiting.edges[..]),
         (range(0, 1), None, &named[..1])
     );
     leader.done(1, attempt(0), task(0, 0));
     let page = record(&leader);
     assert_eq!((&page.waiting[..], page.omitted_waiting), (&[][..], 0));
     let released = page.stretches.iter().find(|one| one.edges == named[..1]).unwrap();
-    assert_eq!((released.ready, released.assigned), (at(7), at(7)));
+    assert_eq!((released.ready_at, released.assigned_at), (at(7), at(7)));
     let early = page.stretches.iter().find(|one| one.edges == named[1..]).unwrap();
-    assert_eq!((early.ready, early.assigned), (None, at(0)), "it need not wait");
+    assert_eq!((early.ready_at, early.assigned_at), (None, at(0)), "it need not wait");
 }
 
 #[test]
@@ -174,12 +174,12 @@ fn each_retry_has_its_own_timeline_entry() {
     leader.live(&[1], 300);
     let given = record(&leader).stretches;
     let [first, second] = &given[..] else { panic!("{given:?}") };
-    assert_eq!((first.end, first.failed, first.committed), (Some(EndReason::Ran), 1, None));
+    assert_eq!((first.end_reason, first.failed_tasks, first.committed_at), (Some(EndReason::Ran), 1, None));
     let ready = at(3 + backoff.spread(1, task(0, 0)));
-    assert_eq!((second.ready, second.attempt.unwrap().0), (ready, attempt(1)));
+    assert_eq!((second.ready_at, second.attempt.unwrap().0), (ready, attempt(1)));
     leader.end(1, attempt(1), 0, range(0, 1), ran(error(panic()), range(0, 1)));
     let last = record(&leader).stretches.pop().unwrap();
-    assert_eq!((last.failed, last.committed), (1, Some(record(&leader).now)));
+    assert_eq!((last.failed_tasks, last.committed_at), (1, Some(record(&leader).now)));
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn timeline_shows_attempts_lost_with_a_worker_or_inherited_from_an_old_leader() 
     }
     let page = record(&leader);
     let [lost, again] = page.stretches.try_into().unwrap();
-    assert_eq!((lost.end, again.attempt.unwrap().1), (Some(EndReason::GivenUp), WorkerId(2)));
+    assert_eq!((lost.end_reason, again.attempt.unwrap().1), (Some(EndReason::GivenUp), WorkerId(2)));
 
     let mut next = leader.succeed();
     let mut held: InventoryEntry = held_blocked(attempt(1), task(0, 0), &[task(9, 0)]);
@@ -227,9 +227,9 @@ fn timeline_shows_attempts_lost_with_a_worker_or_inherited_from_an_old_leader() 
     let page = record(&next);
     let [adopted] = &page.stretches[..] else { panic!("{:?}", page.stretches) };
     let since = |us| Moment(page.now.0 - us);
-    assert_eq!((adopted.assigned, adopted.started), (Some(since(900_000)), None));
+    assert_eq!((adopted.assigned_at, adopted.started_at), (Some(since(900_000)), None));
     assert_eq!((adopted.pauses[0].since, adopted.pauses[0].until), (since(400_000), None));
-    assert!(Some(page.now) >= lost.finished, "time goes on from leader to leader");
+    assert!(Some(page.now) >= lost.finished_at, "time goes on from leader to leader");
 }
 
 #[test]
@@ -238,10 +238,10 @@ fn start_time_estimated_from_a_heartbeat_is_corrected_when_the_task_ends() {
     leader.submit(0, 1, Policy::default());
     later(&mut leader, 50);
     leader.heartbeat(1, 1, 0, vec![held(attempt(0), batch(0), &[range(0, 1)], &[])]);
-    assert_eq!(record(&leader).stretches[0].started, at(50), "not later");
+    assert_eq!(record(&leader).stretches[0].started_at, at(50), "not later");
     later(&mut leader, 50);
     leader.end(1, attempt(0), 0, range(0, 1), ran_for(range(0, 1), 90_000));
-    assert_eq!(record(&leader).stretches[0].started, at(10));
+    assert_eq!(record(&leader).stretches[0].started_at, at(10));
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn second_task_of_a_range_starts_when_the_first_ends() {
     later(&mut leader, 50);
     leader.end(1, attempt(0), 0, range(0, 1), ran_for(range(0, 1), 90_000));
     let [first, second] = record(&leader).stretches.try_into().unwrap();
-    assert_eq!((first.started, second.started), (at(10), at(100)));
+    assert_eq!((first.started_at, second.started_at), (at(10), at(100)));
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn timeline_has_tasks_that_are_cancelled_in_the_entry_that_ends_their_batch() {
 #[test]
 fn timeline_stays_empty_when_recording_is_off() {
     let mut leader = Leader::with_workers(1, 1);
-    leader.submit(0, 10, Policy { record: false, ..Policy::default() });
+    leader.submit(0, 10, Policy { records_attempts: false, ..Policy::default() });
     leader.finish(1, attempt(0), 0, range(0, 1));
     let page = record(&leader);
     assert_eq!((page.stretches.len(), page.waiting.len()), (0, 0));
@@ -300,7 +300,7 @@ fn timeline_outlives_its_job_and_is_bounded() {
             .dispatcher
             .record_page(leader.now, &leader.state, JobId(0), 0)
             .unwrap()
-            .next
+            .next_page
             .is_some()
     );
 

@@ -31,7 +31,7 @@ fn command() -> impl Strategy<Value = Command> {
             1 => child(task(1, first), 0),
             _ => task(u32::from(detail % 3), u32::from(detail) % 6),
         };
-        let need = [DependencyKind::Value, DependencyKind::End, DependencyKind::Handle]
+        let need = [DependencyKind::Value, DependencyKind::Completion, DependencyKind::Handle]
             [usize::from(detail % 3)];
         let named = |from: u32| {
             let some = if detail > 100 { vec![names(from, on, need)] } else { Vec::new() };

@@ -14,7 +14,7 @@ use crate::support::*;
 /// The ranges that were reported.
 fn reported(did: Did) -> Vec<(u32, u32)> {
     let reports = did.sent.into_iter().filter_map(|message| match message {
-        FromWorker::Report { ended, .. } => Some(ended),
+        FromWorker::Report { ranges, .. } => Some(ranges),
         _ => None,
     });
     reports.flatten().map(|ended| (ended.range.start, ended.range.end)).collect()
@@ -40,7 +40,7 @@ fn reports(task_ms: u64, keeps_outcomes: bool) -> Vec<Vec<(u32, u32)>> {
         threads: 1,
         is_isolated: false,
         chained: false,
-        task_ns: Some(task_ms * 1_000_000),
+        estimated_task_ns: Some(task_ms * 1_000_000),
         input_outcomes: Vec::new(),
         previous_tries: Vec::new(),
         deadlines: Vec::new(),

@@ -1,9 +1,9 @@
 //! What the leader does about values that stay on workers.
 
-use allhands_common::frame::RESIDENT_VERSION;
+use allhands_common::frame::RESIDENT_VALUES_VERSION;
 use allhands_common::id::{BootId, TaskId, WorkerId};
 use allhands_common::policy::{EqualCalls, Policy};
-use allhands_common::resident::{Replica, Resident, ValueId};
+use allhands_common::resident::{Replica, ResidentRef, ValueId};
 use allhands_common::resources::Resources;
 use allhands_common::segment::{RESIDENT, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
@@ -15,7 +15,7 @@ use crate::support::*;
 
 fn cluster(workers: u64) -> Leader {
     let mut leader = Leader::with_workers(workers, 1);
-    leader.apply(vec![Command::RaiseProtocol { protocol: RESIDENT_VERSION }]);
+    leader.apply(vec![Command::RaiseProtocol { protocol: RESIDENT_VALUES_VERSION }]);
     leader
 }
 
@@ -31,7 +31,7 @@ fn make(leader: &mut Leader, replicas: [u8; 2]) -> Vec<Action> {
 fn make_on(leader: &mut Leader, worker: u64, id: ValueId, replicas: [u8; 2]) -> Vec<Action> {
     let replicas =
         replicas.map(|id| Replica { worker: WorkerId(id.into()), boot: BootId([1; 16]) });
-    let resident = Resident { id, bytes: 1_000_000, replicas };
+    let resident = ResidentRef { id, value_bytes: 1_000_000, replicas };
     let segment = SegmentBuilder::repeated(0, RESIDENT, &[&resident.to_bytes()], 1);
     leader.tell(worker, id.attempt, id.task, ran(segment, range(0, 1)))
 }
@@ -113,7 +113,7 @@ fn lost_parent_waits_until_the_value_of_its_call_is_stored_or_lost() {
             leader.worker(2, FromWorker::Value(Value::new(id, Some("bytes".into()))));
         }
         let (_, again) = full_runs(&leader.live(&[3], 10_000)).remove(0);
-        let anew: Vec<_> = again.previous_tries.into_iter().flat_map(|it| it.failed).collect();
+        let anew: Vec<_> = again.previous_tries.into_iter().flat_map(|it| it.failed_calls).collect();
         assert_eq!(anew, if is_stored { vec![] } else { vec![run.batch] });
     }
 }

@@ -139,7 +139,7 @@ fn whole_child_batch_fails_on_a_resource_deadlock() {
     let parent = starts(&mut leader, 0, gpu());
     leader.call(1, vec![called(parent, 0, 5000, gpu())]);
     let awaited = Awaited::segment(child(parent.0, 0).batch, 0);
-    let waits = RangeEnd::Blocked { on: vec![awaited], run_us: None };
+    let waits = RangeEnd::Blocked { awaited: vec![awaited], run_us: None };
     leader.tell(1, parent.1, parent.0, waits);
     assert_eq!(begun(&leader.live(&[1], LONG_MS)), []);
     let progress = leader.state.batches[&awaited.task.batch].progress().unwrap();

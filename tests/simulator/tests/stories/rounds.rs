@@ -13,8 +13,8 @@ use allhands_common::wire::worker::{Order, RangeEnd};
 use crate::support::*;
 
 fn recurrent() -> Policy {
-    let recurs = Some(FunctionName { module: 0, offset: 96 });
-    Policy { recurs, delay_ms: Some(100), ..Policy::default() }
+    let repeat_until = Some(FunctionName { module: 0, offset: 96 });
+    Policy { repeat_until, delay_ms: Some(100), ..Policy::default() }
 }
 
 /// One task's outcome has this tag.
@@ -65,7 +65,7 @@ fn recurring_task_that_asks_to_run_again_is_not_recorded_as_failed() {
     leader.tell(1, attempt(0), task(0, 0), again());
     let page = leader.dispatcher.record_page(leader.now, &leader.state, JobId(0), 0).unwrap();
     let [round] = page.stretches.as_slice() else { panic!("{page:?}") };
-    assert_eq!((round.end, round.rounds, round.failed), (Some(EndReason::Ran), 1, 0));
+    assert_eq!((round.end_reason, round.finished_rounds, round.failed_tasks), (Some(EndReason::Ran), 1, 0));
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn submission_of_one_task_takes_one_message_and_one_raft_proposal() {
     let open = leader.client(FromClient::OpenBatch {
         batch: id,
         sequence: 0,
-        call: 0,
+        call_sequence: 0,
         job: JobId(0),
         spec,
         context: Bytes::new().into(),
@@ -154,7 +154,7 @@ fn messages(actions: &[Action]) -> Vec<(u64, u32)> {
 fn tasks_with_large_arguments_are_sent_to_a_worker_in_several_messages() {
     let mut leader = Leader::with_workers(0, 0);
     leader.open(JobId(0), 0, Policy::default());
-    for first in (0..36).step_by(3) {
+    for first_task in (0..36).step_by(3) {
         let mut builder = SegmentBuilder::new(0);
         let large = vec![0; 1 << 20];
         for _ in 0..3 {
@@ -164,7 +164,7 @@ fn tasks_with_large_arguments_are_sent_to_a_worker_in_several_messages() {
         let segment = builder.finish().into();
         leader.client(FromClient::Append {
             batch,
-            first,
+            first_task,
             tasks: 3,
             segment,
             dependencies: Vec::new(),
@@ -187,7 +187,7 @@ fn message_size_limit_overrides_a_fixed_batch_size() {
     let mut leader = Leader::with_workers(1, 1);
     leader.open(JobId(0), 0, Policy { batch_size: Some(100), ..Policy::default() });
     let mut given = Vec::new();
-    for first in (0..100).step_by(10) {
+    for first_task in (0..100).step_by(10) {
         let mut builder = SegmentBuilder::new(0);
         let large = vec![0; 100 << 10];
         for _ in 0..10 {
@@ -197,7 +197,7 @@ fn message_size_limit_overrides_a_fixed_batch_size() {
         let segment = builder.finish().into();
         given.extend(leader.client(FromClient::Append {
             batch,
-            first,
+            first_task,
             tasks: 10,
             segment,
             dependencies: Vec::new(),
@@ -250,7 +250,7 @@ fn batches_with_large_shared_data_fit_the_message_limit() {
         leader.client(FromClient::OpenBatch {
             batch: batch(sequence),
             sequence,
-            call: sequence,
+            call_sequence: sequence,
             job: JobId(0),
             spec: BatchSpec { options: env.into(), ..spec(Policy::default()) }.into(),
             context: Bytes::from(context).into(),

@@ -29,7 +29,7 @@ fn bob_submits(leader: &mut Leader, job: JobId) -> Vec<Action> {
         FromClient::OpenBatch {
             batch: OF_BOB,
             sequence: 0,
-            call: 0,
+            call_sequence: 0,
             job,
             spec: spec(singly()).into(),
             context: Default::default(),

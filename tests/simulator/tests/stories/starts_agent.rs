@@ -106,7 +106,7 @@ impl Machine {
                 threads: 1,
                 is_isolated: false,
                 chained: false,
-                task_ns: None,
+                estimated_task_ns: None,
                 input_outcomes: Vec::new(),
                 previous_tries: Vec::new(),
                 deadlines: Vec::new(),
@@ -134,7 +134,7 @@ impl Machine {
 
 fn measured(did: &Did) -> Vec<Measurement> {
     let all = did.sent.iter().filter_map(|message| match message {
-        FromWorker::Measured(all) => Some(all.known()),
+        FromWorker::Measured(all) => Some(all.decode_known()),
         _ => None,
     });
     all.flatten().collect()
@@ -198,8 +198,8 @@ fn worker_refuses_tasks_after_their_process_twice_fails_to_start() {
         let died = ExecutorEvent::Died { running: Vec::new(), culprit: None, cause: death() };
         did = machine.step(AgentEvent::Executor(did.spawned[0], died));
     }
-    let [FromWorker::Report { ended, .. }] = &did.sent[..] else { panic!("{did:?}") };
-    assert!(matches!(ended[0].how, RangeEnd::Refused { cause: Cause::Program { .. } }));
+    let [FromWorker::Report { ranges, .. }] = &did.sent[..] else { panic!("{did:?}") };
+    assert!(matches!(ranges[0].end, RangeEnd::Refused { cause: Cause::Program { .. } }));
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl Log {
         let name = None;
         let expires_at = UnixSeconds(at + 100);
         let token = Token { role, name, uses, expires_at, validity_days: 1 };
-        self.change(TrustChange::AddToken { id: ID, token, at: UnixSeconds(at) }).unwrap();
+        self.change(TrustChange::AddToken { id: ID, token, created_at: UnixSeconds(at) }).unwrap();
     }
 
     fn issue(&mut self, name: &str, serial: &str, role: Role, at: u64) -> Result<(), TrustError> {
@@ -46,7 +46,7 @@ impl Log {
             serial: Serial(serial.into()),
             expires_at: UnixSeconds(at + 1_000),
         };
-        self.change(TrustChange::Issue { id: ID, name: name.into(), issued, at: UnixSeconds(at) })
+        self.change(TrustChange::Issue { id: ID, name: name.into(), issued, issued_at: UnixSeconds(at) })
     }
 
     /// Whether a certificate is believed.

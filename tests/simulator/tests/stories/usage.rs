@@ -42,12 +42,12 @@ fn running_task_is_listed_and_flagged_as_a_straggler() {
         leader.dispatcher.running_tasks(leader.now, &leader.state, JobId(0)).tasks
     };
     let [task] = &tasks(&leader)[..] else { panic!() };
-    assert_eq!((task.running.load.cpu_percent, task.running.load.memory_bytes), (50, 100 << 20));
-    assert_eq!((task.running.age_ms / 1000, task.peers_us), (4, None));
+    assert_eq!((task.sample.load.cpu_percent, task.sample.load.memory_bytes), (50, 100 << 20));
+    assert_eq!((task.sample.age_ms / 1000, task.peer_run_us), (4, None));
     let [(_, used)] = leader.dispatcher.used_by(JobId(0))[..] else { panic!() };
     assert_eq!((used.cpu_percent(), used.peak_bytes), (Some(50), 100 << 20));
     leader.finish(1, attempt(1), 0, range(1, 2));
-    assert!(tasks(&leader)[0].peers_us.is_some());
+    assert!(tasks(&leader)[0].peer_run_us.is_some());
     leader.finish(1, attempt(0), 0, range(0, 1));
     assert_eq!(tasks(&leader), []);
 }
@@ -62,7 +62,7 @@ fn stack_traces_are_taken_only_of_the_requested_job() {
     host.now.0 += 250_000;
     host.step(AgentEvent::Tick);
     let Some(FromWorker::Measured(all)) = host.worker.sent.last() else { panic!() };
-    let Some(Measurement::Running(_, tasks)) = all.known().last() else { panic!() };
+    let Some(Measurement::Running(_, tasks)) = all.decode_known().last() else { panic!() };
     assert_eq!(tasks[0].stack.as_ref().unwrap().1, "here");
 }
 
@@ -77,15 +77,15 @@ fn timeout_error_with_a_stack_trace_stays_readable_by_older_releases() {
         EXECUTOR,
         ExecutorEvent::Died { running, culprit, cause: cause.clone() },
     ));
-    let Some(FromWorker::Report { ended, .. }) = host.worker.sent.last() else { panic!() };
-    let RangeEnd::Ran { segment, .. } = &ended[0].how else { panic!("{ended:?}") };
+    let Some(FromWorker::Report { ranges, .. }) = host.worker.sent.last() else { panic!() };
+    let RangeEnd::Ran { segment, .. } = &ranges[0].end else { panic!("{ranges:?}") };
     let outcome = Segment::parse(segment.bytes.clone()).unwrap();
-    let failed: Failed = allhands_common::codec::decode(outcome.value(0).unwrap().1).unwrap();
+    let failed: Failed = allhands_common::codec::decode(outcome.tag_and_value(0).unwrap().1).unwrap();
     assert_eq!(failed.cause, cause);
-    assert!(outcome.description(0).unwrap().ends_with("\nhere"));
+    assert!(outcome.failure_description(0).unwrap().ends_with("\nhere"));
 
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..Policy::default() });
-    leader.end(1, attempt(0), 0, range(0, 1), ended[0].how.clone());
+    leader.end(1, attempt(0), 0, range(0, 1), ranges[0].end.clone());
     assert_eq!(leader.state.batches[&batch(0)].try_counts(0).failures, 1);
 }

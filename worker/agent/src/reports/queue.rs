@@ -54,7 +54,7 @@ impl Reports {
 
     /// Keeps a finding, to repeat it to each new leader.
     pub(super) fn keep_finding(&mut self, job: JobId, note: Note) {
-        self.findings.entry(job).or_default().keep(note);
+        self.findings.entry(job).or_default().push(note);
     }
 
     /// Forgets the findings of all other jobs.
@@ -115,22 +115,22 @@ impl Reports {
         if reports.is_empty() || !registration.is_accepted() {
             return;
         }
-        let processed = registration.processed();
-        let mut ended = Vec::new();
+        let last_processed_orders = registration.processed();
+        let mut ranges = Vec::new();
         let mut bytes = 0;
         for report in reports {
-            let more = report.bytes();
-            if bytes + more > BUNDLE_BYTES_MAX && !ended.is_empty()
-                || ended.len() >= REPORT_ENDS_MAX
+            let more = report.weighted_bytes();
+            if bytes + more > BUNDLE_BYTES_MAX && !ranges.is_empty()
+                || ranges.len() >= REPORT_ENDS_MAX
             {
-                let ended = core::mem::take(&mut ended);
-                out.push(AgentAction::Send(FromWorker::Report { processed, ended }));
+                let ranges = core::mem::take(&mut ranges);
+                out.push(AgentAction::Send(FromWorker::Report { last_processed_orders, ranges }));
                 bytes = 0;
             }
             bytes += more;
-            ended.push(report);
+            ranges.push(report);
         }
-        out.push(AgentAction::Send(FromWorker::Report { processed, ended }));
+        out.push(AgentAction::Send(FromWorker::Report { last_processed_orders, ranges }));
     }
 
     /// Empties the queue for a new registration, and repeats the findings.
@@ -138,7 +138,7 @@ impl Reports {
         self.queue_gathered(|_, _| true);
         // The unacknowledged outcomes and the inventory cover all unsent reports.
         self.unsent.clear();
-        let messages = self.findings.values().flat_map(Findings::messages);
+        let messages = self.findings.values().flat_map(Findings::split_for_messages);
         out.extend(messages.map(|notes| AgentAction::Send(FromWorker::Notes(notes))));
     }
 
@@ -168,7 +168,7 @@ impl Reports {
             }
             // A retried task is acknowledged alone, so the rest of its segment must stay.
             let Ok(segment) = Segment::parse(outcomes.segment.clone()) else { continue };
-            for gap in RangeSet::of(range).gaps(outcomes.range) {
+            for gap in RangeSet::from_range(range).gaps(outcomes.range) {
                 if let Some(rest) = outcomes.part(&segment, gap) {
                     self.keep_until_acknowledged(id, rest);
                 }

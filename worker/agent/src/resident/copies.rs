@@ -11,7 +11,7 @@ use core::time::Duration;
 use allhands_common::id::{AttemptId, BootId, JobId, TaskId, WorkerId};
 use allhands_common::limit::DIRECT_BYTES_MIN;
 use allhands_common::resident::fetch::{FetchAction, Reachability};
-use allhands_common::resident::{Replica, Resident, ValueId, rewrite};
+use allhands_common::resident::{Replica, ResidentRef, ValueId, rewrite_outcomes};
 use allhands_common::segment::{DONE, RESIDENT, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
@@ -162,7 +162,7 @@ impl Agent {
                 let has_room =
                     !self.draining.is_active() && self.residents.store.has_room(ahead_bytes);
                 let reach = match one.sent_to {
-                    Some(worker) if self.residents.fetcher.is_up(worker) => continue,
+                    Some(worker) if self.residents.fetcher.is_link_up(worker) => continue,
                     None if has_room => self.reach_partner(now, of.job, partner, requests, out),
                     Some(_) | None => Reachability::Unreachable,
                 };
@@ -234,11 +234,11 @@ impl Agent {
         values.retain(|_, (_, partner)| partner.is_some());
         if !values.is_empty() {
             let own = Replica { worker: self.config.worker, boot: self.config.boot };
-            outcomes.segment = rewrite(&outcomes.segment, |row, _, string| {
+            outcomes.segment = rewrite_outcomes(&outcomes.segment, |row, _, string| {
                 let id = id_of(attempt, &outcomes, row);
-                let bytes = u32::try_from(string.len()).ok()?;
+                let value_bytes = u32::try_from(string.len()).ok()?;
                 let replicas = [own, values.get(&id)?.1?];
-                Some((RESIDENT, Resident { id, bytes, replicas }.to_bytes().into()))
+                Some((RESIDENT, ResidentRef { id, value_bytes, replicas }.to_bytes().into()))
             });
         }
         for (id, (bytes, _)) in values {
@@ -260,7 +260,7 @@ fn large_values(
     outcomes: &UnacknowledgedOutcomes,
 ) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
     let Ok(segment) = Segment::parse(outcomes.segment.clone()) else { return SortedMap::new() };
-    let large = (0..segment.tasks()).filter_map(|row| {
+    let large = (0..segment.task_count()).filter_map(|row| {
         let mut value = [&[][..]];
         let is_large =
             segment.row(row, &mut value)? == (DONE, 1) && value[0].len() >= DIRECT_BYTES_MIN;

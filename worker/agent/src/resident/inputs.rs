@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{AttemptId, WorkerId};
-use allhands_common::resident::{Resident, ValueId, inline_values};
+use allhands_common::resident::{ResidentRef, ValueId, inline_values};
 use allhands_common::wire::resident::Value;
 use bytes::Bytes;
 
@@ -70,8 +70,8 @@ impl Agent {
         outcomes: Vec<OutcomeReply>,
         out: &mut Vec<AgentAction>,
     ) {
-        let all = outcomes.iter().flat_map(|given| Resident::all_in(&given.outcome.bytes));
-        let residents: Vec<Resident> = all.collect();
+        let all = outcomes.iter().flat_map(|given| ResidentRef::all_in_segment(&given.outcome.bytes));
+        let residents: Vec<ResidentRef> = all.collect();
         if residents.is_empty() {
             return self.deliver_inputs(receiver, outcomes, out);
         }
@@ -87,7 +87,7 @@ impl Agent {
             } else {
                 incomplete.missing += 1;
                 inputs.receivers.entry(resident.id).or_default().push(receiver.clone());
-                fetcher.want(resident, false);
+                fetcher.enqueue(resident, false);
             }
         }
         self.complete_or_wait(receiver, incomplete, out);
@@ -100,7 +100,7 @@ impl Agent {
         value: &Value,
         out: &mut Vec<AgentAction>,
     ) {
-        let Some(Resident { id, .. }) =
+        let Some(ResidentRef { id, .. }) =
             self.residents.fetcher.on_response(from, value.id, value.bytes().is_some())
         else {
             return;

@@ -116,7 +116,7 @@ impl Children {
         let context = calls.context.clone();
         // Dependencies are indexed from the part's first call; a batch indexes from its own.
         for dependency in &mut cut.dependencies {
-            dependency.index -= calls.submitted;
+            dependency.dependent_index -= calls.submitted;
         }
         let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
         drop(state);
@@ -135,7 +135,7 @@ impl Children {
         }
         let called = CallBatch { call_number, spec, context, cut, arrays };
         let (batch, call) =
-            tasks::submit(called).map_err(|why| BatchEnd::InTask(why.to_string()))?;
+            tasks::submit(called).map_err(|why| BatchEnd::TaskCannotWait(why.to_string()))?;
         let mut state = self.state();
         state.call_number = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
@@ -187,11 +187,11 @@ impl Children {
         let batch = given.awaited.task.batch;
         let Some(child) = open.get_mut(&batch) else { return };
         let part = child.part;
-        let first = child.range.start + given.first.min(child.range.len());
+        let first = child.range.start + given.first_task_index.min(child.range.len());
         let Some(calls) = parts.get_mut(&part) else { return };
         child.next_segment += 1;
         child.request = None;
-        let range = TaskRange::new(first, first + outcomes.tasks());
+        let range = TaskRange::new(first, first + outcomes.task_count());
         let rest = (!child.range.covers(range)).then(|| failure_of(&outcomes));
         child.remaining = child.remaining.saturating_sub(range.len());
         if child.remaining == 0 || rest.is_some() {
@@ -208,7 +208,7 @@ impl Children {
             self.inbox.deliver(part, range, Outcomes::plain(outcomes));
         }
         if is_over || stops {
-            self.inbox.end(part, BatchEnd::Complete { rest: rest.flatten() });
+            self.inbox.end(part, BatchEnd::Complete { remaining_tasks_error: rest.flatten() });
         }
         // Wake last: a waker registered before this point may have seen nothing new.
         let waker = self.state().waker.take();
@@ -234,7 +234,7 @@ impl Children {
                 further.flatten().filter(|on| !on.is_empty())
             };
             if let Err(error) = tasks::block_while(on, Box::new(move || wakes.notify()), wait) {
-                self.inbox.end(0, BatchEnd::InTask(error.to_string()));
+                self.inbox.end(0, BatchEnd::TaskCannotWait(error.to_string()));
             }
         });
     }
@@ -277,7 +277,7 @@ impl Carrier for Children {
         let is_over = calls.try_finish();
         drop(state);
         if is_over {
-            self.inbox.end(part, BatchEnd::Complete { rest: None });
+            self.inbox.end(part, BatchEnd::Complete { remaining_tasks_error: None });
         }
     }
 
@@ -296,7 +296,7 @@ impl Carrier for Children {
             match tasks::is_polled() {
                 Ok(true) => return true,
                 Ok(false) => self.wait_for(wanted, None),
-                Err(error) => inbox.end(0, BatchEnd::InTask(error.to_string())),
+                Err(error) => inbox.end(0, BatchEnd::TaskCannotWait(error.to_string())),
             }
         }
         false
@@ -319,6 +319,6 @@ impl State {
 
 /// Decodes the reason why the remaining tasks of a batch have no outcome.
 fn failure_of(outcomes: &Segment) -> Option<Failed> {
-    let (_, text) = outcomes.value(0).filter(|(tag, _)| *tag == ERROR)?;
+    let (_, text) = outcomes.tag_and_value(0).filter(|(tag, _)| *tag == ERROR)?;
     codec::decode(text).ok()
 }

@@ -324,18 +324,18 @@ fn write_arrays(
 
 fn write_names(
     identity: Identity,
-    contents: Vec<(Content, bool)>,
+    referenced_data: Vec<(Content, bool)>,
     names: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     let worker = Some(identity.worker);
-    let has_called = tasks::has_called();
-    codec::encode(&ResultRefs { worker, contents, has_called }, names)
+    let has_called_tasks = tasks::has_called();
+    codec::encode(&ResultRefs { worker, referenced_data, has_called_tasks }, names)
 }
 
 /// Adds a task's outputs to the `names` of its outcome.
 #[cold]
 pub(super) fn add_outputs(identity: Identity, collected: &OutputArchive, names: &mut Vec<u8>) {
-    let mut contents = ResultRefs::read(names).map(|names| names.contents).unwrap_or_default();
+    let mut contents = ResultRefs::decode(names).map(|names| names.referenced_data).unwrap_or_default();
     let outputs = match collected {
         OutputArchive::Inline(archive) => Outputs::Inline(archive),
         OutputArchive::Stored(blob) => {
@@ -346,7 +346,7 @@ pub(super) fn add_outputs(identity: Identity, collected: &OutputArchive, names: 
     names.clear();
     // Encoding plain numbers cannot fail.
     _ = write_names(identity, contents, names);
-    outputs.write(names);
+    outputs.append_to(names);
 }
 
 /// Stores a large result with the worker and replaces it with a reference.

@@ -72,7 +72,7 @@ impl Batch {
             timeout_ms: common.timeout_ms,
             idempotent: common.idempotent,
             kept: common.keeps_outcomes,
-            recorded: common.recorded,
+            recorded: common.is_recorded,
             env: common.env,
         }
     }
@@ -143,7 +143,7 @@ impl Load {
         for segment in load.segments {
             let segment = Segment::parse(segment.bytes).map_err(io::Error::other)?;
             let start = end;
-            end += segment.tasks();
+            end += segment.task_count();
             segments.push((TaskRange::new(start, end), segment));
         }
         if end != load.range.len() {
@@ -156,7 +156,7 @@ impl Load {
         Ok(Self {
             sequence: load.sequence,
             range: load.range,
-            is_timed: load.timed,
+            is_timed: load.records_start_times,
             chained: load.chained,
             identity: Identity { worker, attempt: load.attempt },
             batch: Arc::clone(batch),
@@ -220,7 +220,7 @@ impl Load {
         &self.batch.env
     }
 
-    /// The readable description of a task that ended with `tag`: see [`Segment::description`].
+    /// The readable description of a task that ended with `tag`: see [`Segment::failure_description`].
     fn description(&self, place: u32, tag: u16) -> String {
         let error = match tag {
             FAILED | FAILED_NO_RETRY => Some(last_error::take()),

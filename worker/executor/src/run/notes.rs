@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     const fn begun(position: u32) -> StartedTaskRef {
-        StartedTaskRef { sequence: 0, position }
+        StartedTaskRef { load_sequence: 0, position }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
-use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
+use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, WATCHED_OUTCOMES_MAX};
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_os::blocked::BlockedOn;
 use allhands_os::cell::{Running, SLOTS, monotonic_us};
@@ -282,7 +282,7 @@ impl Seat {
         state: MutexGuard<'a, State>,
     ) -> TaskGuard<'a> {
         self.is_used.store(true, Ordering::SeqCst);
-        let task = StartedTaskRef { sequence: self.active.load.sequence, position };
+        let task = StartedTaskRef { load_sequence: self.active.load.sequence, position };
         TaskGuard { seat: self, executor, task, state }
     }
 }
@@ -335,7 +335,7 @@ impl TaskGuard<'_> {
     /// Has the worker deliver these outcomes, unless it was asked before.
     pub(super) fn watch(&mut self, mut of: Vec<Awaited>) {
         of.retain(|of| self.state.watched.insert(*of));
-        for of in of.chunks(WATCHED_MAX) {
+        for of in of.chunks(WATCHED_OUTCOMES_MAX) {
             self.executor
                 .outcomes
                 .send_message(FromExecutor::Watch { task: self.task, awaited: of.to_vec() });
@@ -456,15 +456,15 @@ impl TaskGuard<'_> {
     fn block(&mut self, keeps_lane: bool) -> io::Result<()> {
         let executor = self.executor;
         let task = self.task;
-        let mut on: Vec<Awaited> = self.state.waits.values().flatten().copied().collect();
-        if on.len() > BLOCKED_ON_MAX {
+        let mut awaited: Vec<Awaited> = self.state.waits.values().flatten().copied().collect();
+        if awaited.len() > BLOCKED_ON_OUTCOMES_MAX {
             // A watch is sent only once.
-            self.watch(on.split_off(BLOCKED_ON_MAX));
+            self.watch(awaited.split_off(BLOCKED_ON_OUTCOMES_MAX));
         }
         if self.state.pause.is_some() {
             executor.outcomes.send_message(FromExecutor::Resumed { task });
             self.update_thread_ownership();
-            executor.outcomes.send_message(FromExecutor::Blocked { task, on, run_us: None });
+            executor.outcomes.send_message(FromExecutor::Blocked { task, awaited, run_us: None });
             return Ok(());
         }
         let pause = self.pause();
@@ -474,8 +474,8 @@ impl TaskGuard<'_> {
         let has_waited = *has_blocked;
         self.update_thread_ownership();
         let blocked = match keeps_lane {
-            true => executor.suspend_future(active, lane, has_waited, task, on),
-            false => executor.suspend(active, lane, has_waited, task, on),
+            true => executor.suspend_future(active, lane, has_waited, task, awaited),
+            false => executor.suspend(active, lane, has_waited, task, awaited),
         };
         blocked.inspect_err(|_| self.register_as_owner())?;
         self.state.pause = Some(pause);
@@ -549,9 +549,9 @@ impl TaskGuard<'_> {
         self.state.lane = lane;
         self.state.polling_since = None;
         self.register_as_owner();
-        let StartedTaskRef { sequence, position: index } = self.task;
+        let StartedTaskRef { load_sequence, position: index } = self.task;
         crate::stacks::register_thread(cell, lane, || self.state.thread);
-        cell.set_running(lane, Running { sequence, index, started_us });
+        cell.set_running(lane, Running { sequence: load_sequence, index, started_us });
         outcomes.send_message(FromExecutor::Resumed { task: self.task });
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Filling, OutcomeReply, StandIn};
+use allhands_common::execution::{Awaited, ArgumentRecipe, OutcomeReply, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
@@ -43,7 +43,7 @@ impl InputOutcomes {
     pub(super) fn new(given: Vec<OutcomeReply>) -> Self {
         let parsed = given.into_iter().filter_map(|given| {
             let segment = Segment::parse(given.outcome.bytes).ok()?;
-            Some((given.awaited, segment)).filter(|(_, segment)| segment.tasks() == 1)
+            Some((given.awaited, segment)).filter(|(_, segment)| segment.task_count() == 1)
         });
         Self { sent_with_load: parsed.collect(), previous_in_chain: Mutex::default() }
     }
@@ -90,7 +90,7 @@ impl InputOutcomes {
             ),
         };
         let segment = self.find(task).ok_or_else(damaged)?;
-        let (tag, string) = segment.value(0).ok_or_else(damaged)?;
+        let (tag, string) = segment.tag_and_value(0).ok_or_else(damaged)?;
         let codec = Codec::from_byte(segment.codec());
         if tag == ERROR {
             // The outcome existed when the task was assigned, but can no longer be read.
@@ -165,7 +165,7 @@ impl ResolvedArguments {
 
 /// Builds an argument from the outcomes that `filling` lists.
 fn build_argument(
-    filling: &Filling,
+    filling: &ArgumentRecipe,
     codec: Codec,
     outcomes: &InputOutcomes,
     position: usize,

@@ -129,7 +129,7 @@ impl CurrentTask {
     }
 
     pub(super) fn id(&self) -> StartedTaskRef {
-        StartedTaskRef { sequence: self.active().load.sequence, position: self.index_in_load.get() }
+        StartedTaskRef { load_sequence: self.active().load.sequence, position: self.index_in_load.get() }
     }
 
     /// The load that the task belongs to.
@@ -178,8 +178,8 @@ impl CurrentTask {
         stop_timeout();
         let done = work();
         let held = self.lock(executor);
-        let StartedTaskRef { sequence, position: index } = held.task;
-        let running = Running { sequence, index, started_us: monotonic_us() };
+        let StartedTaskRef { load_sequence, position: index } = held.task;
+        let running = Running { sequence: load_sequence, index, started_us: monotonic_us() };
         if let Some(lane) = held.lane() {
             executor.cell.set_running(lane, running);
         }
@@ -442,7 +442,7 @@ pub fn current_token() -> Option<Token> {
     let handle = Handle::current_or_entered()?;
     let load = &handle.seat.active.load;
     Some(Token {
-        begun: StartedTaskRef { sequence: load.sequence, position: handle.index_in_load },
+        begun: StartedTaskRef { load_sequence: load.sequence, position: handle.index_in_load },
         task: load.task(handle.index_in_load),
         attempt: load.attempt(),
         job: load.job(),
@@ -513,7 +513,7 @@ impl Token {
     pub fn cancel_job(&self, group: Option<String>, reason: String) {
         if let Some(executor) = EXECUTOR.get() {
             executor.outcomes.send_message(FromExecutor::CancelJob {
-                by: self.begun,
+                requester: self.begun,
                 group,
                 reason,
             });

@@ -400,13 +400,13 @@ impl Executor {
         active: &ActiveLoad,
         had_left: bool,
         task: StartedTaskRef,
-        on: Vec<Awaited>,
+        awaited: Vec<Awaited>,
     ) {
         if had_left {
-            self.outcomes.send_message(FromExecutor::Blocked { task, on, run_us: None });
+            self.outcomes.send_message(FromExecutor::Blocked { task, awaited, run_us: None });
             return;
         }
-        self.outcomes.send_blocked(task, on);
+        self.outcomes.send_blocked(task, awaited);
         if active.leave(true) {
             self.outcomes.finish(active.load.sequence, false);
         }

@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use allhands_common::execution::{Awaited, OutcomeReply};
-use allhands_common::limit::SUBMIT_BYTES_MAX;
+use allhands_common::limit::UNCOMMITTED_SUBMIT_BYTES_MAX;
 use allhands_common::wire::executor::StartedTaskRef;
 
 use crate::workspace;
@@ -17,7 +17,7 @@ use crate::workspace;
 const UNCOMMITTED_CALLS_MAX: usize = 1024;
 
 /// The most bytes in uncommitted batches, as for a client. A single batch may exceed it.
-const UNCOMMITTED_BYTES_MAX: usize = SUBMIT_BYTES_MAX;
+const UNCOMMITTED_BYTES_MAX: usize = UNCOMMITTED_SUBMIT_BYTES_MAX;
 
 /// Called when an outcome arrives.
 pub(super) type OnOutcome = Box<dyn FnOnce(&OutcomeReply) + Send>;
@@ -310,7 +310,7 @@ mod tests {
         waiters.unsubscribe(1, awaited);
         // Again: its outcome may have been on its way.
         waiters.unsubscribe(1, awaited);
-        waiters.deliver(&OutcomeReply { awaited, first: 0, outcome: Bulk::default() });
+        waiters.deliver(&OutcomeReply { awaited, first_task_index: 0, outcome: Bulk::default() });
         assert_eq!(told.load(Ordering::Relaxed), 1);
         ask(3);
         waiters.unsubscribe(3, awaited);

@@ -32,7 +32,7 @@ impl LookupLists {
     pub(crate) fn add(&mut self, task: StartedTaskRef, lookups: &[Lookup]) {
         for text in lookups.iter().map(Lookup::encode).filter(|it| it.len() <= LIST_BYTES_MAX) {
             let open = self.unsent.last_mut().filter(|(first, list)| {
-                first.sequence == task.sequence && list.len() + text.len() < LIST_BYTES_MAX
+                first.load_sequence == task.load_sequence && list.len() + text.len() < LIST_BYTES_MAX
             });
             match open {
                 Some((_, list)) => list.extend(["\n", &text]),

@@ -15,7 +15,7 @@ use std::sync::Mutex;
 use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code};
 use allhands_common::id::BatchId;
 use allhands_common::options::environment::LIBRARY_PATH;
-use allhands_common::options::variables::{PYTHON_TREE, root_variable};
+use allhands_common::options::variables::{PYTHON_TREE, tree_root_variable};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
 use allhands_os::{file_system, loaded, variables};
@@ -357,7 +357,7 @@ fn words<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Iterator<Item = &
 
 /// Whether the worker has put a file of the program at another path than this one.
 fn is_relocated(site: &Site, ResolvedPath { worker_path, path, .. }: ResolvedPath<'_>) -> bool {
-    let of_python = std::env::var_os(root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
+    let of_python = std::env::var_os(tree_root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
     let mut roots = site.root.iter().cloned().chain(of_python.map(PathBuf::from));
     // The worker's own files are there too, as links.
     let is_other = |root: PathBuf| {

@@ -15,7 +15,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::options::variables::{FILES_TREE, copy_variable};
+use allhands_common::options::variables::{FILES_TREE, tree_copy_variable};
 use allhands_common::outputs::INLINE_BYTES_MAX;
 use allhands_common::segment::Segment;
 use allhands_os::proc;
@@ -79,7 +79,7 @@ impl Outputs {
     }
 
     pub(super) fn receive(&mut self, given: &OutcomeReply) -> Option<OutcomeReply> {
-        let first = TaskId { index: given.first, ..given.awaited.task };
+        let first = TaskId { index: given.first_task_index, ..given.awaited.task };
         self.unread.remove(&first.batch);
         let outcomes = Segment::parse(given.outcome.bytes.clone()).ok()?;
         let outcomes = self.receiver.receive(first, outcomes, mapping::map_blob).ok()?;
@@ -207,7 +207,7 @@ impl Outputs {
             Some(None) => fs::create_dir_all(place),
             Some(Some(_)) => {
                 self.baseline.remove(path);
-                let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
+                let tree = std::env::var_os(tree_copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
                 // A module that was added later has no original in the tree.
                 if let Some(mut original) =
                     tree.and_then(|it| File::open(under_root(it.as_ref(), path)).ok())

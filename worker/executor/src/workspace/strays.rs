@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use allhands_calls::lookups::option_hint;
 use allhands_common::options::variables::{
-    LIBRARIES_TREE, PYTHON_TREE, error_variable, root_variable,
+    LIBRARIES_TREE, PYTHON_TREE, tree_error_variable, tree_root_variable,
 };
 use allhands_os::loaded;
 use allhands_store::tree::under_root;
@@ -160,7 +160,7 @@ impl StrayScanner {
     /// too.
     fn check_libraries(&mut self, site: &Site, warnings: &mut Vec<Warning>) {
         if self.last_scan.is_none()
-            && let Ok(cause) = std::env::var(error_variable(LIBRARIES_TREE))
+            && let Ok(cause) = std::env::var(tree_error_variable(LIBRARIES_TREE))
         {
             let text =
                 format!("tasks use the worker's own shared libraries, not the program's: {cause}");
@@ -171,7 +171,7 @@ impl StrayScanner {
         let new = all
             .get(std::mem::replace(&mut self.libraries_checked, all.len())..)
             .unwrap_or_default();
-        let roots = [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(root_variable(tree)));
+        let roots = [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(tree_root_variable(tree)));
         for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
             let is_other = |path: &&PathBuf| {
                 let copy = fs::read(under_root(root.as_ref(), path));

@@ -193,9 +193,9 @@ fn streamed_array_is_refused_as_soon_as_the_store_is_full() {
 
 /// The outcome of one task, which holds handles on `arrays`.
 fn outcome(large: Option<BlobRef>, arrays: &[BlobRef]) -> Segment {
-    let contents = arrays.iter().map(|blob| (blob.content(), true)).collect();
+    let referenced_data = arrays.iter().map(|blob| (blob.content(), true)).collect();
     let mut names = Vec::new();
-    codec::encode(&ResultRefs { worker: None, contents, has_called: true }, &mut names).unwrap();
+    codec::encode(&ResultRefs { worker: None, referenced_data, has_called_tasks: true }, &mut names).unwrap();
     let (tag, value) = match large {
         Some(long) => (STORED, long.to_bytes().to_vec()),
         None => (DONE, b"value".to_vec()),

@@ -7,11 +7,11 @@ use allhands_agent::ExecutorEvent;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
-use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
+use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, WATCHED_OUTCOMES_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
 use allhands_common::wire::executor::{
-    FromExecutor, OLDEST_VERSION, OutcomePart, Outcomes, StartedTaskRef, SubmittedBatch,
+    FromExecutor, OLDEST_EXECUTOR_VERSION, OutcomePart, Outcomes, StartedTaskRef, SubmittedBatch,
 };
 use allhands_common::wire::history::{Observation, truncate_text};
 use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
@@ -31,10 +31,10 @@ impl Supervisor {
         ready: &mut bool,
     ) -> Result<(), String> {
         match message {
-            FromExecutor::Hello { version, release } if version < OLDEST_VERSION => {
+            FromExecutor::Hello { version, release } if version < OLDEST_EXECUTOR_VERSION => {
                 let message = format!(
                     "the program was built with allhands {release} (executor protocol {version}; \
-                     this worker needs at least {OLDEST_VERSION}): build it with a newer release, \
+                     this worker needs at least {OLDEST_EXECUTOR_VERSION}): build it with a newer release, \
                      and submit these calls again. Calls that had ended keep their results"
                 );
                 self.handle.kill(KillReason::Refused(Cause::Program { message }));
@@ -45,9 +45,9 @@ impl Supervisor {
             }
             FromExecutor::Outcomes(loads) => {
                 self.flush_output().await;
-                for Outcomes { sequence, parts, finished } in loads {
+                for Outcomes { load_sequence, parts, finished } in loads {
                     let (batch, attempt, returned) =
-                        self.record_outcomes(sequence, &parts, finished)?;
+                        self.record_outcomes(load_sequence, &parts, finished)?;
                     for part in parts {
                         self.emit(self.outcomes_event(batch, attempt, part)).await;
                     }
@@ -59,8 +59,8 @@ impl Supervisor {
                     }
                 }
             }
-            FromExecutor::Blocked { task, on, run_us } => {
-                let event = self.block(task, on, run_us)?;
+            FromExecutor::Blocked { task, awaited, run_us } => {
+                let event = self.block(task, awaited, run_us)?;
                 self.emit(event).await;
             }
             FromExecutor::Resumed { task } => {
@@ -73,7 +73,7 @@ impl Supervisor {
                 self.flush_output().await;
                 let StartedTask { attempt, task: TaskId { batch, index }, .. } =
                     self.find_once_blocked(task)?;
-                let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
+                let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.task_count());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
                     return Err(format!(
                         "the executor process sent an invalid result for task {index}; this is a \
@@ -97,10 +97,10 @@ impl Supervisor {
                     .await;
             }
             FromExecutor::Watch { task, awaited } => {
-                if awaited.len() > WATCHED_MAX {
+                if awaited.len() > WATCHED_OUTCOMES_MAX {
                     return Err(format!(
                         "the executor asked for {} results in one message, over the limit of \
-                         {WATCHED_MAX}; this is a bug in allhands",
+                         {WATCHED_OUTCOMES_MAX}; this is a bug in allhands",
                         awaited.len()
                     ));
                 }
@@ -129,9 +129,9 @@ impl Supervisor {
             }
             FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
             FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { of: awaited }).await,
-            FromExecutor::CancelJob { by, group, reason } => {
+            FromExecutor::CancelJob { requester, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
-                if let Some(StartedTask { attempt, .. }) = self.handle.find(by) {
+                if let Some(StartedTask { attempt, .. }) = self.handle.find(requester) {
                     self.emit(ExecutorEvent::CancelsJob { attempt, group, reason }).await;
                 }
             }
@@ -142,7 +142,7 @@ impl Supervisor {
                 let SubmittedBatch {
                     parent,
                     batch,
-                    call,
+                    call_number,
                     spec,
                     context,
                     tasks,
@@ -154,7 +154,7 @@ impl Supervisor {
                     "the executor process submitted a call on behalf of a task that it is not \
                      running; this is a bug in allhands",
                 )?;
-                let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
+                let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.task_count());
                 if tasks == 0 || parsed != Ok(tasks) {
                     return Err(format!(
                         "the executor process submitted {tasks} tasks without their arguments; \
@@ -168,7 +168,7 @@ impl Supervisor {
                     parent,
                     attempt,
                     batch,
-                    call,
+                    call_number,
                     spec,
                     context,
                     tasks,
@@ -189,10 +189,10 @@ impl Supervisor {
         on: Vec<Awaited>,
         run_us: Option<u64>,
     ) -> Result<ExecutorEvent, String> {
-        if on.len() > BLOCKED_ON_MAX {
+        if on.len() > BLOCKED_ON_OUTCOMES_MAX {
             return Err(format!(
                 "the executor listed {} awaited results in one message, over the limit of \
-                 {BLOCKED_ON_MAX}; this is a bug in allhands",
+                 {BLOCKED_ON_OUTCOMES_MAX}; this is a bug in allhands",
                 on.len()
             ));
         }
@@ -208,9 +208,9 @@ impl Supervisor {
         let mut returned = TaskRange::default();
         if self.handle.once_blocked.borrow_mut().insert(task, running).is_none() {
             let mut loads = self.handle.loads.borrow_mut();
-            if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.sequence) {
+            if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.load_sequence) {
                 load.ended.insert(TaskRange::new(index, index + 1));
-                let (_, limit) = self.handle.cell.taken(task.sequence);
+                let (_, limit) = self.handle.cell.taken(task.load_sequence);
                 let start = load.range.start;
                 let window = load.task_limit.get();
                 returned = TaskRange::new(start + limit.min(window), start + window);
@@ -249,7 +249,7 @@ impl Supervisor {
         })?;
         let load = &mut loads[at];
         for OutcomePart { range, segment, .. } in parts {
-            let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
+            let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.task_count());
             let fresh = load.ended.intersection(*range).next().is_none();
             if tasks != Ok(range.len()) || !load.range.covers(*range) || !fresh {
                 return Err(format!(

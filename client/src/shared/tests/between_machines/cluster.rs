@@ -73,7 +73,7 @@ pub(super) fn content(bytes: usize) -> Vec<u8> {
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 fn identity(authority: &Authority, role: Role, name: &str) -> Identity {
     let now = SystemTime::now();
-    let files = authority.issue(role, name, Validity::days(now, 1), PathBuf::from(name)).unwrap();
+    let files = authority.issue(role, name, Validity::for_days(now, 1), PathBuf::from(name)).unwrap();
     Identity::verify(&files, now).unwrap()
 }
 
@@ -188,7 +188,7 @@ impl TestCluster {
         for address in self.places.clone() {
             let endpoint = endpoint.clone();
             let purpose = Purpose::Admin;
-            let dialler = Dialler { endpoint, address, purpose, build: "test" };
+            let dialler = Dialler { endpoint, address, purpose, build_version: "test" };
             let dialled: Result<(Link<AdminRequest, AdminResponse>, _), _> = dialler.dial().await;
             let Ok((link, _connection)) = dialled else { continue };
             let (mut sender, mut receiver) = link.split();

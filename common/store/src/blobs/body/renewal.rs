@@ -91,7 +91,7 @@ impl Body {
         let mut bytes = Buffer::take();
         let mut copied = vec![false; chunks.len()];
         for ((index, state), copied) in (0..).zip(chunks).zip(&mut copied) {
-            let (Some(range), Some(chunk)) = (self.manifest.range_of(index), self.chunk(index))
+            let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk(index))
             else {
                 break;
             };

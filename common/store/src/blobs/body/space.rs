@@ -44,7 +44,7 @@ impl Body {
     }
 
     pub(super) fn byte_range(&self, run: &Range<u32>) -> Range<u64> {
-        let of = |index: u32| self.manifest.range_of(index);
+        let of = |index: u32| self.manifest.chunk_byte_range(index);
         match (of(run.start), run.end.checked_sub(1).and_then(of)) {
             (Some(first), Some(last)) => first.start..last.end,
             _ => 0..0,
@@ -139,7 +139,7 @@ impl Body {
             return Ok(Vec::new());
         }
         let mapped = mapped::marked_ranges(file.as_fd(), 0..self.manifest.bytes())?;
-        let mapped = mapped.into_iter().map(|bytes| self.manifest.chunks_of(bytes));
+        let mapped = mapped.into_iter().map(|bytes| self.manifest.chunks_covering(bytes));
         for used in mapped.chain(state.in_use.iter().cloned()) {
             if let Some(used) = idle.get_mut(used.start as usize..used.end as usize) {
                 used.fill(false);

@@ -424,7 +424,7 @@ fn check(
         }
         let Some(blob) = blob else { continue };
         for index in 0..content.len().div_ceil(CHUNK) as u32 {
-            let served = blob.map(blob.manifest().range_of(index).unwrap());
+            let served = blob.map(blob.manifest().chunk_byte_range(index).unwrap());
             if served.is_ok_and(|map| *map != *chunk(content, index)) {
                 return Err(format!("wrong bytes of content {which} are mapped"));
             }

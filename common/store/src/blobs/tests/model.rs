@@ -339,7 +339,7 @@ impl Model {
                         let right = &self.contents[which][start as usize..end as usize];
                         assert!(spoilt || **map == *right);
                     }
-                    let chunks = blob.manifest().chunks_of(start..end);
+                    let chunks = blob.manifest().chunks_covering(start..end);
                     self.check_read(which, chunks, mapped.as_deref());
                     self.forget_spoilt(which, &blob);
                 }

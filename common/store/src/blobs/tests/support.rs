@@ -24,7 +24,7 @@ pub(super) fn content(seed: u8, bytes: usize) -> Vec<u8> {
 }
 
 pub(super) fn manifest(content: &[u8]) -> Manifest {
-    Manifest::of(content).unwrap()
+    Manifest::from_data(content).unwrap()
 }
 
 pub(super) fn id(content: &[u8]) -> BlobId {

@@ -29,7 +29,7 @@ fn threads_that_fill_the_same_blob_write_each_chunk_only_once() {
                     {
                         written.fetch_add(1, Ordering::Relaxed);
                     }
-                    let range = blob.manifest().range_of(index).unwrap();
+                    let range = blob.manifest().chunk_byte_range(index).unwrap();
                     let map = blob.map(range.clone()).unwrap();
                     assert!(*map == content[range.start as usize..range.end as usize]);
                     assert!(blob.read_chunk(index).unwrap() == *map);

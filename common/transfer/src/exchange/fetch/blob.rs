@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use allhands_common::blob::{BlobId, chunks_of};
+use allhands_common::blob::{BlobId, chunks_covering};
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
@@ -199,7 +199,7 @@ impl BlobFetch {
     fn chunks_for(&self, range: Option<Range<u64>>) -> Option<ChunkRange> {
         let bytes = self.bytes?;
         let range = range.unwrap_or(0..bytes);
-        let chunks = chunks_of(range.start.min(bytes)..range.end.min(bytes));
+        let chunks = chunks_covering(range.start.min(bytes)..range.end.min(bytes));
         Some(ChunkRange::new(chunks.start, chunks.end))
     }
 

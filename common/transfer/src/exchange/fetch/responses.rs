@@ -2,7 +2,7 @@
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
-use allhands_common::wire::data::{ChunkRange, HAVE_RUNS_MAX};
+use allhands_common::wire::data::{ChunkRange, HAVE_RANGES_MAX};
 
 use super::super::{Action, Config, FetchRequestId, Peer, RefusalReason};
 use super::blob::single_chunk;
@@ -190,7 +190,7 @@ impl Fetcher {
         let Some(blob) = self.blobs.get_mut(&id).filter(|blob| !blob.is_pipelined) else { return };
         blob.add_holder(config, peer, false);
         if let Some(holder) = blob.holders.get_mut(&peer) {
-            let runs = || chunks.iter().take(HAVE_RUNS_MAX).copied();
+            let runs = || chunks.iter().take(HAVE_RANGES_MAX).copied();
             for run in runs() {
                 holder.advertised.insert(run);
             }

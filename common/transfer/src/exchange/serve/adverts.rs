@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
-use allhands_common::wire::data::{ChunkRange, ChunkSet, HAVE_OTHERS_MAX, HAVE_RUNS_MAX};
+use allhands_common::wire::data::{ChunkRange, ChunkSet, HAVE_NODES_MAX, HAVE_RANGES_MAX};
 
 use super::super::{Action, Config, Peer};
 
@@ -50,11 +50,11 @@ impl Adverts {
         let mut new = Follower::default();
         // The newest peers are the most likely to be still fetching.
         for (other, follower) in followers.iter_mut().rev().filter(|(other, _)| **other != peer) {
-            if reachable(*other) && new.introduced < HAVE_OTHERS_MAX {
+            if reachable(*other) && new.introduced < HAVE_NODES_MAX {
                 new.others.push(*other);
                 new.introduced += 1;
             }
-            if may_be_introduced && follower.introduced < HAVE_OTHERS_MAX {
+            if may_be_introduced && follower.introduced < HAVE_NODES_MAX {
                 follower.others.push(peer);
                 follower.introduced += 1;
             }
@@ -123,7 +123,7 @@ impl Adverts {
                 if follower.chunks.is_empty() && follower.others.is_empty() {
                     continue;
                 }
-                let chunks: Vec<ChunkRange> = follower.chunks.iter().take(HAVE_RUNS_MAX).collect();
+                let chunks: Vec<ChunkRange> = follower.chunks.iter().take(HAVE_RANGES_MAX).collect();
                 for run in &chunks {
                     follower.chunks.remove(*run);
                 }

@@ -26,7 +26,7 @@ impl Shell {
                 self.requests.insert(request, PendingRequest { peer, blob, part });
                 self.send_request_or_fail(
                     peer,
-                    DataRequest::Manifest { request: request.0, blob, first: 0 },
+                    DataRequest::Manifest { request: request.0, blob, first_chunk: 0 },
                     failed,
                 );
             }
@@ -44,7 +44,7 @@ impl Shell {
                 let tried = tried.into_iter().filter_map(|peer| self.peers.node(peer));
                 let others = tried.take(FAILED_HOLDERS_MAX).cloned().collect();
                 let message =
-                    DataRequest::Chunk { request: request.0, blob, chunk, failed: others };
+                    DataRequest::Chunk { request: request.0, blob, chunk, failed_holders: others };
                 self.send_request_or_fail(peer, message, failed);
             }
             Action::Cancel { peer, request } => {
@@ -124,7 +124,7 @@ impl Shell {
             Action::Advertise { peer, blob, chunks, others } => {
                 let others =
                     others.into_iter().filter_map(|other| self.peers.dialable_holder(other));
-                let response = DataResponse::Have { blob, chunks, others: others.collect() };
+                let response = DataResponse::Have { blob, chunks, other_requesters: others.collect() };
                 self.respond(peer, OutgoingResponse { response, completes: None });
             }
         }

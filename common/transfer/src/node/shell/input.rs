@@ -6,7 +6,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::chain::chain;
 use allhands_common::net::handshake::Refusal;
 use allhands_common::wire::data::{
-    DataRequest, DataResponse, FAILED_HOLDERS_MAX, HAVE_OTHERS_MAX, Holder,
+    DataRequest, DataResponse, FAILED_HOLDERS_MAX, HAVE_NODES_MAX, Holder,
 };
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -48,7 +48,7 @@ impl Shell {
             }
             Input::Connected(connection) => {
                 let peer = self.peers.register_connection(&connection);
-                self.sweeper.add(self.endpoint.identity().own().role, peer, &connection);
+                self.sweeper.add(self.endpoint.identity().subject().role, peer, &connection);
                 let counter = self.counter.clone();
                 let inputs = self.inputs.clone();
                 self.tasks.spawn(serving::serve_connection(peer, connection, counter, inputs));
@@ -156,8 +156,8 @@ impl Shell {
                 }
                 let request = ticket.request;
                 let response = match page {
-                    Some((bytes, ids)) => {
-                        DataResponse::Manifest { request, bytes, first, ids: ids.into() }
+                    Some((blob_bytes, ids)) => {
+                        DataResponse::Manifest { request, blob_bytes, first_chunk: first, ids: ids.into() }
                     }
                     None => DataResponse::NotHere { request },
                 };
@@ -274,7 +274,7 @@ impl Shell {
     }
 
     fn is_this_node(&self, holder: &Holder) -> bool {
-        let own = self.endpoint.identity().own();
+        let own = self.endpoint.identity().subject();
         holder.node.role == own.role && holder.node.name == own.name
     }
 
@@ -310,7 +310,7 @@ impl Shell {
             DataResponse::Chunk { request, bytes } => {
                 self.on_chunk(peer, request, vec![bytes.bytes]);
             }
-            DataResponse::Manifest { request, bytes, first, ids } => {
+            DataResponse::Manifest { request, blob_bytes, first_chunk, ids } => {
                 let Some(mut pending) = self.requests.take(peer, request) else { return };
                 let ExpectedPart::Manifest(pages) = &mut pending.part else {
                     return self.handle_event(Event::VerificationFailed {
@@ -319,26 +319,26 @@ impl Shell {
                 };
                 let blob = pending.blob;
                 let Some(awaited) = self.blobs.get_mut(&blob) else { return };
-                if awaited.waiters.values().all(|waiter| waiter.length != bytes) {
+                if awaited.waiters.values().all(|waiter| waiter.length != blob_bytes) {
                     // Either length may be wrong, so the peer stays a holder: a later waiter may
                     // agree with it.
-                    if awaited.mismatched_lengths.insert(peer, bytes).is_none()
+                    if awaited.mismatched_lengths.insert(peer, blob_bytes).is_none()
                         && let Some(node) = self.peers.node(peer).cloned()
                     {
-                        tracing::warn!(%node, %blob, bytes, "a peer reports a different length for a blob");
-                        self.report(Report::LengthMismatch { node, blob, bytes });
+                        tracing::warn!(%node, %blob, bytes = blob_bytes, "a peer reports a different length for a blob");
+                        self.report(Report::LengthMismatch { node, blob, bytes: blob_bytes });
                     }
                     let request = FetchRequestId(request);
                     let reason = RefusalReason::NotHere;
                     return self.handle_event(Event::Refused { request, reason });
                 }
-                match pages.add(bytes, first, &ids.bytes) {
+                match pages.add(blob_bytes, first_chunk, &ids.bytes) {
                     ManifestProgress::Invalid => self.handle_event(Event::VerificationFailed {
                         request: FetchRequestId(request),
                     }),
-                    ManifestProgress::More(first) => {
+                    ManifestProgress::More(first_chunk) => {
                         self.requests.insert(FetchRequestId(request), pending);
-                        self.send_request(peer, DataRequest::Manifest { request, blob, first });
+                        self.send_request(peer, DataRequest::Manifest { request, blob, first_chunk });
                         self.handle_event(Event::PartialResponse { peer });
                     }
                     ManifestProgress::Complete(bytes, ids) => {
@@ -373,15 +373,15 @@ impl Shell {
                 self.on_refused(peer, request, RefusalReason::NotHere);
             }
             DataResponse::Busy { request } => self.on_refused(peer, request, RefusalReason::Busy),
-            DataResponse::Have { blob, chunks, mut others } => {
+            DataResponse::Have { blob, chunks, mut other_requesters } => {
                 let Some(awaited) = self.blobs.get(&blob) else {
                     return self.handle_event(Event::PartialResponse { peer });
                 };
                 let all = awaited.all_chunks();
                 let chunks = chunks.into_iter().map(|run| run.intersection(all));
                 let chunks = chunks.filter(|run| !run.is_empty()).collect();
-                others.truncate(HAVE_OTHERS_MAX);
-                let others = self.introduced_peers(others);
+                other_requesters.truncate(HAVE_NODES_MAX);
+                let others = self.introduced_peers(other_requesters);
                 self.handle_event(Event::Have { peer, blob, chunks, others });
             }
         }
@@ -411,7 +411,7 @@ impl Shell {
         }
         match message {
             DataRequest::Hello { .. } => {}
-            DataRequest::Manifest { request, blob, first } => {
+            DataRequest::Manifest { request, blob, first_chunk } => {
                 if self.manifest_reads >= MANIFESTS_READ_MAX {
                     let response = DataResponse::Busy { request };
                     return self.respond(peer, OutgoingResponse { response, completes: None });
@@ -422,13 +422,13 @@ impl Shell {
                 let ticket = Ticket { peer, request };
                 let link = responses.downgrade();
                 self.tasks.spawn(async move {
-                    let page = store_io::manifest_page(store, blob, first).await;
+                    let page = store_io::manifest_page(store, blob, first_chunk).await;
                     // Fails only if the loop has ended.
-                    let _ = inputs.send(Input::ManifestRead { ticket, link, first, page }).await;
+                    let _ = inputs.send(Input::ManifestRead { ticket, link, first: first_chunk, page }).await;
                 });
             }
-            DataRequest::Chunk { request, blob, chunk, failed } => {
-                let failed = failed.into_iter().take(FAILED_HOLDERS_MAX);
+            DataRequest::Chunk { request, blob, chunk, failed_holders } => {
+                let failed = failed_holders.into_iter().take(FAILED_HOLDERS_MAX);
                 let failed = failed.filter_map(|node| self.peers.peer_of(&node)).collect();
                 let ticket = Ticket { peer, request };
                 self.handle_event(Event::ChunkRequested { ticket, blob, chunk, failed });

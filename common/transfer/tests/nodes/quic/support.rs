@@ -204,7 +204,7 @@ pub(crate) fn content(bytes: usize) -> Bytes {
 }
 
 pub(crate) fn endpoint_of(authority: &Authority, role: Role, name: &str) -> Endpoint {
-    let validity = Validity::days(SystemTime::now(), 1);
+    let validity = Validity::for_days(SystemTime::now(), 1);
     let files = authority.issue(role, name, validity, PathBuf::from(name)).unwrap();
     let identity = Identity::verify(&files, SystemTime::now()).unwrap();
     Endpoint::bind_bulk(identity, LOOPBACK).unwrap().with_idle_timeout(DEADLINE).unwrap()
@@ -250,7 +250,7 @@ pub(crate) struct TestNode {
 
 impl TestNode {
     pub(crate) fn start(endpoint: Endpoint, store: &Arc<TestStore>, config: Config) -> Self {
-        let own = endpoint.identity().own();
+        let own = endpoint.identity().subject();
         let node = Node { role: own.role, name: own.name.clone() };
         let addresses = vec![endpoint.local_address().unwrap()];
         let seed = node.name.bytes().map(u64::from).sum();

@@ -88,7 +88,7 @@ impl AttemptHandler<'_> {
         if earlier_calls(batch, range)
             .any(|(_, call)| self.state.residents_of(call).any(is_in_doubt))
         {
-            let until = ClusterTime(self.records.now.0 / 1000).after(VALUE_RECHECK_MS);
+            let until = ClusterTime(self.records.now.0 / 1000).plus_ms(VALUE_RECHECK_MS);
             return self.task_handler().postpone(id, range, until);
         }
         active.pending.remove(range);
@@ -120,7 +120,7 @@ impl AttemptHandler<'_> {
                 job: batch.job,
                 class,
                 worker,
-                open: RangeSet::of(range),
+                open: RangeSet::from_range(range),
                 blocked: RangeSet::new(),
                 copied: RangeSet::new(),
                 hold: ResourceHold::All,
@@ -167,7 +167,7 @@ impl AttemptHandler<'_> {
             return;
         };
         let Some(job) = self.state.job_of(batch) else { return };
-        let task_ns = self.backlog.cost(self.state, id, batch).task_ns;
+        let estimated_task_ns = self.backlog.cost(self.state, id, batch).task_ns;
         if !self.workers.is_present(to) {
             return;
         }
@@ -198,7 +198,7 @@ impl AttemptHandler<'_> {
             .map(|of| INPUT_OVERHEAD_BYTES + outcome_bytes(self.state, of.task))
             .sum::<usize>();
         let previous_tries = earlier_tries(self.state, batch, range);
-        bytes += 4 * previous_tries.iter().map(|task| 16 * (1 + task.failed.len())).sum::<usize>();
+        bytes += 4 * previous_tries.iter().map(|task| 16 * (1 + task.failed_calls.len())).sum::<usize>();
         let run = Run {
             attempt,
             batch: id,
@@ -208,7 +208,7 @@ impl AttemptHandler<'_> {
             threads,
             is_isolated: batch.try_counts(range.start).suspect,
             chained,
-            task_ns,
+            estimated_task_ns,
             input_outcomes: given.into_iter().map(outcome_placeholder).collect(),
             previous_tries,
             deadlines: time_until_deadlines(batch, range, ClusterTime(self.records.now.0 / 1000)),
@@ -263,7 +263,7 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
     let Some(progress) = batch.progress() else { return Vec::new() };
 
     let mut earlier = SortedMap::<u32, (u32, Vec<BatchId>)>::new();
-    if batch.spec.policy.recurs.is_some() {
+    if batch.spec.policy.repeat_until.is_some() {
         let tried = progress
             .try_counts
             .range(range.start..range.end)
@@ -277,9 +277,9 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
     for (index, id) in earlier_calls(batch, range).filter(must_be_repeated).take(FAILED_CALLS_MAX) {
         earlier.entry(index).or_default().1.push(id);
     }
-    let retried = earlier.into_iter().map(|(index, (round, mut failed))| {
-        failed.sort_unstable();
-        EarlierTries { index, round, failed }
+    let retried = earlier.into_iter().map(|(index, (round, mut failed_calls))| {
+        failed_calls.sort_unstable();
+        EarlierTries { index, round, failed_calls }
     });
     retried.collect()
 }
@@ -297,7 +297,7 @@ fn input_outcomes<'a>(
         let mut bytes = 0;
         named.iter().filter_map(move |&(task, need)| {
             let is_prefetched =
-                need == DependencyKind::End && state.task_status(task) == TaskStatus::Value && {
+                need == DependencyKind::Completion && state.task_status(task) == TaskStatus::Value && {
                     bytes += INPUT_OVERHEAD_BYTES + outcome_bytes(state, task);
                     bytes <= INPUT_BYTES_MAX
                 };
@@ -332,7 +332,7 @@ fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32
 fn spec_bytes(spec: &BatchSpec) -> usize {
     let functions = spec.functions.iter().map(|function| 32 + function.label.len());
     let custom = spec.policy.resources.custom.keys().map(|name| 16 + name.len());
-    512 + spec.name.len() + spec.options.bytes_max() + functions.chain(custom).sum::<usize>()
+    512 + spec.name.len() + spec.options.encoded_bytes_max() + functions.chain(custom).sum::<usize>()
 }
 
 /// The resources that a range occupies on a worker that has `total`. With processes, it occupies

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BlobId, TaskId};
-use allhands_common::limit::SYSTEM_RETRIES;
+use allhands_common::limit::WORKER_LOSSES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{
     ARITY_MAX, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, RUN_AGAIN, Segment, SegmentBuilder,
@@ -65,7 +65,7 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let batch = origin.batch;
-        let whole = Segment::parse(bytes).ok().filter(|seg| seg.tasks() == range.len());
+        let whole = Segment::parse(bytes).ok().filter(|seg| seg.task_count() == range.len());
         let Some(segment) = whole else {
             let message =
                 "the coordinator cannot decode the results that the worker sent; if both run the \
@@ -83,7 +83,7 @@ impl AttemptHandler<'_> {
         self.records.note_outcomes(batch_state, TaskId { batch, index: range.start }, &segment);
         let mut failed = 0;
         let mut rounds = 0;
-        for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
+        for (tag, rows) in segment.tag_ranges().filter(|(tag, _)| !is_value(*tag)) {
             *(if tag == RUN_AGAIN { &mut rounds } else { &mut failed }) += rows.len();
         }
         if failed + rounds > 0 {
@@ -216,7 +216,7 @@ pub(in crate::dispatch) fn ranges_with_values(
     segment: &Segment,
     range: TaskRange,
 ) -> impl Iterator<Item = TaskRange> + '_ {
-    let runs = segment.runs().filter(|(tag, _)| is_value(*tag));
+    let runs = segment.tag_ranges().filter(|(tag, _)| is_value(*tag));
     runs.map(move |(_, rows)| TaskRange::new(range.start + rows.start, range.start + rows.end))
 }
 
@@ -225,7 +225,7 @@ pub(in crate::dispatch) fn ranges_with_values(
 fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> Option<Segment> {
     let mut tried = batch.progress()?.try_counts.range(range.start..range.end);
     tried.next()?;
-    segment.runs().find(|(tag, _)| *tag == ERROR)?;
+    segment.tag_ranges().find(|(tag, _)| *tag == ERROR)?;
     let mut builder = SegmentBuilder::new(segment.codec());
     for row in 0..range.len() {
         let mut strings = [&[][..]; ARITY_MAX];
@@ -246,7 +246,7 @@ fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> O
 /// that had them, which must not be retried.
 fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
     let mut non_retryable = RangeSet::new();
-    for (tag, rows) in segment.runs() {
+    for (tag, rows) in segment.tag_ranges() {
         if tag == FAILED_NO_RETRY || tag == ERROR_NO_RETRY {
             non_retryable.insert(TaskRange::new(range.start + rows.start, range.start + rows.end));
         }
@@ -269,7 +269,7 @@ fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, Ran
 }
 
 /// The tasks of a segment that are run again. A task's own failures are retried as the policy says,
-/// and `Cause::Unlent` at least [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is
+/// and `Cause::Unlent` at least [`WORKER_LOSSES_MAX`] times. Rounds, and waits for a blob that is
 /// recomputed, have no limit. `excluded_tries` counts a task's tries on excluded workers, if there
 /// are any such workers.
 fn tasks_to_retry(
@@ -285,7 +285,7 @@ fn tasks_to_retry(
     let mut to_retry = Vec::new();
     let retries_of = |cause: &Cause| match cause {
         Cause::Unlent { .. } => {
-            (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::DataUnavailable)
+            (policy.retries.max(WORKER_LOSSES_MAX.into()), RetryReason::DataUnavailable)
         }
         Cause::BlobLost { blob: Some(blob), .. } if is_being_recomputed(blob) => {
             (u32::MAX, RetryReason::BlobLost(*blob))
@@ -293,7 +293,7 @@ fn tasks_to_retry(
         cause if cause.is_users() => (policy.retries, RetryReason::Failed),
         _ => (0, RetryReason::Failed),
     };
-    for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
+    for (tag, rows) in segment.tag_ranges().filter(|(tag, _)| !is_value(*tag)) {
         let is_tried =
             policy.idempotent && (tag != FAILED || policy.retries > 0 || excluded_tries.is_some());
         if (tag != RUN_AGAIN || crate::planted("round_taken_for_result")) && !is_tried {
@@ -303,7 +303,7 @@ fn tasks_to_retry(
         let mut last = (&[][..], (0, RetryReason::Failed));
         for row in rows.start..rows.end {
             let index = range.start + row;
-            let (retries, reason) = match (tag, segment.value(row)) {
+            let (retries, reason) = match (tag, segment.tag_and_value(row)) {
                 (RUN_AGAIN, _) => (u32::MAX, RetryReason::NextRound),
                 _ if non_retryable.contains(index) => (0, RetryReason::Failed),
                 (FAILED, _) => (policy.retries, RetryReason::Failed),

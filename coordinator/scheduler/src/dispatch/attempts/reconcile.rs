@@ -146,7 +146,7 @@ impl AttemptHandler<'_> {
         held: &InventoryEntry,
         just_registered: bool,
     ) {
-        if !held.open.is_empty() {
+        if !held.unfinished.is_empty() {
             self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
         for range in &held.unacknowledged {
@@ -193,7 +193,7 @@ impl AttemptHandler<'_> {
                 .workers
                 .get(&worker)
                 .is_some_and(|worker_state| worker_state.has_custom_resources(&need));
-            if !held.open.is_empty() && !has_room {
+            if !held.unfinished.is_empty() && !has_room {
                 continue;
             }
             let Some(active) = self.backlog.activate(self.workers, self.state, held.batch) else {
@@ -221,12 +221,12 @@ impl AttemptHandler<'_> {
                 }
                 free
             };
-            let open = take(&held.open);
+            let open = take(&held.unfinished);
             let unreported = take(&held.unacknowledged);
             if open.is_empty() && unreported.is_empty() {
                 continue;
             }
-            let listed: u32 = held.open.iter().map(|range| range.len()).sum();
+            let listed: u32 = held.unfinished.iter().map(|range| range.len()).sum();
             let must_retract = !open.is_empty() && open.len() < listed;
             active.attempts.insert(held.attempt);
             let mut blocked = RangeSet::new();
@@ -327,7 +327,7 @@ fn tasks_by_attempt(inventory: &[InventoryEntry]) -> HashMap<AttemptId, RangeSet
     listed.reserve(inventory.len());
     for held in inventory {
         let set = listed.entry(held.attempt).or_default();
-        for range in held.open.iter().chain(&held.unacknowledged) {
+        for range in held.unfinished.iter().chain(&held.unacknowledged) {
             set.insert(*range);
         }
     }

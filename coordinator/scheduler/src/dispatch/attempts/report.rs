@@ -57,14 +57,14 @@ impl AttemptHandler<'_> {
         ended: RangeReport,
         out: &mut Vec<Action>,
     ) {
-        let RangeReport { attempt, batch, range, how } = ended;
+        let RangeReport { attempt, batch, range, end } = ended;
         let origin = ReportOrigin { batch, attempt, worker };
         if self.attempts.get(&attempt).is_some_and(|it| it.worker == worker) {
             self.forget_originals(attempt, range);
         }
-        match how {
-            RangeEnd::Blocked { on, run_us } => {
-                return self.on_blocked(origin, range.start, on, run_us);
+        match end {
+            RangeEnd::Blocked { awaited, run_us } => {
+                return self.on_blocked(origin, range.start, awaited, run_us);
             }
             RangeEnd::Resumed => return self.on_resumed(origin, range.start),
             RangeEnd::Delivering => return self.on_delivering(origin, range),
@@ -93,7 +93,7 @@ impl AttemptHandler<'_> {
                 duplicates.insert(part);
             }
         }
-        if let RangeEnd::Ran { segment, dependencies, run_us } = &how {
+        if let RangeEnd::Ran { segment, dependencies, run_us } = &end {
             let info = RunInfo { is_known_attempt, ..RunInfo::new(dependencies, *run_us, range) };
             let late: Vec<TaskRange> = duplicates.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
@@ -107,7 +107,7 @@ impl AttemptHandler<'_> {
             }
         }
         for part in newly_ended.iter() {
-            self.handle_end(origin, part, restrict_report(&how, range, part), out);
+            self.handle_end(origin, part, restrict_report(&end, range, part), out);
         }
         self.stop_cancelled(attempt);
     }
@@ -346,7 +346,7 @@ impl AttemptHandler<'_> {
         let wanted = live_batch.map(|batch_state| batch_state.unfinished(part)).unwrap_or_default();
         let mut kept = RangeSet::new();
         if let Ok(segment) = Segment::parse(bytes.bytes.clone())
-            && segment.tasks() == range.len()
+            && segment.task_count() == range.len()
         {
             for values in ranges_with_values(&segment, range)
                 .flat_map(|run| wanted.intersection(run).collect::<Vec<_>>())
@@ -471,7 +471,7 @@ impl AttemptHandler<'_> {
             | RerunReason::SuspectedOfCrash
             | RerunReason::ReturnedUnstarted => {}
         }
-        let not_before = self.timers.cluster_time(self.now).after(wait_ms);
+        let not_before = self.timers.cluster_time(self.now).plus_ms(wait_ms);
         let command = Command::CountTry { batch, index, attempt, reason, not_before };
         out.push(Action::Propose(command));
     }
@@ -551,7 +551,7 @@ pub(in crate::dispatch) fn propose_finish(
 ) {
     let ReportOrigin { batch, attempt, worker } = origin;
     let segment = segment.into();
-    let dependencies = dependencies.iter().filter(|m| range.contains(m.index)).copied().collect();
+    let dependencies = dependencies.iter().filter(|m| range.contains(m.dependent_index)).copied().collect();
     // The shell fills in the wall-clock time.
     let at_ms = 0;
     out.push(Action::Propose(Command::Finish {

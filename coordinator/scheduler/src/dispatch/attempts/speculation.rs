@@ -190,7 +190,7 @@ impl AttemptHandler<'_> {
             });
         let runs = |(id, index): &(AttemptId, u32)| {
             inventory.iter().filter(|held| held.attempt == *id).any(|held| {
-                held.open.iter().any(|open| open.contains(*index))
+                held.unfinished.iter().any(|open| open.contains(*index))
                     && held.blocked.iter().all(|blocked| blocked.index != *index)
             })
         };

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use allhands_common::limit::{
-    SESSION_OFFERS_MAX, SESSION_PINS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
+    SESSION_OFFERS_MAX, SESSION_PINS_MAX, SESSION_BLOB_REQUESTS_MAX, WORKER_BLOBS_MAX, WORKER_BLOB_REQUESTS_MAX,
 };
 use allhands_common::sorted::SortedMap;
 use allhands_common::violation::{Violation, violated};
@@ -91,9 +91,9 @@ impl Blobs {
         }
         self.check_claims(clients)?;
         let full = self.stores.values().any(|store| {
-            store.blobs.len() > WORKER_BLOBS_MAX || store.wants.len() > WORKER_WANTS_MAX
+            store.blobs.len() > WORKER_BLOBS_MAX || store.wants.len() > WORKER_BLOB_REQUESTS_MAX
         });
-        let full = full || self.session_wants.values().any(|w| w.len() > SESSION_WANTS_MAX);
+        let full = full || self.session_wants.values().any(|w| w.len() > SESSION_BLOB_REQUESTS_MAX);
         if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
             return wrong("somebody has more than its share".into());
         }

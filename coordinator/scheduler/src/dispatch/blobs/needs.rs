@@ -99,14 +99,14 @@ impl ChunkNeeds {
         let foreign = batch_state.is_some_and(|wanted| wanted.session != session);
         if is_duplicate
             || foreign
-            || runs_of + wire_needs.runs.len() > SESSION_RUNS_MAX
+            || runs_of + wire_needs.task_runs.len() > SESSION_RUNS_MAX
             || !wire_needs.is_valid()
         {
             return;
         }
-        let mut runs = Vec::with_capacity(wire_needs.runs.len());
+        let mut runs = Vec::with_capacity(wire_needs.task_runs.len());
         let mut start = first;
-        for run in wire_needs.runs {
+        for run in wire_needs.task_runs {
             let Some(end) = start.checked_add(run.tasks) else { return };
             let part = |part: &WirePart| {
                 let blob = wire_needs.blobs.get(usize::from(part.blob)).copied()?;
@@ -285,7 +285,7 @@ impl Dispatcher {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::wire::needs::Run as WireRun;
+    use allhands_common::wire::needs::TaskRun as WireRun;
     use alloc::vec;
 
     use super::*;
@@ -301,8 +301,8 @@ mod tests {
             let parts = if number % 2 == 0 { vec![part] } else { Vec::new() };
             WireRun { tasks: *tasks, parts }
         };
-        let runs = runs.iter().enumerate().map(run).collect();
-        needs.insert(SESSION, BATCH, 10, WireNeeds { blobs: vec![BlobId([3; 32])], runs });
+        let task_runs = runs.iter().enumerate().map(run).collect();
+        needs.insert(SESSION, BATCH, 10, WireNeeds { blobs: vec![BlobId([3; 32])], task_runs });
         needs
     }
 

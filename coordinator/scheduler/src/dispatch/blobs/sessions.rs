@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId};
-use allhands_common::limit::SESSION_WANTS_MAX;
+use allhands_common::limit::SESSION_BLOB_REQUESTS_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 
@@ -18,7 +18,7 @@ impl Blobs {
     fn add_session_want(&mut self, session: SessionId, reference: BlobRef, has_holder: bool) {
         let blob = reference.id;
         let wants = self.session_wants.entry(session).or_default();
-        if !wants.contains(&blob) && wants.len() >= SESSION_WANTS_MAX {
+        if !wants.contains(&blob) && wants.len() >= SESSION_BLOB_REQUESTS_MAX {
             return;
         }
         wants.insert(blob);

@@ -40,9 +40,9 @@ impl UnfetchedResults {
         if !self.is_counting {
             return;
         }
-        for (_, rows) in outcomes.runs().filter(|(tag, _)| *tag == STORED) {
+        for (_, rows) in outcomes.tag_ranges().filter(|(tag, _)| *tag == STORED) {
             for row in rows.start..rows.end {
-                let named = outcomes.value(row).and_then(|(_, string)| BlobRef::from_bytes(string));
+                let named = outcomes.tag_and_value(row).and_then(|(_, string)| BlobRef::from_bytes(string));
                 let bytes = named.map_or(0, |named| named.bytes);
                 // If two attempts report a task, the client gets only one result.
                 let before = self.bytes_by_task.insert(range.start + row, bytes).unwrap_or(0);

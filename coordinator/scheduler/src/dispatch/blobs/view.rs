@@ -5,7 +5,7 @@ use alloc::string::String;
 use allhands_common::id::SessionId;
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::admin::{
-    BLOB_NAME_BYTES_MAX, BLOB_NAMES_SHOWN_MAX, BLOBS_SHOWN_MAX, BlobView, Blobs,
+    HOLDER_NAME_BYTES_MAX, HOLDER_NAMES_SHOWN_MAX, BLOBS_SHOWN_MAX, BlobView, Blobs,
 };
 
 use super::super::Dispatcher;
@@ -24,10 +24,10 @@ impl Dispatcher {
         let count = |many: usize| u32::try_from(many).unwrap_or(u32::MAX);
         let whole = entry.complete_holders.iter().map(|id| (id, true));
         let part = entry.partial_holders.iter().map(|id| (id, false));
-        let workers = whole.chain(part).take(BLOB_NAMES_SHOWN_MAX).filter_map(|(id, whole)| {
+        let workers = whole.chain(part).take(HOLDER_NAMES_SHOWN_MAX).filter_map(|(id, whole)| {
             Some((truncate_name(&self.blobs.stores.get(id)?.holder.node.name), whole))
         });
-        let clients = entry.offered_by.iter().take(BLOB_NAMES_SHOWN_MAX);
+        let clients = entry.offered_by.iter().take(HOLDER_NAMES_SHOWN_MAX);
         let clients =
             clients.filter_map(|id| Some(truncate_name(&self.blobs.offers.get(id)?.owner)));
         let kept = self.blobs.claimed.get(&blob);
@@ -49,5 +49,5 @@ impl Dispatcher {
 }
 
 fn truncate_name(name: &str) -> String {
-    name[..name.floor_char_boundary(BLOB_NAME_BYTES_MAX)].into()
+    name[..name.floor_char_boundary(HOLDER_NAME_BYTES_MAX)].into()
 }

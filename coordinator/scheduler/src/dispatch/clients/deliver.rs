@@ -5,7 +5,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, SessionId};
-use allhands_common::limit::DELIVER_BYTES_MAX;
+use allhands_common::limit::UNACKED_OUTCOME_BYTES_MAX;
 use allhands_common::wire::client::ToClient;
 
 use super::Clients;
@@ -70,7 +70,7 @@ impl Clients {
         if let Some(progress) = batch.progress() {
             // A client that attaches to the job can read the retained segments again.
             delivery.sent = delivery.sent.max(progress.dropped);
-            while delivery.in_flight_bytes < DELIVER_BYTES_MAX {
+            while delivery.in_flight_bytes < UNACKED_OUTCOME_BYTES_MAX {
                 let at = (delivery.sent - progress.dropped) as usize;
                 let Some(outcome) = progress.outcomes.get(at).copied() else { break };
                 let sequence = delivery.sent;

@@ -54,7 +54,7 @@ fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         idempotent,
         prefer,
         batch_size,
-        recurs,
+        repeat_until,
         equal_calls,
         delay_ms,
         queue_timeout_ms,
@@ -70,8 +70,8 @@ fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         resources: _,
         n_jobs: _,
         fail_after: _,
-        errors_count: _,
-        record: _,
+        err_is_failure: _,
+        records_attempts: _,
         caching: _,
     } = policy;
     let BatchOptions {
@@ -80,15 +80,15 @@ fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         isolation: _,
         affinity: _,
         cache_step: _,
-        has_many_threads: _,
+        supports_many_threads: _,
         trees: _,
-        outputs: _,
+        output_paths_hex: _,
     } = options;
     *idempotent
         && !speculates
         && *prefer == Prefer::Processes
         && batch_size.is_none()
-        && recurs.is_none()
+        && repeat_until.is_none()
         && equal_calls.is_none()
         && delay_ms.is_none()
         && queue_timeout_ms.is_none()

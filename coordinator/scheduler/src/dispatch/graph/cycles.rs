@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId, WorkerId};
-use allhands_common::limit::BLOCKED_ON_MAX;
+use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
 
@@ -139,7 +139,7 @@ impl WaitSearch<'_> {
                     // A list of the maximum length may be truncated, so the task may also wait for
                     // outcomes that are not in it.
                     let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
-                    let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
+                    let is_all = on.len() < BLOCKED_ON_OUTCOMES_MAX || lacks_room();
                     if *is_in_cycle || on.is_empty() || !is_all || on.iter().any(there) {
                         return (Vec::new(), 0);
                     }
@@ -148,7 +148,7 @@ impl WaitSearch<'_> {
                 None if self.backlog.has_unmet_dependencies(task) => {
                     let links = self.state.batches.get(&task.batch).and_then(Batch::links);
                     let named = links.and_then(|links| links.dependencies.get(&task.index));
-                    let waits = named.into_iter().flatten().filter(|(_, need)| need.waits());
+                    let waits = named.into_iter().flatten().filter(|(_, need)| need.delays_start());
                     let on: Vec<TaskId> = waits.map(|(on, _)| *on).collect();
                     let all = on.len();
                     (on, all)

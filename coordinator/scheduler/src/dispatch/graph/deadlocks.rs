@@ -117,7 +117,7 @@ impl Dispatcher {
                 let cause = Cause::ResourceDeadlock { need, holders };
                 self.task_handler(state).fail_pending(
                     task.batch,
-                    &RangeSet::of(range),
+                    &RangeSet::from_range(range),
                     &cause,
                     out,
                 );

@@ -112,7 +112,7 @@ impl AttemptHandler<'_> {
         let mut late = RangeSet::new();
         let mut next = None;
         for argument in &batch.arguments {
-            let limit = earliest_start(batch, argument).after(limit_ms);
+            let limit = earliest_start(batch, argument).plus_ms(limit_ms);
             if limit > time {
                 next = Some(self.timers.instant_of(limit));
                 break;
@@ -122,7 +122,7 @@ impl AttemptHandler<'_> {
         // The timeout of a task that waited for others counts from when it became ready.
         let ready = self.backlog.get(&id).into_iter().flat_map(|active| &active.ready_at);
         for (index, since) in ready {
-            let limit = since.after(limit_ms.saturating_add(1));
+            let limit = since.plus_ms(limit_ms.saturating_add(1));
             if limit > time && late.contains(*index) {
                 late.remove(TaskRange::new(*index, *index + 1));
                 next = next.into_iter().chain([self.timers.instant_of(limit)]).min();
@@ -144,7 +144,7 @@ impl AttemptHandler<'_> {
 
 /// The time at which `ms` milliseconds have certainly passed since `from`, which was rounded down.
 pub(in crate::dispatch) const fn deadline_after(from: ClusterTime, ms: u64) -> ClusterTime {
-    from.after(ms.saturating_add(1))
+    from.plus_ms(ms.saturating_add(1))
 }
 
 /// The earliest start of a segment's tasks, given their submission time and delay.

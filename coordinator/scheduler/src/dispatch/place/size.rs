@@ -1,12 +1,12 @@
 //! How long the next range of a batch is.
 //!
-//! A range should be long enough to amortise its overhead ([`range_ms`]), and short enough that all
+//! A range should be long enough to amortise its overhead ([`range_target_ms`]), and short enough that all
 //! executors finish together. So it is at most a fair share of the pending tasks, but at least
 //! about a millisecond of run time. Ranges that turn out too long are split later, by `balance` and
 //! by the agent. A range with large results is shorter, because its worker holds them in memory
 //! until they are committed.
 
-use allhands_common::limit::{RANGE_MS, range_ms};
+use allhands_common::limit::{RANGE_TARGET_MS, range_target_ms};
 
 /// Run time below which a range is not worth cutting.
 const RANGE_NS_MIN: u64 = 1_000_000;
@@ -68,7 +68,7 @@ impl Cost {
 
     /// Number of tasks that fill the shortest target run time. 1 without a measurement.
     pub(in crate::dispatch) fn target_tasks(self) -> u32 {
-        let tasks = self.task_ns.map_or(1, |ns| (RANGE_MS * 1_000_000 / ns).max(1));
+        let tasks = self.task_ns.map_or(1, |ns| (RANGE_TARGET_MS * 1_000_000 / ns).max(1));
         u32::try_from(tasks).unwrap_or(u32::MAX)
     }
 
@@ -82,7 +82,7 @@ impl Cost {
                 share.min(short.max(INITIAL_RANGE_TASKS.into()))
             }
             Some(ns) => {
-                let target = range_ms(slots) * 1_000_000 / ns;
+                let target = range_target_ms(slots) * 1_000_000 / ns;
                 let least = RANGE_NS_MIN / ns;
                 share.clamp(least.min(target), target)
             }

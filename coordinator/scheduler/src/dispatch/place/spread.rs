@@ -45,7 +45,7 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         retries: _,
         backoff: _,
         retry_when: _,
-        recurs: _,
+        repeat_until: _,
         group: _,
         detached: _,
         equal_calls: _,
@@ -56,8 +56,8 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         task_deadline_ms: _,
         priority: _,
         fail_after: _,
-        errors_count: _,
-        record: _,
+        err_is_failure: _,
+        records_attempts: _,
         caching: _,
     } = policy;
     let BatchOptions {
@@ -66,9 +66,9 @@ fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
         env: _,
         isolation: _,
         cache_step: _,
-        has_many_threads: _,
+        supports_many_threads: _,
         trees: _,
-        outputs: _,
+        output_paths_hex: _,
     } = options;
     *idempotent
         && *prefer == Prefer::Processes

@@ -95,7 +95,7 @@ impl Placer<'_> {
         }
         let Class { need, program, .. } = self.workers.class(class)?;
         let is_full = |worker: &Worker, threads: u32| {
-            let most = batch.spec.options.pieces_max(threads);
+            let most = batch.spec.options.executor_ranges_max(threads);
             let may_take = worker.is_usable()
                 && worker.can_run(need, program)
                 && worker.has_room_at_depth(need, None, most as u32);

@@ -87,7 +87,7 @@ impl TaskHandler<'_> {
             message: self.workers.describe_obstacles(&class.program, &class.need),
         };
         let waiting: Vec<BatchId> = self.backlog.queues().batches_of(id).collect();
-        let all = RangeSet::of(TaskRange::new(0, u32::MAX));
+        let all = RangeSet::from_range(TaskRange::new(0, u32::MAX));
         for batch in waiting {
             self.fail_pending(batch, &all, &cause, out);
         }

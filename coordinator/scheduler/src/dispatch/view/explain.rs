@@ -155,7 +155,7 @@ impl Dispatcher {
         let begun = recorded.filter_map(|(_, stretch)| {
             let theirs = stretch.batch == task.batch && stretch.range.contains(task.index);
             let (_, worker) = stretch.attempt.filter(|_| theirs)?;
-            (!matches!(stretch.end, Some(EndReason::Returned | EndReason::Refused)))
+            (!matches!(stretch.end_reason, Some(EndReason::Returned | EndReason::Refused)))
                 .then_some(worker)
         });
         let (attempts, last) =
@@ -276,7 +276,7 @@ impl Dispatcher {
         let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
         let candidate = Candidate { class, batch: task.batch, job: batch.job, is_short: false };
         let placer = self.placer(now, state);
-        let one = RangeSet::of(TaskRange::new(task.index, task.index + 1));
+        let one = RangeSet::from_range(TaskRange::new(task.index, task.index + 1));
         let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
         let why = |worker| match tried.is_some_and(|tried| tried.workers().any(|it| it == worker)) {
             true => Some("the task was tried there".into()),
@@ -311,6 +311,6 @@ impl Dispatcher {
 fn unfinished_dependencies(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
     let named = links.and_then(|links| links.dependencies.get(&task.index)).into_iter().flatten();
-    let ends = named.filter(|(_, need)| need.waits()).map(|(on, _)| state.follow(*on));
+    let ends = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| state.follow(*on));
     ends.filter(|(_, status)| !status.is_final()).map(|(end, _)| end).collect()
 }

@@ -117,18 +117,18 @@ impl Records {
         attempts: &Attempts,
         worker: WorkerId,
         attempt: AttemptId,
-        mut what: Observation,
+        mut observation: Observation,
     ) {
         let Some(attempt_state) =
             attempts.get(&attempt).filter(|attempt_state| attempt_state.worker == worker)
         else {
             return;
         };
-        if let Observation::Call { text, .. } = &mut what {
+        if let Observation::Call { text, .. } = &mut observation {
             *text = truncate_text(text);
             self.note_running(attempt);
         }
-        self.push_event(attempt_state.job, || Event::Observed { attempt, what });
+        self.push_event(attempt_state.job, || Event::Observed { attempt, observation });
     }
 
     /// Notes the errors among outcomes that begin with task `first`, and the executions that were
@@ -146,18 +146,18 @@ impl Records {
         let error = |row| {
             let mut error = describe_error(task(row), batch.spec.label(), outcomes, row);
             let description =
-                outcomes.description(row).and_then(|description| description.split_once('\n'));
-            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.value(row), description) {
+                outcomes.failure_description(row).and_then(|description| description.split_once('\n'));
+            if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.tag_and_value(row), description) {
                 error.cause = truncate_text(&alloc::format!("{}\n{stack}", error.cause));
             }
             error
         };
-        for (tag, rows) in outcomes.runs().filter(|_| batch.spec.policy.record) {
+        for (tag, rows) in outcomes.tag_ranges().filter(|_| batch.spec.policy.records_attempts) {
             let mut each = rows.start..rows.end;
             match tag {
                 FAILED | ERROR => {
                     // Returned errors without a text cannot be told apart.
-                    let is_bare = tag == FAILED && outcomes.description(rows.start).is_none();
+                    let is_bare = tag == FAILED && outcomes.failure_description(rows.start).is_none();
                     let read = each.by_ref().take(if is_bare { 0 } else { DECODED_ERRORS_MAX });
                     for row in read {
                         observed.push_error(job, now, error(row), 1);
@@ -168,7 +168,7 @@ impl Records {
                 }
                 FORWARDED => {
                     for row in each {
-                        let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
+                        let bytes = outcomes.tag_and_value(row).map_or(&[][..], |(_, bytes)| bytes);
                         if let Some(execution) =
                             bytes.first_chunk().copied().map(TaskId::from_bytes)
                         {

@@ -59,7 +59,7 @@ impl HistoryBuffer {
         stretch: Stretch,
         function: &str,
         parent: Option<TaskId>,
-        SpanPlacement { queued_for, slots }: SpanPlacement,
+        SpanPlacement { queued_for: queue_reason, slots }: SpanPlacement,
     ) {
         let on: usize = stretch.pauses.iter().map(|pause| pause.awaited.len() + 1).sum();
         let Some(details) = self.reserve(job, TASK_BYTES * (stretch.edges.len() + on)) else {
@@ -70,14 +70,14 @@ impl HistoryBuffer {
             details.functions.push(function.into());
             details.functions.len() - 1
         }) as u32;
-        details.spans.push(Span { stretch, function, parent, queued_for, slots });
+        details.spans.push(Span { stretch, function, parent, queue_reason, slots });
     }
 
     pub(in crate::dispatch) fn push_event(&mut self, job: JobId, at: Moment, event: Event) {
         let bytes = match &event {
             Event::Failed { error, .. } => error.call.len() + error.cause.len(),
             Event::Logged { line, .. } => line.bytes(),
-            Event::Observed { what: Observation::Call { text, .. }, .. } => text.len(),
+            Event::Observed { observation: Observation::Call { text, .. }, .. } => text.len(),
             Event::Observed { .. }
             | Event::Returned { .. }
             | Event::WorkerLost { .. }
@@ -97,7 +97,7 @@ impl HistoryBuffer {
         count: u64,
     ) {
         let observed = self.jobs.entry(job).or_default();
-        let kind = error.kind();
+        let kind = error.grouping_key();
         match observed.last_error_by_kind.get(&kind) {
             Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
             None if observed.errors.len() >= 2 * ERRORS_MAX => observed.current.is_truncated = true,

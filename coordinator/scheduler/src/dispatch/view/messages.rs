@@ -110,7 +110,7 @@ impl TaskMessages {
         if !self.findings.contains_key(&job) {
             self.findings.retain(|other, _| state.jobs.contains_key(other));
         }
-        self.findings.entry(job).or_default().keep(note);
+        self.findings.entry(job).or_default().push(note);
     }
 
     /// Has the program of `job` print `text` on its standard error. It is kept with the lines of
@@ -201,7 +201,7 @@ impl Dispatcher {
     ) {
         let is_theirs = |job| state.jobs.get(job).is_some_and(|job| job.session == session);
         let theirs = self.messages.findings.iter().filter(|(job, _)| is_theirs(*job));
-        for notes in theirs.flat_map(|(_, findings)| findings.messages()) {
+        for notes in theirs.flat_map(|(_, findings)| findings.split_for_messages()) {
             self.clients.send(session, ToClient::Notes(notes), out);
         }
     }

@@ -107,15 +107,15 @@ impl Records {
     ) {
         let ReportOrigin { batch: id, attempt, worker } = origin;
         let ready = self.take_ready(id, range);
-        if !batch.spec.policy.record {
+        if !batch.spec.policy.records_attempts {
             return;
         }
         let at = self.now.before(since_us);
         let mut stretch = new_stretch(id, batch, range);
         stretch.attempt = Some((attempt, worker));
-        stretch.submitted = stretch.submitted.min(at);
-        stretch.ready = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
-        stretch.assigned = Some(at);
+        stretch.submitted_at = stretch.submitted_at.min(at);
+        stretch.ready_at = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
+        stretch.assigned_at = Some(at);
         let number = self.push(batch, stretch);
         let merges_stretches = !batch.kept || batch.is_read_in_segments();
         let live = OpenAttempt {
@@ -137,13 +137,13 @@ impl Records {
         end: EndReason,
         queued_for: QueueReason,
     ) {
-        let ready = self.take_ready(id, range);
-        if !batch.spec.policy.record {
+        let ready_at = self.take_ready(id, range);
+        if !batch.spec.policy.records_attempts {
             return;
         }
         let stretch = new_stretch(id, batch, range);
-        let finished = Some(self.now);
-        let stretch = Stretch { ready, finished, end: Some(end), ..stretch };
+        let finished_at = Some(self.now);
+        let stretch = Stretch { ready_at, finished_at, end_reason: Some(end), ..stretch };
         if let Some(observed) = &mut self.history_buffer {
             let function = batch.spec.label();
             let placement = SpanPlacement { queued_for, slots: 0 };
@@ -174,8 +174,8 @@ impl Records {
         let Some(live) = self.open_attempts.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         for number in &live.stretch_numbers {
-            if let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) {
-                stretch.started.get_or_insert(now);
+            if let Some(stretch) = record.get_mut(*number).filter(|one| one.end_reason.is_none()) {
+                stretch.started_at.get_or_insert(now);
             }
         }
     }
@@ -192,8 +192,8 @@ impl Records {
         let since = self.now.before(since_us);
         self.update_unfinished(attempt, TaskRange::new(index, index + 1), |stretch| {
             if stretch.pauses.is_empty() {
-                let started = run_us.map(|run_us| Some(since.before(run_us)).max(stretch.assigned));
-                stretch.started = started.unwrap_or(stretch.started);
+                let started = run_us.map(|run_us| Some(since.before(run_us)).max(stretch.assigned_at));
+                stretch.started_at = started.unwrap_or(stretch.started_at);
             }
             let waits = stretch.pauses.last().is_some_and(|pause| pause.until.is_none());
             if !waits && stretch.pauses.len() < PAUSES_MAX {
@@ -235,10 +235,10 @@ impl Records {
             match end {
                 EndReason::Ran if stretch.pauses.is_empty() => {
                     let began = now.before(stretch.run_us / lanes.max(1));
-                    stretch.started = Some(began).max(stretch.assigned);
+                    stretch.started_at = Some(began).max(stretch.assigned_at);
                     frees_lane = true;
                 }
-                EndReason::Returned | EndReason::Refused => stretch.started = None,
+                EndReason::Returned | EndReason::Refused => stretch.started_at = None,
                 EndReason::Ran
                 | EndReason::Cancelled
                 | EndReason::Killed
@@ -250,8 +250,8 @@ impl Records {
             if let Some(last) = stretch.pauses.last_mut() {
                 last.until.get_or_insert(now);
             }
-            stretch.finished = Some(now);
-            stretch.end = Some(end);
+            stretch.finished_at = Some(now);
+            stretch.end_reason = Some(end);
         });
         // Usually an attempt ends as a whole, so there is no other stretch to update or merge.
         if end != EndReason::Ran
@@ -263,7 +263,7 @@ impl Records {
             // The rest of the range has inherited the start time of its first task.
             self.update_unfinished(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
                 if rest.range.start == range.end && rest.pauses.is_empty() {
-                    rest.started = rest.started.and(Some(now));
+                    rest.started_at = rest.started_at.and(Some(now));
                 }
             });
         }
@@ -285,15 +285,15 @@ impl Records {
         mut rounds: u32,
     ) {
         self.update_finished(attempt, range, |stretch| {
-            stretch.failed += core::mem::take(&mut failed);
-            stretch.rounds += core::mem::take(&mut rounds);
+            stretch.failed_tasks += core::mem::take(&mut failed);
+            stretch.finished_rounds += core::mem::take(&mut rounds);
         });
     }
 
     /// Records that outcomes of an attempt are committed.
     pub(in crate::dispatch) fn note_committed(&mut self, attempt: AttemptId, range: TaskRange) {
         let now = self.now;
-        self.update_finished(attempt, range, |stretch| stretch.committed = Some(now));
+        self.update_finished(attempt, range, |stretch| stretch.committed_at = Some(now));
     }
 
     /// Closes an attempt. Its unfinished tasks count as given up.
@@ -356,7 +356,7 @@ impl Records {
         let mut moved = 0;
         for number in &live.stretch_numbers {
             let is_counted = *number >= record.first_number;
-            let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) else {
+            let Some(stretch) = record.get_mut(*number).filter(|one| one.end_reason.is_none()) else {
                 continue;
             };
             let whole = stretch.range;
@@ -367,13 +367,13 @@ impl Records {
             let around =
                 [TaskRange::new(whole.start, part.start), TaskRange::new(part.end, whole.end)];
             rest.extend(around.into_iter().filter(|one| !one.is_empty()).map(|one| {
-                let edges = stretch.edges.iter().filter(|edge| one.contains(edge.index));
+                let edges = stretch.edges.iter().filter(|edge| one.contains(edge.dependent_index));
                 let edges = edges.copied().collect();
                 Stretch { range: one, edges, omitted_edges: 0, ..stretch.clone() }
             }));
             stretch.range = part;
             let edges = stretch.edges.len();
-            stretch.edges.retain(|edge| part.contains(edge.index));
+            stretch.edges.retain(|edge| part.contains(edge.dependent_index));
             moved += if is_counted { edges - stretch.edges.len() } else { 0 };
             change(stretch);
         }
@@ -396,7 +396,7 @@ impl Records {
         let Some(live) = self.open_attempts.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         for number in &live.stretch_numbers {
-            let stretch = record.get_mut(*number).filter(|one| one.end == Some(EndReason::Ran));
+            let stretch = record.get_mut(*number).filter(|one| one.end_reason == Some(EndReason::Ran));
             if let Some(stretch) = stretch.filter(|one| !one.range.intersection(range).is_empty()) {
                 change(stretch);
             }
@@ -414,7 +414,7 @@ impl Records {
         let mut before = None;
         for number in &live.stretch_numbers {
             let plain = |one: &&mut Stretch| {
-                one.end == Some(EndReason::Ran) && one.pauses.is_empty() && one.edges.is_empty()
+                one.end_reason == Some(EndReason::Ran) && one.pauses.is_empty() && one.edges.is_empty()
             };
             let Some(one) = record.get_mut(*number).filter(plain) else { continue };
             if one.range == range {
@@ -426,8 +426,8 @@ impl Records {
         let (Some((number, this)), Some(before)) = (this, before) else { return };
         if let Some(before) = record.get_mut(before) {
             before.range.end = range.end;
-            before.started = before.started.min(this.started);
-            before.finished = this.finished;
+            before.started_at = before.started_at.min(this.started_at);
+            before.finished_at = this.finished_at;
             before.run_us += this.run_us;
         }
         live.stretch_numbers.retain(|other| *other != number);
@@ -614,12 +614,12 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
     let links = batch.links().into_iter();
     let named = links.flat_map(|links| links.dependencies.range(range.start..range.end));
     let mut all = named.flat_map(|(index, named)| {
-        named.iter().map(|(on, need)| Dependency { index: *index, on: *on, need: *need })
+        named.iter().map(|(on, need)| Dependency { dependent_index: *index, target: *on, kind: *need })
     });
     let edges: Vec<Dependency> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
     let more_edges = all.count();
     let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
-    let submitted = Moment(batch.opened_at.after(argument.into()).0.saturating_mul(1000));
+    let submitted = Moment(batch.opened_at.plus_ms(argument.into()).0.saturating_mul(1000));
     let omitted_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
     Stretch { edges, omitted_edges, ..Stretch::new(id, range, submitted) }
 }
@@ -627,7 +627,7 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
 /// When a stretch's tasks become ready, if their policy delays them.
 fn delayed_until(batch: &Batch, stretch: &Stretch) -> Option<Moment> {
     let delay_ms = batch.spec.policy.delay_ms?;
-    Some(Moment(stretch.submitted.0.saturating_add(delay_ms.saturating_mul(1000))))
+    Some(Moment(stretch.submitted_at.0.saturating_add(delay_ms.saturating_mul(1000))))
 }
 
 #[cfg(test)]

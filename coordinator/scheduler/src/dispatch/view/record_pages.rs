@@ -36,12 +36,12 @@ impl Dispatcher {
         for (number, stretch) in record.into_iter().flat_map(|record| record.stretches_from(from)) {
             bytes += bytes_of(stretch);
             if bytes > PAGE_BYTES_MAX && !page.stretches.is_empty() {
-                page.next = Some(number);
+                page.next_page = Some(number);
                 break;
             }
             page.stretches.push(stretch.clone());
         }
-        if page.next.is_none() {
+        if page.next_page.is_none() {
             (page.waiting, page.omitted_waiting) = self.waiting_stretches(state, job, usize::MAX);
         }
         let all = || page.stretches.iter().chain(&page.waiting);
@@ -71,7 +71,7 @@ impl Dispatcher {
         batches_max: usize,
     ) -> (Vec<Stretch>, u64) {
         let open =
-            state.batches_of(job).filter(|(_, batch)| !batch.is_over() && batch.spec.policy.record);
+            state.batches_of(job).filter(|(_, batch)| !batch.is_over() && batch.spec.policy.records_attempts);
         let batches: SortedMap<(u32, BatchId), &Batch> =
             open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
         let mut waiting = Vec::new();
@@ -95,8 +95,8 @@ impl Dispatcher {
                     .get(&id)
                     .is_some_and(|active| active.has_unmet_dependencies(range.start));
                 let ready = (!waits).then(|| self.records.ready_at(id, range.start));
-                let ready = ready.map(|at| at.unwrap_or(stretch.submitted));
-                waiting.push(Stretch { ready, ..stretch });
+                let ready_at = ready.map(|at| at.unwrap_or(stretch.submitted_at));
+                waiting.push(Stretch { ready_at, ..stretch });
             }
         }
         (waiting, more)

@@ -12,7 +12,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::truncate_name;
 use allhands_common::wire::history::truncate_text;
 use allhands_common::wire::usage::{
-    FunctionUsage, Load, RunningTasks, RunningView, TASKS_SHOWN_MAX, TaskSample, Usage,
+    FunctionUsage, Load, RunningTasks, RunningTaskView, TASKS_SHOWN_MAX, TaskSample, Usage,
 };
 
 use crate::State;
@@ -148,13 +148,13 @@ impl Dispatcher {
             let stack = stack
                 .clone()
                 .map(|(age_ms, text)| (age_ms.saturating_add(one.report_age_ms), text));
-            let running = TaskSample {
+            let sample = TaskSample {
                 call: truncate_text(call),
                 age_ms: one.age_ms(),
                 stack,
                 ..*one.running
             };
-            RunningView { running, worker: state.worker_name(one.worker), peers_us: one.peers_us }
+            RunningTaskView { sample, worker: state.worker_name(one.worker), peer_run_us: one.peers_us }
         });
         RunningTasks { tasks: tasks.collect(), is_truncated: all.len() >= TASKS_SHOWN_MAX }
     }

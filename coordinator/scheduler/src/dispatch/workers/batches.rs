@@ -3,7 +3,7 @@
 //! it registers again.
 
 use allhands_common::id::{BatchId, WorkerId};
-use allhands_common::limit::WORKER_RESULTS_MAX;
+use allhands_common::limit::WORKER_RESULT_BATCHES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::worker::{InventoryEntry, Order};
 
@@ -31,7 +31,7 @@ impl Workers {
         results: &[BatchId],
         held: &[InventoryEntry],
     ) {
-        let all = results.iter().take(WORKER_RESULTS_MAX).chain(held.iter().map(|it| &it.batch));
+        let all = results.iter().take(WORKER_RESULT_BATCHES_MAX).chain(held.iter().map(|it| &it.batch));
         for &batch in all {
             match state.batches.contains_key(&batch) {
                 true => _ = self.add_holder(id, batch),

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, WorkerId};
-use allhands_common::limit::SYSTEM_RETRIES;
+use allhands_common::limit::WORKER_LOSSES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::SortedMap;
@@ -208,7 +208,7 @@ impl AttemptHandler<'_> {
     fn charge_loss(&mut self, origin: ReportOrigin, index: u32, out: &mut Vec<Action>) {
         let batch_state = self.state.batches.get(&origin.batch);
         let losses = batch_state.map_or(0, |batch| batch.try_counts(index).losses);
-        if losses + 1 > SYSTEM_RETRIES {
+        if losses + 1 > WORKER_LOSSES_MAX {
             let range = TaskRange::new(index, index + 1);
             self.fail(origin, range, Cause::Lost { workers: losses + 1 }, out);
         } else {

@@ -63,23 +63,23 @@ impl Dispatcher {
             FromWorker::HaveBlobs { added, removed } => {
                 self.blob_handler().on_blobs_changed(id, &added, &removed, out);
             }
-            FromWorker::Heartbeat { number, processed, inventory } => {
-                if self.accept_heartbeat(now, id, number, processed) {
-                    self.handle_inventory(now, state, id, processed, &inventory, out);
+            FromWorker::Heartbeat { number, last_processed_orders, inventory } => {
+                if self.accept_heartbeat(now, id, number, last_processed_orders) {
+                    self.handle_inventory(now, state, id, last_processed_orders, &inventory, out);
                 }
             }
             FromWorker::ShortHeartbeat { .. } if worker.is_declared_lost => {
                 out.push(Action::WantInventory { worker: id });
             }
-            FromWorker::ShortHeartbeat { number, processed, running } => {
-                if self.accept_heartbeat(now, id, number, processed) {
+            FromWorker::ShortHeartbeat { number, last_processed_orders, running } => {
+                if self.accept_heartbeat(now, id, number, last_processed_orders) {
                     for it in running {
                         self.attempt_handler(now, state).on_heartbeat(id, it);
                     }
                 }
             }
             FromWorker::Measured(measurements) => {
-                for measurement in measurements.known() {
+                for measurement in measurements.decode_known() {
                     match measurement {
                         Measurement::Starting(all) => {
                             self.workers.note_starting(&self.attempts, id, &all);
@@ -96,7 +96,7 @@ impl Dispatcher {
                         Measurement::MemoryNeeds(needs) => {
                             self.record_memory_needs(now, id, &needs);
                         }
-                        Measurement::Used(used) => self.usages.note_used(state, &used),
+                        Measurement::ResourcesUsed(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {
                             self.usages.note_running(now, id, load, tasks);
                             self.handle_stragglers(now, state, id);
@@ -104,9 +104,9 @@ impl Dispatcher {
                     }
                 }
             }
-            FromWorker::Report { processed, ended } => {
-                self.workers.forget_processed_outcomes(id, processed);
-                for one in ended {
+            FromWorker::Report { last_processed_orders, ranges } => {
+                self.workers.forget_processed_outcomes(id, last_processed_orders);
+                for one in ranges {
                     self.attempt_handler(now, state).handle_report(id, one, out);
                     self.blobs.request_recomputation(&mut self.clients, out);
                 }

@@ -47,7 +47,7 @@ impl Dispatcher {
         self.workers.register(now, &new, earlier);
         self.timers.set(now + self.config.worker_timeout, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
-        let results = core::mem::take(&mut new.store_info.results);
+        let results = core::mem::take(&mut new.store_info.result_batches);
         // Orders to keep blobs come before those that release results.
         self.blob_handler().register_store(id, *new.store_info, out);
         self.workers.note_held_batches(state, id, &results, &new.inventory);

@@ -32,13 +32,13 @@ const WORKER: WorkerId = WorkerId(7);
 const CHUNK: usize = CHUNK_BYTES as usize;
 
 fn id_of(bytes: &[u8]) -> ProgramId {
-    name_of(&Manifest::of(bytes).unwrap())
+    name_of(&Manifest::from_data(bytes).unwrap())
 }
 
 /// A piece of the program that these bytes are.
 fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
     match piece {
-        Piece::Manifest => encode_manifest(&Manifest::of(bytes).unwrap()).unwrap(),
+        Piece::Manifest => encode_manifest(&Manifest::from_data(bytes).unwrap()).unwrap(),
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }
@@ -326,7 +326,7 @@ fn least_recently_used_program_is_evicted_unless_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = Store::open(dir.path().to_owned(), 25).unwrap();
     let ids = [1, 2, 3, 4].map(|n| {
-        let manifest = Manifest::of(&[n; 10]).unwrap();
+        let manifest = Manifest::from_data(&[n; 10]).unwrap();
         let id = name_of(&manifest);
         fs::write(store.path(id), [n; 10]).unwrap();
         store.add(Arc::new(manifest));

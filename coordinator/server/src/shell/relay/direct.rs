@@ -11,7 +11,7 @@ use allhands_common::bulk::HasBulk;
 use allhands_common::chain::chain;
 use allhands_common::frame::Message;
 use allhands_common::net::access::Purpose;
-use allhands_common::net::endpoint::HANDSHAKE_DEADLINE;
+use allhands_common::net::endpoint::HANDSHAKE_TIMEOUT;
 use allhands_common::net::handshake::{IncomingLink, open_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
 use allhands_common::role::Role;
@@ -47,10 +47,10 @@ async fn forward(
     applicant: IncomingLink,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let owner = applicant.connection().peer().name.clone();
-    let client: Link<WorkerToClient, ClientToWorker> = applicant.welcome(BUILD).await?;
+    let client: Link<WorkerToClient, ClientToWorker> = applicant.accept(BUILD).await?;
     let (to_client, mut from_client) = client.split();
     let Some(ClientToWorker::RelayTo { worker }) =
-        timeout(HANDSHAKE_DEADLINE, from_client.recv_message()).await??
+        timeout(HANDSHAKE_TIMEOUT, from_client.recv_message()).await??
     else {
         return Err("the client did not say which worker to relay to".into());
     };
@@ -63,7 +63,7 @@ async fn forward(
             }
         }
     };
-    let connection = timeout(HANDSHAKE_DEADLINE, dialled).await?;
+    let connection = timeout(HANDSHAKE_TIMEOUT, dialled).await?;
     let (worker, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
     let (mut to_worker, from_worker) = worker.split();
     to_worker.feed_message(ClientToWorker::RelayedFrom { owner }).await?;

@@ -91,7 +91,7 @@ impl ChunkStore for PassThrough {
         if let Some(bytes) = self.cache.chunk(blob, chunk) {
             return Ok(ChunkLookup::Intact(bytes));
         }
-        let range = self.manifest(blob)?.and_then(|manifest| manifest.range_of(chunk));
+        let range = self.manifest(blob)?.and_then(|manifest| manifest.chunk_byte_range(chunk));
         let came = range.and_then(|range| self.fetch_range(blob, range));
         let bytes = came.and_then(|_| self.cache.chunk(blob, chunk));
         Ok(bytes.map_or(ChunkLookup::Absent, ChunkLookup::Intact))

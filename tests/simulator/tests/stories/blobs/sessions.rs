@@ -1,7 +1,7 @@
 //! Sessions ask where large results are, and workers are told when nobody will ask any more.
 
 use allhands_common::id::{AttemptId, BatchId, WorkerId};
-use allhands_common::limit::{SESSION_WANTS_MAX, WORKER_LOST_MS};
+use allhands_common::limit::{SESSION_BLOB_REQUESTS_MAX, WORKER_LOST_MS};
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::client::DONE_WITH_BATCH;
@@ -91,11 +91,11 @@ fn lost_worker_is_not_listed_as_a_blob_source() {
 #[test]
 fn blob_requests_per_session_are_limited() {
     let mut leader = with_workers(1);
-    for number in 0..SESSION_WANTS_MAX + 9 {
+    for number in 0..SESSION_BLOB_REQUESTS_MAX + 9 {
         leader.client(request(blob(number), false));
     }
     let view = leader.dispatcher.blobs();
-    assert_eq!(view.blobs.len() as u64 + view.omitted, SESSION_WANTS_MAX as u64);
+    assert_eq!(view.blobs.len() as u64 + view.omitted, SESSION_BLOB_REQUESTS_MAX as u64);
 }
 
 /// Which batches a worker is told to forget.
@@ -115,7 +115,7 @@ fn forgotten(actions: &[Action]) -> Vec<(u64, BatchId)> {
 
 fn register_keeping(leader: &mut Leader, worker: u64, results: &[BatchId]) -> Vec<Action> {
     let mut registration = registration(worker, Resources::cpus(1), Vec::new());
-    *registration.store_info = StoreInfo { results: results.into(), ..store_info(worker, &[]) };
+    *registration.store_info = StoreInfo { result_batches: results.into(), ..store_info(worker, &[]) };
     let mut actions = leader.worker(worker, FromWorker::Register(registration));
     actions.extend(leader.live(&[worker], 50));
     actions

@@ -44,7 +44,7 @@ fn begin_another(leader: &mut Leader, number: u8, owner: &str, run: &str) {
         FromClient::OpenBatch {
             batch: BatchId([number; 16]),
             sequence: 0,
-            call: 0,
+            call_sequence: 0,
             job: JobId(leader.state.jobs.keys().map(|job| job.0 + 1).max().unwrap()),
             spec: spec(of_run(run)).into(),
             context: Default::default(),

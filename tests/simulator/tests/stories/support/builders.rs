@@ -38,7 +38,7 @@ pub(crate) fn program() -> Program {
 
 pub(crate) fn spec(policy: Policy) -> BatchSpec {
     let name = FunctionName { module: 0, offset: 64 };
-    let functions = vec![Function { name, label: "f".into(), returns: "u64".into(), shape: 0 }];
+    let functions = vec![Function { name, label: "f".into(), return_type_name: "u64".into(), return_type_hash: 0 }];
     BatchSpec { name: "call".into(), functions, policy, options: Default::default() }
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn held(
     InventoryEntry {
         attempt,
         batch,
-        open: open.into(),
+        unfinished: open.into(),
         running: !open.is_empty(),
         unacknowledged: unacknowledged.into(),
         blocked: Vec::new(),
@@ -138,9 +138,9 @@ pub(crate) const fn ended(
     attempt: AttemptId,
     batch: BatchId,
     range: TaskRange,
-    how: RangeEnd,
+    end: RangeEnd,
 ) -> RangeReport {
-    RangeReport { attempt, batch, range, how }
+    RangeReport { attempt, batch, range, end }
 }
 
 /// The tasks of `range` ran for a microsecond each.

@@ -22,9 +22,9 @@ pub(crate) fn task(sequence: u32, index: u32) -> TaskId {
     TaskId { batch: batch(sequence), index }
 }
 
-/// The task at `index` needs `on`.
-pub(crate) const fn names(index: u32, on: TaskId, need: DependencyKind) -> Dependency {
-    Dependency { index, on, need }
+/// The task at `dependent_index` needs `target`.
+pub(crate) const fn names(dependent_index: u32, target: TaskId, kind: DependencyKind) -> Dependency {
+    Dependency { dependent_index, target, kind }
 }
 
 pub(crate) const fn value(index: u32, on: TaskId) -> Dependency {
@@ -50,7 +50,7 @@ pub(crate) fn call_many(parent: TaskId, attempt: AttemptId, number: u32, tasks: 
         parent,
         attempt,
         batch: child(parent, number).batch,
-        call: 1 << 31 | number,
+        call_number: 1 << 31 | number,
         spec: spec(Policy::default()).into(),
         context: Bytes::new().into(),
         tasks,
@@ -76,7 +76,7 @@ pub(crate) fn returned_err() -> RangeEnd {
 }
 
 pub(crate) fn blocked(on: &[TaskId]) -> RangeEnd {
-    RangeEnd::Blocked { on: on.iter().map(|task| of(*task)).collect(), run_us: None }
+    RangeEnd::Blocked { awaited: on.iter().map(|task| of(*task)).collect(), run_us: None }
 }
 
 /// An entry of an inventory: one task, which waits.
@@ -90,7 +90,7 @@ pub(crate) fn held_blocked(attempt: AttemptId, task: TaskId, on: &[TaskId]) -> I
 /// Whom `actions` give which outcomes.
 pub(crate) fn gives(actions: &[Action]) -> Vec<(u64, TaskId)> {
     let given = orders(actions).into_iter().filter_map(|(worker, order)| match order {
-        Order::AwaitedOutcome { given, .. } => Some((worker, given.awaited.task)),
+        Order::AwaitedOutcome { reply, .. } => Some((worker, reply.awaited.task)),
         _ => None,
     });
     given.collect()
@@ -134,7 +134,7 @@ impl Leader {
         self.client(FromClient::OpenBatch {
             batch: batch(sequence),
             sequence,
-            call: sequence,
+            call_sequence: sequence,
             job: JobId(0),
             spec: spec(policy).into(),
             context: Bytes::new().into(),
@@ -180,7 +180,7 @@ impl Leader {
             OutcomeLocation::Failed(failed) => Some(failed.cause),
             OutcomeLocation::Row { segment, row } => {
                 let segment = Segment::parse(self.segments[&segment].clone()).unwrap();
-                let (tag, text) = segment.value(row).unwrap();
+                let (tag, text) = segment.tag_and_value(row).unwrap();
                 (tag == ERROR).then(|| codec::decode::<Failed>(text).unwrap().cause)
             }
             OutcomeLocation::Rows { .. } => None,

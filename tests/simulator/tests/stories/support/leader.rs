@@ -199,7 +199,7 @@ impl Leader {
         self.client(FromClient::OpenBatch {
             batch: batch(sequence),
             sequence,
-            call: sequence,
+            call_sequence: sequence,
             job: JobId(0),
             spec: spec.into(),
             context: Bytes::new().into(),
@@ -215,12 +215,12 @@ impl Leader {
         self.open_part(job, sequence, sequence, policy)
     }
 
-    /// Opens a batch of the call whose first one is the `call`-th.
+    /// Opens a batch of the call whose first one is the `call_sequence`-th.
     pub(crate) fn open_part(
         &mut self,
         job: JobId,
         sequence: u32,
-        call: u32,
+        call_sequence: u32,
         policy: Policy,
     ) -> Vec<Action> {
         let batch = batch(sequence);
@@ -229,7 +229,7 @@ impl Leader {
         self.client(FromClient::OpenBatch {
             batch,
             sequence,
-            call,
+            call_sequence,
             job,
             spec,
             context: empty().into(),
@@ -242,12 +242,12 @@ impl Leader {
     }
 
     pub(crate) fn append(&mut self, sequence: u32, range: TaskRange) -> Vec<Action> {
-        let first = range.start;
+        let first_task = range.start;
         let tasks = range.len();
         let segment = arguments(range).into();
         self.client(FromClient::Append {
             batch: batch(sequence),
-            first,
+            first_task,
             tasks,
             segment,
             dependencies: Vec::new(),
@@ -279,14 +279,14 @@ impl Leader {
         &mut self,
         worker: u64,
         number: u64,
-        processed: u64,
+        last_processed_orders: u64,
         inventory: Vec<InventoryEntry>,
     ) -> Vec<Action> {
-        self.worker(worker, FromWorker::Heartbeat { number, processed, inventory })
+        self.worker(worker, FromWorker::Heartbeat { number, last_processed_orders, inventory })
     }
 
-    pub(crate) fn report(&mut self, worker: u64, ended: Vec<RangeReport>) -> Vec<Action> {
-        self.worker(worker, FromWorker::Report { processed: 0, ended })
+    pub(crate) fn report(&mut self, worker: u64, ranges: Vec<RangeReport>) -> Vec<Action> {
+        self.worker(worker, FromWorker::Report { last_processed_orders: 0, ranges })
     }
 
     /// A worker reports how tasks of an attempt at the `sequence`-th batch ended.
@@ -307,7 +307,7 @@ impl Leader {
         let outcome = progress.outcomes.iter().find(|outcome| outcome.tasks.contains(index));
         let outcome = outcome.expect("the task has ended");
         let segment = Segment::parse(self.segments[&outcome.segment].clone()).unwrap();
-        let (tag, text) = segment.value(index - outcome.first).unwrap();
+        let (tag, text) = segment.tag_and_value(index - outcome.first).unwrap();
         assert_eq!(tag, ERROR, "task {index} ended without a value");
         allhands_common::codec::decode(text).unwrap()
     }

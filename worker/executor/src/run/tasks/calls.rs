@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use allhands_calls::writer::CallSegment;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::BatchId;
-use allhands_common::limit::BLOCKED_ON_MAX;
+use allhands_common::limit::BLOCKED_ON_OUTCOMES_MAX;
 use allhands_common::options::variables::Variables;
 use allhands_common::policy::BatchSpec;
 use allhands_common::wire::executor::{FromExecutor, SubmittedBatch};
@@ -64,7 +64,7 @@ impl Calls {
         if self.open.is_empty() {
             std::mem::swap(&mut self.open, &mut self.to_recheck);
         }
-        self.open.drain(..self.open.len().min(BLOCKED_ON_MAX)).collect()
+        self.open.drain(..self.open.len().min(BLOCKED_ON_OUTCOMES_MAX)).collect()
     }
 }
 
@@ -131,7 +131,7 @@ fn submit_for(
     };
     let number = held.state.calls.add(hash)?;
     let mut batch = BatchId::of_task(task, &hash, number);
-    while earlier.is_some_and(|earlier| earlier.failed.binary_search(&batch).is_ok()) {
+    while earlier.is_some_and(|earlier| earlier.failed_calls.binary_search(&batch).is_ok()) {
         hash = *blake3::keyed_hash(&hash, &batch.0).as_bytes();
         batch = BatchId::of_task(task, &hash, number);
     }
@@ -152,14 +152,14 @@ fn submit_for(
     let theirs =
         load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
     spec.options.extend(theirs.cloned());
-    spec.isolate_outputs();
+    spec.isolate_tasks_if_outputs();
     if let Some(workspace) = workspace::current() {
         workspace.record_calls(batch, is_single && spec.cache_step().is_none());
     }
     let context = context.into();
     let segment = segment.into();
     let submitted =
-        SubmittedBatch { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
+        SubmittedBatch { parent, batch, call_number: call, spec, context, tasks, segment, dependencies, arrays };
     // If a subprocess was killed, this call could pass its truncated output to other tasks or into
     // the cache.
     load.exit_if_subprocess_killed(executor);

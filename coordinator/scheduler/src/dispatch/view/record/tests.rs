@@ -95,7 +95,7 @@ fn slow_task_is_recorded_in_the_job_history_even_after_many_newer_tasks_have_end
     let spans = records.history_buffer.unwrap().into_details().flat_map(|details| details.spans);
     let theirs = spans.map(|span| span.stretch).filter(|one| one.range.start < 2);
     assert_eq!(
-        theirs.map(|one| one.end.unwrap()).collect::<Vec<_>>(),
+        theirs.map(|one| one.end_reason.unwrap()).collect::<Vec<_>>(),
         [EndReason::Ran, EndReason::GivenUp]
     );
 }
