@@ -102,7 +102,7 @@ pub(crate) fn add_files_and_outputs(
 ) -> crate::Result<()> {
     if !outputs.is_empty() {
         options.output_paths_hex = Some(hex::encode_paths(&trees::resolved(outputs)?));
-        options.env.push((DIRECTORY_REMOVAL_COUNT.into(), allhands_calls::outputs::removals().to_string()));
+        options.env.push((DIRECTORY_REMOVAL_COUNT.into(), allhands_calls::outputs::poll_removal_count().to_string()));
     }
     if !files.is_empty() || !outputs.is_empty() {
         options.trees.files.id_and_fingerprints = Some(trees::files(files, outputs)?);

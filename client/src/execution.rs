@@ -128,7 +128,7 @@ impl UntypedExecution {
         Self::follow_returned(promise, false)
     }
 
-    fn follow_returned(promise: &Arc<Promise>, flattens: bool) -> Self {
+    fn follow_returned(promise: &Arc<Promise>, flattens_parent_result: bool) -> Self {
         if promise.awaited().follow {
             return Self::from_promise(promise);
         }
@@ -136,13 +136,13 @@ impl UntypedExecution {
         Self::from_promise(&Promise::new(PromiseParams {
             awaited,
             cluster: promise.cluster(),
-            home: promise.home().clone(),
+            source: promise.source().clone(),
             function: None,
-            returns: None,
-            origin: Some(Arc::clone(promise)),
-            flattens,
-            counted: false,
-            will_arrive: false,
+            return_type: None,
+            parent: Some(Arc::clone(promise)),
+            flattens_parent_result,
+            is_ref_counted: false,
+            is_outcome_expected: false,
         }))
     }
 
@@ -150,7 +150,7 @@ impl UntypedExecution {
         match self.wait_outcome(None)? {
             Ok((FAILED, codec, value)) => {
                 let mut error = self.task_error(outcome::function_error(codec, value.bytes()));
-                if let Some(Settled::Outcome(promise::Outcome { error: Some(text), .. })) =
+                if let Some(Settled::Outcome(promise::Outcome { error_text: Some(text), .. })) =
                     self.promise().settled()
                 {
                     error.set_error_text(text.to_string());
@@ -230,7 +230,7 @@ impl<R> Execution<R> {
     /// callers share it.
     pub fn cancel(&self) -> bool {
         self.untyped.promise().settled().is_none()
-            && self.untyped.promise().home().cancel(self.untyped.promise())
+            && self.untyped.promise().source().cancel(self.untyped.promise())
     }
 }
 

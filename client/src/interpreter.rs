@@ -256,7 +256,7 @@ pub fn has_expired(error: &TaskError) -> bool {
 /// The batch of the task on this thread.
 #[inline]
 pub fn batch() -> Option<[u8; 16]> {
-    context::batch().map(|batch| batch.0)
+    context::current_batch().map(|batch| batch.0)
 }
 
 /// Resizes an embedded `cluster`, and waits up to a second until it has at least `slots` slots. A
@@ -352,7 +352,7 @@ impl Program for Hooks {
 /// As [`Copies::put`].
 pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
     let file = Arc::new(copies.put(bytes).map_err(Error::from_array_error)?);
-    Shared::new(mapping::Mapping::in_place(file)?, 0, &[bytes.len() as u64])
+    Shared::new(mapping::Mapping::from_file_in_place(file)?, 0, &[bytes.len() as u64])
 }
 
 /// Creates a plan that adds to the expected number of tasks in the default cluster's job. Returns
@@ -380,5 +380,5 @@ pub fn adopt(cluster: Cluster) {
 pub fn forked() {
     std::mem::forget(cluster::default_cluster().take());
     thread::forget_sessions();
-    mapping::forget_live();
+    mapping::clear_after_fork();
 }

@@ -238,13 +238,13 @@ impl Job {
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow },
             cluster: self.cluster.blobs().cluster(),
-            home: Arc::clone(self.cluster.session()) as _,
+            source: Arc::clone(self.cluster.session()) as _,
             function: None,
-            returns: self.returns.get(&task.batch).cloned(),
-            origin: None,
-            flattens: false,
-            counted: false,
-            will_arrive: settled.is_some(),
+            return_type: self.returns.get(&task.batch).cloned(),
+            parent: None,
+            flattens_parent_result: false,
+            is_ref_counted: false,
+            is_outcome_expected: settled.is_some(),
         });
         if let Some(settled) = settled {
             promise.settle(settled);
@@ -343,7 +343,7 @@ impl Cluster {
         let batch = job.batches.iter();
         let returned = |batch: &wire::client::JobBatch| ReturnType {
             name: batch.return_type.as_str().into(),
-            shape: batch.shape_hash,
+            shape_hash: batch.shape_hash,
         };
         let returns = batch.map(|batch| (batch.batch, returned(batch))).collect();
         Ok(Job { cluster, job, returns, attached: Instant::now() })

@@ -12,7 +12,7 @@ use allhands_calls::caller::Caller;
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::writer::{
-    ARRAY_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_WEIGHT_DIVISOR,
+    ARRAY_REF_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_WEIGHT_DIVISOR,
 };
 use allhands_common::id::ClusterId;
 use allhands_common::limit::DEPENDENCIES_MAX;
@@ -62,7 +62,7 @@ impl<'a> PreparedCall<'a> {
         let encoded_bytes = strings + call.dependencies().len() * DEPENDENCY_BYTES;
         // A call from a task also lists its arrays in the message, which counts towards the limit.
         let listed =
-            cluster.map_or_else(|| handles::blob_refs(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
+            cluster.map_or_else(|| handles::blob_refs(mappings.clone()).len() * ARRAY_REF_BYTES, |_| 0);
         if encoded_bytes + listed > CALL_BYTES_MAX {
             let label = call.entry.label();
             let what = match (index, cluster) {
@@ -74,7 +74,7 @@ impl<'a> PreparedCall<'a> {
         }
         // A task cannot know whether its cluster is embedded.
         let is_remote = cluster.is_none_or(|cluster| cluster.blobs().data_plane().is_some());
-        let chunk_needs = is_remote.then(|| ChunkNeeds::of(call.arrays(), offloaded.blob_refs()));
+        let chunk_needs = is_remote.then(|| ChunkNeeds::from_arguments(call.arrays(), offloaded.blob_refs()));
         let arrays = mappings.map(|mapping| Arc::clone(mapping) as KeepAlive);
         let keep_alives = arrays.chain(offloaded.keep_alives.iter().cloned()).collect();
         Ok(Self { offloaded, encoded_bytes, chunk_needs, keep_alives })

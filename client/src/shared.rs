@@ -129,7 +129,7 @@ impl<T: Pod> Shared<[T]> {
                 size_of::<T>()
             ))));
         }
-        Self::new(Mapping::in_place(file)?, 0, &[elements])
+        Self::new(Mapping::from_file_in_place(file)?, 0, &[elements])
     }
 
     /// Like [`open`](Self::open), but uses an array of `shape` that starts `offset` bytes into the
@@ -141,7 +141,7 @@ impl<T: Pod> Shared<[T]> {
     pub fn open_part(path: impl AsRef<Path>, offset: u64, shape: &[usize]) -> Result<Self> {
         let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::from_array_error)?);
         let shape: Vec<u64> = shape.iter().map(|axis| *axis as u64).collect();
-        Self::new(Mapping::in_place(file)?, offset, &shape)
+        Self::new(Mapping::from_file_in_place(file)?, offset, &shape)
     }
 
     /// The elements of `mapping` from byte `offset` of its content on.
@@ -183,7 +183,7 @@ impl<T: Pod> Shared<[T]> {
 
     #[inline]
     fn load_bytes(&self) -> Result<&[u8], Cause> {
-        match self.mapping.bytes(&self.byte_range) {
+        match self.mapping.bytes_if_mapped(&self.byte_range) {
             Some(bytes) => Ok(bytes),
             None => self.fetch(),
         }
@@ -196,7 +196,7 @@ impl<T: Pod> Shared<[T]> {
         }
         match self.mapping.load(&self.byte_range)? {
             Some(part) => Ok(self.range_map.get_or_init(|| Arc::new(part))),
-            None => Ok(self.mapping.bytes(&self.byte_range).unwrap_or_default()),
+            None => Ok(self.mapping.bytes_if_mapped(&self.byte_range).unwrap_or_default()),
         }
     }
 
@@ -374,7 +374,7 @@ impl<T: Pod> Deref for Shared<[T]> {
 fn panic_unavailable(cause: Cause) -> ! {
     let message = cause.to_string();
     if context::is_set() {
-        task::fail(Some(cause));
+        task::force_failure(Some(cause));
     }
     panic!("cannot read a shared array: {message}")
 }

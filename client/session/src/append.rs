@@ -6,6 +6,6 @@ use allhands_protocol::Event;
 
 /// The event that appends `cut` to `batch`.
 pub(crate) fn append_event(batch: BatchId, calls: CallSegment) -> Event {
-    let CallSegment { tasks, segment, dependencies, needs, .. } = calls;
-    Event::Append { batch, tasks, segment, dependencies, needs }
+    let CallSegment { task_count, segment, dependencies, chunk_needs, .. } = calls;
+    Event::Append { batch, tasks: task_count, segment, dependencies, needs: chunk_needs }
 }

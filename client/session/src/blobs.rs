@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::io::Read;
 use std::sync::Arc;
 
-use allhands_calls::arrays::mapping::{Mapping, Origin, Stored};
+use allhands_calls::arrays::mapping::{Mapping, Origin, StoredBlob};
 use allhands_calls::error::{Error, ErrorKind, Result};
 use allhands_common::blob::BlobId;
 use allhands_common::id::{ClusterId, TaskId};
@@ -55,26 +55,26 @@ impl SessionBlobs {
     }
 
     /// Stores bytes for tasks to map.
-    pub fn put_bytes(&self, bytes: &[u8]) -> Result<Stored> {
+    pub fn put_bytes(&self, bytes: &[u8]) -> Result<StoredBlob> {
         self.put(|store| store.put_bytes(bytes))
     }
 
     /// Stores all that `reader` gives, which may be more than fits in memory.
-    pub fn put_reader(&self, reader: impl Read + Send) -> Result<Stored> {
+    pub fn put_reader(&self, reader: impl Read + Send) -> Result<StoredBlob> {
         self.put(|store| store.put(reader))
     }
 
-    fn put(&self, put: impl FnOnce(&Store) -> Result<Blob, PutError>) -> Result<Stored> {
+    fn put(&self, put: impl FnOnce(&Store) -> Result<Blob, PutError>) -> Result<StoredBlob> {
         match &self.workers {
             WorkerAccess::Local(worker) => {
                 let blob =
                     put(&worker.store()?).map_err(LocalPutError::from).map_err(Error::data)?;
-                Ok(Stored::local(self.cluster, blob))
+                Ok(StoredBlob::local(self.cluster, blob))
             }
             WorkerAccess::Remote(data_plane) => {
                 let offered = data_plane.holdings()?.put(put).map_err(Error::data)?;
                 let blob = offered.stored_blob().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
-                Ok(Stored::offered(self.cluster, blob, Box::new(offered)))
+                Ok(StoredBlob::offered(self.cluster, blob, Box::new(offered)))
             }
         }
     }
@@ -92,7 +92,7 @@ impl SessionBlobs {
 
     /// As [`claim`](Self::claim), for an array.
     pub fn claim_array(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
-        Some(Mapping::from_task_result(Stored::local(self.cluster, self.claim_blob(task, id)?)))
+        Some(Mapping::from_task_result(StoredBlob::local(self.cluster, self.claim_blob(task, id)?)))
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
@@ -124,14 +124,14 @@ impl SessionBlobs {
             }
             (Origin::Put(_) | Origin::Remote(_) | Origin::Lent(..), _) => Ok(()),
             (Origin::InPlace { file, .. }, WorkerAccess::Local(worker)) => {
-                worker.register_file(file, mapping.known_blob());
+                worker.register_file(file, mapping.known_blob_id());
                 Ok(())
             }
-            (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if mapping.known_blob().is_none() => {
+            (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if mapping.known_blob_id().is_none() => {
                 Err(Error::new(ErrorKind::HandleBeforeConnect))
             }
             (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => {
-                offers.offer(self.cluster, || {
+                offers.offer_once(self.cluster, || {
                     let offered = data_plane.holdings()?.offer_file(Arc::clone(file));
                     Ok(Box::new(offered.map_err(Error::data)?) as _)
                 })

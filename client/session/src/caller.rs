@@ -33,7 +33,7 @@ impl Caller for Session {
 }
 
 impl Carrier for Session {
-    fn take(&self, outbox: &Arc<Outbox>) {
+    fn collect_changes(&self, outbox: &Arc<Outbox>) {
         self.queue_outbox(outbox);
     }
 
@@ -46,21 +46,21 @@ impl Carrier for Session {
         inbox.wait(wanted, timeout)
     }
 
-    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
-        inbox.wake_at(wanted, waker)
+    fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
+        inbox.register_waker(wanted, waker)
     }
 }
 
 impl OutcomeSource for Session {
-    fn request(&self, promise: &Arc<Promise>) {
+    fn request_outcome(&self, promise: &Arc<Promise>) {
         self.await_outcome(promise);
     }
 
-    fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
+    fn find_promise(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
         Self::find_promise(self, of)
     }
 
-    fn forget(&self, promise: &Promise) {
+    fn withdraw_request(&self, promise: &Promise) {
         self.stop_awaiting(promise.awaited());
     }
 
@@ -73,7 +73,7 @@ impl OutcomeSource for Session {
         true
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
+    fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference) {
         match reference {
             ResultReference::Resident(value) => self.fetch_value_urgently(value),
             ResultReference::Blob(_) => fetch_large_result(promise, reference),
@@ -90,7 +90,7 @@ pub fn fetch_large_result(promise: &Arc<Promise>, reference: ResultReference) {
             }
             ResultReference::Resident(value) => running.session.fetch_value_urgently(value),
         },
-        None => promise.put_large(Err(
+        None => promise.set_large_result(Err(
             "the program has disconnected from the cluster that ran this execution".into(),
         )),
     }

@@ -251,7 +251,7 @@ fn outcome_at_row(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> 
                 bytes,
                 arguments: None,
                 arrays: Arc::clone(arrays),
-                error: error_text_of(segment, row),
+                error_text: error_text_of(segment, row),
             })
         }
         None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),

@@ -12,7 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_calls::arrays::transport::{BlobPinner, Offering};
+use allhands_calls::arrays::transport::{BlobPinner, BlobOfferGuard};
 use allhands_calls::outcomes::FetchedBlob;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::chain::chain;
@@ -351,7 +351,7 @@ impl OfferGuard {
     }
 }
 
-impl Offering for OfferGuard {
+impl BlobOfferGuard for OfferGuard {
     fn pinner(&self) -> Arc<dyn BlobPinner> {
         Arc::clone(&self.holdings.0.session) as _
     }

@@ -45,7 +45,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "embedded")]
-use allhands_calls::arrays::mapping::{Mapping, Stored};
+use allhands_calls::arrays::mapping::{Mapping, StoredBlob};
 use allhands_calls::arrays::transport::BlobPinner;
 use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::Outcome;
@@ -210,7 +210,7 @@ impl Session {
         let mut state = self.state();
         if let Some(end) = state.end_reason.clone() {
             drop(state);
-            outbox.inbox.end(outbox.part, end);
+            outbox.inbox.end_part(outbox.part_index, end);
             return;
         }
         state.changed_outboxes.push(Arc::clone(outbox));
@@ -360,8 +360,8 @@ impl Session {
         }
         let CacheHit { tag, codec, value: bytes, blobs } = found?;
         let arrays =
-            blobs.into_iter().map(|blob| Mapping::from_task_result(Stored::local(cluster, blob)));
-        Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error: None })
+            blobs.into_iter().map(|blob| Mapping::from_task_result(StoredBlob::local(cluster, blob)));
+        Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error_text: None })
     }
 
     /// Returns `None`: without an embedded cluster there is no local cache.
@@ -418,7 +418,7 @@ impl Session {
 }
 
 impl BlobPinner for Session {
-    fn keep(&self, keep: KeepRequest) -> bool {
+    fn pin_blob(&self, keep: KeepRequest) -> bool {
         if !self.try_reserve_pin() {
             return false;
         }

@@ -62,7 +62,7 @@ impl Lineage {
         }
         let segment = Segment::parse(arguments.arguments.clone()).ok()?;
         let one = segment.slice(TaskRange::new(row, row + 1)).ok()?;
-        let reservation = budget.reserve(one.len() + arguments.stored_per_task())?;
+        let reservation = budget.reserve(one.len() + arguments.offloaded_bytes_per_task())?;
         Some(Self {
             spec,
             context,

@@ -26,9 +26,9 @@ pub(crate) fn file_warning(
     lookup: &Lookup,
     is_output: impl Fn(&Path) -> bool,
 ) -> Option<(String, String)> {
-    let Lookup { kind, path, found, detail } = lookup;
+    let Lookup { kind, path, found_on_worker, detail } = lookup;
     // On a shared file system the task has used this very file.
-    let is_same = stamp::is_path_shared(found, path, None);
+    let is_same = stamp::is_path_shared(found_on_worker, path, None);
     let has_other = !is_same && path.exists();
     let near = display_path(path);
     let whole = path.display();
@@ -37,15 +37,15 @@ pub(crate) fn file_warning(
             path,
             format!("a task has looked for {}, which only this machine has", near.display()),
         )),
-        Kind::Foreign if has_other => Some(with_advice(
+        Kind::WorkerLocalFile if has_other => Some(with_advice(
             path,
             format!(
                 "a task has used its worker's own {whole}, which may differ from the program's"
             ),
         )),
-        Kind::Searched | Kind::Probed => {
-            let more = found.parse::<usize>().ok()?.saturating_add(1);
-            let all: Vec<_> = lookups::matches(path, detail).take(more).collect();
+        Kind::Searched | Kind::TooManyLookups => {
+            let more = found_on_worker.parse::<usize>().ok()?.saturating_add(1);
+            let all: Vec<_> = lookups::glob_matches(path, detail).take(more).collect();
             let named = trees::listed_user_files();
             let is_sent = |one: &&PathBuf| named.iter().any(|named| one.starts_with(named));
             let last = all.get(more - 1)?;
@@ -73,8 +73,8 @@ pub(crate) fn file_warning(
                 option_hint("outputs", path)
             ),
         )),
-        Kind::Unseen => {
-            lookups::matches(path, "*").find(|one| !is_output(one))?;
+        Kind::Unobservable => {
+            lookups::glob_matches(path, "*").find(|one| !is_output(one))?;
             let text = format!(
                 "a worker does not see the program's directory {whole}, and allhands cannot tell \
                  which files are needed there, because {detail}. If any are, use {}",
@@ -82,7 +82,7 @@ pub(crate) fn file_warning(
             );
             Some(("directory".into(), text))
         }
-        Kind::Library if has_other && !libraries::non_system().contains(path) => Some((
+        Kind::LibraryMismatch if has_other && !libraries::non_system().contains(path) => Some((
             format!("library {whole}"),
             format!(
                 "a task has opened a library by its name, and has not got {whole}, to which the \

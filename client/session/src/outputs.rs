@@ -59,8 +59,8 @@ pub(super) fn start(
         for order in ordered {
             match order {
                 WriterCommand::AllowPaths(outputs) => receiver.allow(outputs),
-                WriterCommand::OpenBatch(batch) => receiver.open(batch),
-                WriterCommand::CloseBatch(batch) => receiver.close(batch),
+                WriterCommand::OpenBatch(batch) => receiver.on_batch_opened(batch),
+                WriterCommand::CloseBatch(batch) => receiver.on_batch_ended(batch),
                 WriterCommand::Write(arrival) => done(process_arrival(&mut receiver, &warnings, arrival)),
             }
         }

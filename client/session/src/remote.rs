@@ -137,7 +137,7 @@ impl RemoteArray {
 }
 
 impl RemoteBlob for RemoteArray {
-    fn reference(&self) -> BlobRef {
+    fn blob_ref(&self) -> BlobRef {
         self.reference
     }
 

@@ -165,7 +165,7 @@ impl Drop for Shell {
             opened.end(&end);
         }
         for outbox in notes {
-            outbox.inbox.end(outbox.part, end.clone());
+            outbox.inbox.end_part(outbox.part_index, end.clone());
         }
     }
 }
@@ -283,7 +283,7 @@ impl Shell {
             self.recompute(blob, Requester::Caller(reply));
         }
         for outbox in notes {
-            let taken = outbox.take();
+            let taken = outbox.take_changes();
             self.handle_outbox(outbox, taken);
         }
         self.prepend_submit_events();
@@ -305,8 +305,8 @@ impl Shell {
     }
 
     fn handle_outbox(&mut self, outbox: Arc<Outbox>, mut taken: OutboxChanges) {
-        if taken.watched && !outbox.is_polled() {
-            outbox.set_polled(true);
+        if taken.needs_polling && !outbox.is_poll_scheduled() {
+            outbox.set_poll_scheduled(true);
             self.outboxes_to_flush.push(Arc::clone(&outbox));
             let beat = self.now() + FLUSH_INTERVAL;
             self.next_flush_at.get_or_insert(beat);
@@ -316,18 +316,18 @@ impl Shell {
         {
             return self.add_single_call(outbox, &spec, cut);
         }
-        if let Some((spec, context)) = taken.open.take() {
+        if let Some((spec, context)) = taken.batch_to_open.take() {
             let call = ParallelBatch::new(Arc::clone(&outbox), Arc::new(spec), context, self.now());
             let Some(batch) = self.open_parallel_batch(call) else { return };
-            outbox.set_destination(Destination::Whole(batch));
+            outbox.set_destination(Destination::OwnBatch(batch));
         }
         match (self.resubmitted_batches_of(&outbox), outbox.destination()) {
             (Some(batches), _) => self.apply_outbox_changes(&outbox, &batches, taken),
-            (None, Some(Destination::Whole(batch))) => self.apply_outbox_changes(&outbox, &[batch], taken),
-            (None, Some(Destination::Task(batch, task))) if taken.cancel.is_some() => {
+            (None, Some(Destination::OwnBatch(batch))) => self.apply_outbox_changes(&outbox, &[batch], taken),
+            (None, Some(Destination::SharedBatch(batch, task))) if taken.cancel_reason.is_some() => {
                 self.cancel_single_call(batch, task);
             }
-            (None, Some(Destination::Task(..)) | None) => {}
+            (None, Some(Destination::SharedBatch(..)) | None) => {}
         }
     }
 
@@ -336,8 +336,8 @@ impl Shell {
         self.session.seal_idle_batches(now);
         if self.next_flush_at.is_some_and(|beat| beat <= now) {
             for outbox in std::mem::take(&mut self.outboxes_to_flush) {
-                let taken = outbox.take_at_beat();
-                outbox.set_polled(false);
+                let taken = outbox.take_changes_on_tick();
+                outbox.set_poll_scheduled(false);
                 self.handle_outbox(outbox, taken);
             }
             self.next_flush_at = (!self.outboxes_to_flush.is_empty()).then(|| now + FLUSH_INTERVAL);
@@ -414,7 +414,7 @@ impl Shell {
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
                         Some(ActiveBatch::Parallel(ParallelBatch { outbox, first_task, .. })) => {
-                            outbox.inbox.commit(outbox.part, tasks.saturating_add(*first_task));
+                            outbox.inbox.mark_committed(outbox.part_index, tasks.saturating_add(*first_task));
                         }
                         // Commits only matter for backpressure, which a call of one task does not
                         // need.
@@ -544,7 +544,7 @@ impl ActiveBatch {
             Self::SingleCalls(singles) => singles.end(end),
             Self::Parallel(ParallelBatch { outbox, .. }) => {
                 outbox.stop();
-                outbox.inbox.end(outbox.part, end.clone());
+                outbox.inbox.end_part(outbox.part_index, end.clone());
             }
         }
     }

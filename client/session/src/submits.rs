@@ -283,7 +283,7 @@ impl Session {
         mut call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
     ) -> Result<Arc<Promise>, BatchEnd> {
-        let bytes = call.bytes();
+        let bytes = call.encoded_bytes();
         let mut table = self.submits.wait_for_room(bytes);
         if let Some(end) = table.session_end.clone() {
             return Err(end);
@@ -294,16 +294,16 @@ impl Session {
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow: false },
             cluster,
-            home: Arc::clone(self) as _,
+            source: Arc::clone(self) as _,
             function: call.function,
-            returns: None,
-            origin: None,
-            flattens: false,
-            counted: true,
-            will_arrive: true,
+            return_type: None,
+            parent: None,
+            flattens_parent_result: false,
+            is_ref_counted: true,
+            is_outcome_expected: true,
         });
-        batch.push_call(&promise, bytes, call.needs, call.keep_alives);
-        for named in call.needs {
+        batch.push_call(&promise, bytes, call.dependencies, call.keep_alives);
+        for named in call.dependencies {
             table.cancel_prefetch(named.promise.awaited().task);
         }
         table.uncommitted_calls += 1;
@@ -371,7 +371,7 @@ impl Session {
         let events = table.events.len();
         table.events.append(&mut arrived.drop_events);
         for (promise, settled) in &arrived.to_settle {
-            table.register_unfetched_value(promise, settled, !promise.is_passed());
+            table.register_unfetched_value(promise, settled, !promise.is_passed_to_call());
         }
         match table.events.len() > events {
             true => self.notify_loop(table),
@@ -452,7 +452,7 @@ impl Session {
             promise.settle(Settled::Ended(end.clone()));
         }
         for promise in fetching.filter_map(|promise| promise.upgrade()) {
-            promise.put_large(Err("this program has disconnected from the cluster".into()));
+            promise.set_large_result(Err("this program has disconnected from the cluster".into()));
         }
     }
 

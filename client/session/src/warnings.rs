@@ -47,7 +47,7 @@ impl Warnings {
     /// Takes the lookups of variables out of an executor's note, and returns those of files.
     pub(crate) fn split_lookups(&self, note: &str) -> Vec<Lookup> {
         let mut all: Vec<_> = note.lines().filter_map(Lookup::decode).collect();
-        for variable in all.extract_if(.., |lookup| lookup.kind == Kind::Variable) {
+        for variable in all.extract_if(.., |lookup| lookup.kind == Kind::UnsetVariable) {
             let name = variable.path.display().to_string();
             if insert_bounded(&self.checked_variables, name.clone(), ENV_VARIABLES_MAX) {
                 print_or_queue(PendingWarning::UnsetVariable(name));

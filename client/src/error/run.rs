@@ -82,13 +82,13 @@ impl RunError {
             };
             for (row, index) in runs.iter().flat_map(|run| run.indexed_rows()) {
                 let Some(place) = results.get_mut(index) else { continue };
-                *place = segment.while_decoding(|| match segment.tag_and_value(row) {
+                *place = segment.with_arrays_in_scope(|| match segment.tag_and_value(row) {
                     Some((DONE | FAILED, bytes)) => decode(codec, bytes).ok(),
                     Some((FORWARDED, bytes)) => {
                         bytes.get(TASK_ID_BYTES..).and_then(|bytes| decode(codec, bytes).ok())
                     }
                     Some((STORED, reference)) => segment
-                        .map_stored(reference)
+                        .map_large_result(reference)
                         .ok()
                         .and_then(|bytes| decode(codec, &bytes).ok()),
                     _ => None,

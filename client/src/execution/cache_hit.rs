@@ -121,7 +121,7 @@ pub(super) fn find_cached(call: Call, cluster: &Cluster) -> Result<UntypedExecut
         }
     }
     let hit = CacheHit { cluster, call, cached_outcome, submitted_promise };
-    let promise = Promise::unsent(Box::new(hit), (cluster_id, home, function));
+    let promise = Promise::for_unsent_call(Box::new(hit), (cluster_id, home, function));
     promise.settle(outcome);
     Ok(UntypedExecution::new(promise, keep_alive))
 }

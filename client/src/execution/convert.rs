@@ -151,7 +151,7 @@ fn put<'a, C: Conversion>(
         ConversionEntry::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
     let task_ids = promises.map(|promise| {
-        referenced::add(promise, need, place);
+        referenced::record_dependency(promise, need, place);
         promise.awaited().task
     });
     let tasks = task_ids.collect();

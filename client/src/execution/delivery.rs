@@ -26,18 +26,18 @@ use crate::init_check;
 struct SessionlessSource;
 
 impl OutcomeSource for SessionlessSource {
-    fn request(&self, promise: &Arc<Promise>) {
+    fn request_outcome(&self, promise: &Arc<Promise>) {
         match Cluster::by_id(promise.cluster()) {
             Some(cluster) => cluster.session().await_outcome(promise),
             None => promise.settle(Settled::NoSession),
         }
     }
 
-    fn find(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
+    fn find_promise(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
         Err(false)
     }
 
-    fn forget(&self, _: &Promise) {}
+    fn withdraw_request(&self, _: &Promise) {}
 
     fn release(&self, _: TaskId) {}
 
@@ -45,7 +45,7 @@ impl OutcomeSource for SessionlessSource {
         Cluster::by_id(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
+    fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference) {
         allhands_session::caller::fetch_large_result(promise, reference);
     }
 }
@@ -120,7 +120,7 @@ pub(super) fn register_await<'a>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<AwaitGuard> {
     let awaited_by = |promise: &'a Arc<Promise>| {
-        promise.flattened_origin().into_iter().chain([promise]).map(|promise| promise.awaited())
+        promise.flattened_parent().into_iter().chain([promise]).map(|promise| promise.awaited())
     };
     executor::is_executor().then(|| tasks::awaiting(promises.flat_map(awaited_by).collect::<Vec<_>>()))
 }

@@ -66,7 +66,7 @@ pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>
         0 => Ok(string.into()),
         _ => resolve_stand_in(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    for dependency in call.dependencies().iter().filter(|dependency| dependency.need == DependencyKind::Completion) {
+    for dependency in call.dependencies().iter().filter(|dependency| dependency.dependency_kind == DependencyKind::Completion) {
         UntypedExecution::from_promise(&dependency.promise).wait_end(None);
     }
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
@@ -92,8 +92,8 @@ fn resolve_stand_in(
     for task in tasks {
         let dependency = needs.iter().find(|dependency| {
             dependency.promise.awaited().task == task
-                && usize::from(dependency.place) == place
-                && dependency.need.takes_value()
+                && usize::from(dependency.argument_index) == place
+                && dependency.dependency_kind.takes_value()
         });
         strings.push(wait_encoded_outcome(dependency.ok_or_else(damaged)?)?);
     }
@@ -120,7 +120,7 @@ fn wait_encoded_outcome(dependency: &ReferencedExecution) -> Result<Vec<u8>, Cau
     let bytes = value.bytes();
     match tag {
         DONE => {}
-        FAILED if dependency.need == DependencyKind::ValueOrErr => {}
+        FAILED if dependency.dependency_kind == DependencyKind::ValueOrErr => {}
         FAILED => return Err(failed("returned an error".into())),
         ERROR => {
             let cause = codec::decode::<Failed>(bytes).map(|failed| failed.cause);

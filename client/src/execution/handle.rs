@@ -119,33 +119,33 @@ fn promise_for_handle(awaited: Awaited, cluster: ClusterId) -> (Arc<Promise>, Cl
         let outer_cluster = origin.promise.cluster();
         cluster == outer_cluster || cluster == ClusterId::default() || outer_cluster == ClusterId::default()
     };
-    let (home, keep_alive, origin) = match origin.filter(is_same_cluster) {
-        Some(OuterExecution { promise, keep_alive }) => (promise.home().clone(), keep_alive, Some(promise)),
+    let (home, keep_alive, parent) = match origin.filter(is_same_cluster) {
+        Some(OuterExecution { promise, keep_alive }) => (promise.source().clone(), keep_alive, Some(promise)),
         None => {
             let (home, keep_alive) = delivery::source_for_handle(cluster);
             (home, keep_alive, None)
         }
     };
-    let cluster = match &origin {
+    let cluster = match &parent {
         Some(origin) if cluster == ClusterId::default() => origin.cluster(),
         _ => cluster,
     };
-    let promise = home.find(awaited).unwrap_or_else(|counted| {
+    let promise = home.find_promise(awaited).unwrap_or_else(|is_ref_counted| {
         let function = None;
-        let flattens = false;
-        let will_arrive = false;
-        let home = home.clone();
-        let returns = None;
+        let flattens_parent_result = false;
+        let is_outcome_expected = false;
+        let source = home.clone();
+        let return_type = None;
         Promise::new(PromiseParams {
             awaited,
             cluster,
-            home,
+            source,
             function,
-            returns,
-            origin,
-            flattens,
-            counted,
-            will_arrive,
+            return_type,
+            parent,
+            flattens_parent_result,
+            is_ref_counted,
+            is_outcome_expected,
         })
     });
     (promise, keep_alive)

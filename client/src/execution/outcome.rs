@@ -67,7 +67,7 @@ fn undecodable_error(message: impl std::fmt::Display) -> TaskErrorKind {
 fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
     // If the outer execution returned an `Err`, there is no inner one, and the error has another
     // type.
-    if let Some(outer) = promise.flattened_origin()
+    if let Some(outer) = promise.flattened_parent()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
         return Some(Err(function_error(*codec, bytes)));
@@ -91,7 +91,7 @@ fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawO
             "the record of where it is stored is invalid; this is a bug in allhands",
         )));
     };
-    let value = match promise.poll_large(reference, waker)? {
+    let value = match promise.poll_large_result(reference, waker)? {
         Ok(FetchedValue::Stored(blob, _)) => blob
             .map(0..blob.manifest().bytes())
             .map(OutcomeBytes::Mapped)
@@ -111,7 +111,7 @@ fn poll_raw_outcome(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawO
 
 /// The outcome that [`poll`] waits for. A task receives only the outcomes that it names.
 pub(super) fn pending_outcome(promise: &Arc<Promise>) -> Option<Awaited> {
-    let mut needed = promise.flattened_origin().into_iter().chain([promise]);
+    let mut needed = promise.flattened_parent().into_iter().chain([promise]);
     needed.find(|promise| promise.settled().is_none()).map(|promise| promise.awaited())
 }
 
@@ -201,7 +201,7 @@ fn types_certainly_differ(one: &str, other: &str) -> bool {
 
 /// Describes the mismatch between a function's return type and `R`, if there certainly is one.
 fn type_mismatch(
-    ReturnType { name, shape }: &ReturnType,
+    ReturnType { name, shape_hash }: &ReturnType,
     expected: &ExpectedType,
 ) -> Option<String> {
     let wanted = expected.name;
@@ -209,8 +209,8 @@ fn type_mismatch(
         return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
     }
     // A returned execution is followed, and its result has another type.
-    let is_known = *shape != 0 && !name.contains(EXECUTION_TYPE_PREFIX);
-    (is_known && (expected.shape)().digest.to_u64() != *shape).then(|| {
+    let is_known = *shape_hash != 0 && !name.contains(EXECUTION_TYPE_PREFIX);
+    (is_known && (expected.shape)().digest.to_u64() != *shape_hash).then(|| {
         format!(
             "the task returns `{name}`, but its result is read as `{wanted}`, which has a \
              different structure: the two types differ in names, fields or variants"
@@ -277,7 +277,7 @@ impl UntypedExecution {
     /// a result of this size to be readable as soon as the execution is done.
     pub(super) fn wait_resident_value(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.promise()
-            .resident()
+            .resident_location()
             .and_then(|_| self.wait_outcome_until(Some(Instant::now() + RESIDENT_FETCH_TIMEOUT)))
     }
 
@@ -369,7 +369,7 @@ impl UntypedExecution {
                         .zip(worker)
                         .and_then(|(cluster, worker)| cluster.session().worker_names().name(worker));
                     let stack = match self.promise().settled() {
-                        Some(Settled::Outcome(outcome)) => outcome.error.clone(),
+                        Some(Settled::Outcome(outcome)) => outcome.error_text.clone(),
                         _ => None,
                     };
                     let error = self.task_error(TaskErrorKind::Ended(cause));
@@ -441,18 +441,18 @@ mod tests {
     #[test]
     fn error_for_a_mismatched_result_type_names_both_types() {
         let name = std::any::type_name::<before::Point>();
-        let shape = shape::visitor_name::<before::Point>().digest.to_u64();
+        let shape_hash = shape::visitor_name::<before::Point>().digest.to_u64();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
         let promise = Promise::new(PromiseParams {
             awaited: Awaited { task, follow: true },
             cluster: ClusterId([1; 16]),
-            home: delivery::sessionless_source(),
+            source: delivery::sessionless_source(),
             function: None,
-            returns: Some(ReturnType { name: name.into(), shape }),
-            origin: None,
-            flattens: false,
-            counted: false,
-            will_arrive: true,
+            return_type: Some(ReturnType { name: name.into(), shape_hash }),
+            parent: None,
+            flattens_parent_result: false,
+            is_ref_counted: false,
+            is_outcome_expected: true,
         });
         let mut bytes = Vec::new();
         encode(Codec::Bincode, &before::Point { x: 1, y: 2 }, &mut bytes).unwrap();
@@ -466,7 +466,7 @@ mod tests {
             bytes,
             arguments: None,
             arrays,
-            error: None,
+            error_text: None,
         }));
         let same =
             Execution::<before::Point>::from_untyped(UntypedExecution::from_promise(&promise))

@@ -31,7 +31,7 @@ struct BatchKey {
 }
 
 impl BatchingKey for BatchKey {
-    fn is_same(&self, other: &dyn BatchingKey) -> bool {
+    fn can_share_batch(&self, other: &dyn BatchingKey) -> bool {
         let other: &dyn Any = other;
         other.downcast_ref::<Self>().is_some_and(|other| {
             ptr::eq(self.entry, other.entry)
@@ -75,7 +75,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         .map_err(into_error)?;
     let chunk_needs = prepared.chunk_needs.take().filter(|_| !prepared.keep_alives.is_empty());
     let submission = Submission {
-        key: &BatchKey {
+        batching_key: &BatchKey {
             entry: call.entry,
             overrides: call.overrides().cloned(),
             environment_snapshot: SnapshotId::now(),
@@ -85,8 +85,8 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         tag: argument_tag(0, prepared.stand_in_mask()),
         chunk_needs,
         keep_alives: std::mem::take(&mut prepared.keep_alives),
-        strings: &prepared.row_strings().collect::<Vec<_>>(),
-        needs: call.dependencies(),
+        encoded_arguments: &prepared.row_strings().collect::<Vec<_>>(),
+        dependencies: call.dependencies(),
         arrays: call.arrays(),
         stored_bytes: prepared.weighted_stored_bytes(),
     };

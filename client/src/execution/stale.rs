@@ -114,13 +114,13 @@ impl UntypedExecution {
         let promise = Promise::new(PromiseParams {
             awaited: self.original_promise.awaited(),
             cluster: self.original_promise.cluster(),
-            home: delivery::sessionless_source(),
+            source: delivery::sessionless_source(),
             function: self.original_promise.function(),
-            returns: None,
-            origin: None,
-            flattens: false,
-            counted: false,
-            will_arrive: true,
+            return_type: None,
+            parent: None,
+            flattens_parent_result: false,
+            is_ref_counted: false,
+            is_outcome_expected: true,
         });
         promise.settle(Settled::NoSession);
         promise

@@ -18,13 +18,13 @@ pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
     Execution::from_untyped(UntypedExecution::from_promise(&Promise::new(PromiseParams {
         awaited: Awaited { task, follow: false },
         cluster: ClusterId([1; 16]),
-        home: delivery::sessionless_source(),
+        source: delivery::sessionless_source(),
         function: None,
-        returns: None,
-        origin: None,
-        flattens: false,
-        counted: false,
-        will_arrive: false,
+        return_type: None,
+        parent: None,
+        flattens_parent_result: false,
+        is_ref_counted: false,
+        is_outcome_expected: false,
     })))
 }
 
@@ -299,19 +299,19 @@ fn pending_tasks_fail_when_the_cluster_session_ends() {
 #[test]
 fn dropping_a_long_sequence_of_dependent_tasks_does_not_overflow_the_stack() {
     let awaited = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: false };
-    let mut origin = None;
+    let mut parent = None;
     for _ in 0..200_000 {
-        origin = Some(Promise::new(PromiseParams {
+        parent = Some(Promise::new(PromiseParams {
             awaited,
             cluster: ClusterId::default(),
-            home: delivery::sessionless_source(),
+            source: delivery::sessionless_source(),
             function: None,
-            returns: None,
-            origin,
-            flattens: false,
-            counted: false,
-            will_arrive: false,
+            return_type: None,
+            parent,
+            flattens_parent_result: false,
+            is_ref_counted: false,
+            is_outcome_expected: false,
         }));
     }
-    drop(origin);
+    drop(parent);
 }

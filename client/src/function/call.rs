@@ -105,7 +105,7 @@ impl Call {
     /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were
     /// stored for this call.
     pub(crate) fn put_handles(&mut self, put: EncodeArguments<'_>, stored_bytes: usize) {
-        let (written, needs) = referenced::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
+        let (written, needs) = referenced::collect_executions(|| put(&mut ArgWriter::new(&mut self.arguments)));
         self.set_references(handles::take(), needs);
         self.rare_fields.get_or_insert_default().stored_array_bytes = stored_bytes;
         written.unwrap_or_else(|error| self.set_encode_error(&error));
@@ -125,7 +125,7 @@ impl Call {
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
         is_owned: bool,
     ) {
-        let ((), needs) = referenced::gather(|| match state_of(self.entry).cache_settings() {
+        let ((), needs) = referenced::collect_executions(|| match state_of(self.entry).cache_settings() {
             Some(cached) => self.encode_with_cache_key(cached, &put, is_owned),
             None => {
                 if let Err(error) = put(&mut ArgWriter::new(&mut self.arguments)) {
@@ -179,7 +179,7 @@ impl Call {
         if extra.encode_error.is_none() {
             let named = referenced::argument_mask_of(&extra.dependencies);
             let write = || key::set_cache_key(self.entry, cached, named, put, &mut self.arguments);
-            extra.encode_error = referenced::gather(write).0.err();
+            extra.encode_error = referenced::collect_executions(write).0.err();
         }
         extra.overrides.cache_settings = Some(Arc::clone(cached));
     }
@@ -385,8 +385,8 @@ pub(super) fn apply_wait_mask(
     waits: u8,
 ) -> Vec<ReferencedExecution> {
     for dependency in &mut needs {
-        if dependency.need == DependencyKind::Handle && waits & 1 << dependency.place != 0 {
-            dependency.need = DependencyKind::Completion;
+        if dependency.dependency_kind == DependencyKind::Handle && waits & 1 << dependency.argument_index != 0 {
+            dependency.dependency_kind = DependencyKind::Completion;
         }
     }
     needs

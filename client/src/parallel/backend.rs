@@ -111,7 +111,7 @@ impl Run {
 
     /// Registers a waker for `wanted`. Returns `false` if it is met already.
     pub(crate) fn wake_when(&self, wanted: WaitCondition, waker: &Waker) -> bool {
-        Arc::clone(&self.backend.transport).wake_at(&self.inbox, wanted, waker)
+        Arc::clone(&self.backend.transport).register_waker(&self.inbox, wanted, waker)
     }
 
     /// Completes when `wanted` is met.

@@ -102,7 +102,7 @@ impl CachedCalls {
     pub(super) fn add_stale_check(&mut self, call: &Call, index: usize, inbox: &Inbox) {
         self.has_stale_checks = true;
         // The check needs the result's bytes, so large results must not stay on the workers.
-        inbox.leave_large_on_workers(false);
+        inbox.set_defer_large_results(false);
         self.stale_checks().insert(index, StaleCheck::Unchecked(Box::new(call.clone())));
     }
 

@@ -140,7 +140,7 @@ impl CollectingRun {
         while !run.is_over() {
             let wanted = match self.display {
                 // Wake for each outcome, to update the display.
-                Some(_) => WaitCondition::Finished(run.inbox.state().finished + 1),
+                Some(_) => WaitCondition::Finished(run.inbox.lock_state().finished_tasks + 1),
                 None => WaitCondition::End,
             };
             run.wait_async(wanted).await;
@@ -171,7 +171,7 @@ impl CollectingRun {
             RunTarget::NoCalls => return Ok(()),
             RunTarget::Inline(inline, stop_after) => (inline, stop_after),
             RunTarget::Cluster(run) => {
-                let arrived = std::mem::take(&mut run.inbox.state().arrived);
+                let arrived = std::mem::take(&mut run.inbox.lock_state().unread_segments);
                 if let Some(reason) = self.send_error {
                     run.mark_failed();
                     return Err(RunError::new(reason, run.partial_results(arrived)));
@@ -263,7 +263,7 @@ fn send_until_pause(
 #[cold]
 fn has_too_few_in_flight(run: &Run) -> bool {
     let least = run.min_in_flight() as u64;
-    least > 0 && run.appended_count as u64 - run.inbox.state().finished < least
+    least > 0 && run.appended_count as u64 - run.inbox.lock_state().finished_tasks < least
 }
 
 /// How far the iterator is consumed ahead.
@@ -299,7 +299,7 @@ impl SendWindow {
                 WaitCondition::PendingBelow(IN_FLIGHT_BYTES_MAX - FREE_BYTES_TO_RESUME),
             ),
         };
-        (!run.inbox.state().is_met(enough)).then_some(wanted)
+        (!run.inbox.lock_state().is_met(enough)).then_some(wanted)
     }
 }
 
@@ -316,14 +316,14 @@ pub(super) fn deliver_outcomes(
     sink: &mut dyn OutcomeSink,
 ) -> Result<(), RunError> {
     let (is_stopped, failures) = {
-        let inbox_state = run.inbox.state();
-        (inbox_state.is_stopped(run.inbox.rules()), inbox_state.failures)
+        let inbox_state = run.inbox.lock_state();
+        (inbox_state.has_reached_failure_limit(run.inbox.rules()), inbox_state.failures)
     };
     let reason = if let Some(error) = run.cluster_error() {
         RunFailure::Cluster(error)
     } else if is_stopped && let Some((error, at, row)) = run.first_failure(&arrived) {
         _ = run.read_value(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
-        stop_reason(run.inbox.rules().stop_after == Some(1), failures, error)
+        stop_reason(run.inbox.rules().failure_limit == Some(1), failures, error)
     } else {
         for segment in &arrived {
             run.recompute_stale(segment.part, segment.range, &segment.outcomes);

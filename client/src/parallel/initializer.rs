@@ -69,7 +69,7 @@ impl<M: OnError> Parallel<M> {
         X: IntoArgs<A>,
     {
         let mut canonical = Arguments::for_cache_key(0);
-        let keyed = allhands_calls::promise::referenced::gather(|| {
+        let keyed = allhands_calls::promise::referenced::collect_executions(|| {
             arguments.put_all(&mut ArgWriter::new(&mut canonical)).map_err(|why| why.to_string())
         });
         let made = Initializer::new(call(f, arguments).call, keyed.0.map(|()| canonical));
@@ -124,8 +124,8 @@ impl Initializer {
             ..=INLINE_ARGUMENT_BYTES_MAX => Place::Inline(&self.encoded_arguments),
             _ => {
                 let mapping = store_bytes(&self.encoded_arguments, cluster)?;
-                let blob = mapping.blob().map_err(Error::from_array_error)?;
-                arrays.push(ReferencedArray { mapping, bytes: 0..blob.bytes });
+                let blob = mapping.to_blob_ref().map_err(Error::from_array_error)?;
+                arrays.push(ReferencedArray { mapping, byte_range: 0..blob.bytes });
                 Place::Stored(blob)
             }
         };

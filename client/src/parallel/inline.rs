@@ -150,7 +150,7 @@ impl InlineRunner {
             .can_stop_waiting(WaitCondition::End, run.inbox.rules())
         {}
         run.cluster_error().map_or(Ok(()), |error| Err(RunFailure::Cluster(error)))?;
-        let arrived = std::mem::take(&mut run.inbox.state().arrived);
+        let arrived = std::mem::take(&mut run.inbox.lock_state().unread_segments);
         let Some(arrived) = arrived.front() else {
             return Ok(Err(run.missing_outcome_error(0, 0)));
         };
@@ -183,7 +183,7 @@ impl InlineRunner {
         let run = call.entry.call();
         drop(handles::take());
         // Ignore the executions that the result names: the result does not leave this process.
-        let (status, _) = referenced::gather(|| {
+        let (status, _) = referenced::collect_executions(|| {
             task::run(
                 Vec::new(),
                 || {
@@ -286,7 +286,7 @@ impl PartialOutcomesBuilder {
         if let Ok(segment) = Segment::parse(self.open_segment.finish()) {
             let rows = vec![IndexSpan { first_row: 0, task_count, first_call_index: self.first_index }];
             let named = std::mem::take(&mut self.arrays);
-            self.segments.push((rows, Outcomes::plain(segment).with_arrays(named)));
+            self.segments.push((rows, Outcomes::from_segment(segment).with_arrays(named)));
         }
         self.first_index = self.task_count;
     }

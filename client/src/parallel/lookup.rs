@@ -76,7 +76,7 @@ impl Run {
                 if send.send(call).is_ok()
                     && calls < room.min(LOOKUP_CALLS_MAX)
                     && bytes < LOOKUP_BYTES_MAX
-                    && !inbox.state().can_stop_waiting(wanted, inbox.rules())
+                    && !inbox.lock_state().can_stop_waiting(wanted, inbox.rules())
                 {
                     next = more();
                 }

@@ -113,9 +113,9 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
             Some((Rc::clone(&cached.context).downcast::<C>().ok()?, cached.file_arrays.clone()))
         });
         if let Some((context, in_place)) = cached {
-            if let Err(cause) = task::record_reuse(&in_place) {
+            if let Err(cause) = task::record_reused_files(&in_place) {
                 let text = cause.to_string();
-                task::fail(Some(cause));
+                task::force_failure(Some(cause));
                 panic!("cannot use a file-backed array in the context of `map_with`: {text}");
             }
             return context;
@@ -144,7 +144,7 @@ fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
         Some(Err(error)) => {
             // If the cause was an array that was not found, the task fails with that cause instead
             // of the panic.
-            task::fail(None);
+            task::force_failure(None);
             panic!("cannot decode the context of `map_with`: {error}")
         }
         None => panic!(

@@ -48,7 +48,7 @@ impl Run {
         let outcomes = &arrived.outcomes;
         let read = match (outcomes.tag_and_value(row), Codec::from_byte(outcomes.codec())) {
             (Some((DONE | FAILED, bytes)), Some(codec)) => outcomes
-                .while_decoding(|| decode(codec, bytes))
+                .with_arrays_in_scope(|| decode(codec, bytes))
                 .map_err(|error| undecodable_error(&error)),
             (Some((FORWARDED, bytes)), Some(codec)) => {
                 decode(codec, bytes.get(TASK_ID_BYTES..).unwrap_or_default())
@@ -74,7 +74,7 @@ impl Run {
         let mut decode = |bytes: &[u8]| {
             arrived
                 .outcomes
-                .while_decoding(|| decode(codec, bytes))
+                .with_arrays_in_scope(|| decode(codec, bytes))
                 .map_err(|error| undecodable_error(&error))
         };
         if self.backend.is_inside_task() {
@@ -82,7 +82,7 @@ impl Run {
                 map_encoded_reference(reference).map_err(TaskErrorKind::Ended)?.mapped_bytes(),
             );
         }
-        decode(&arrived.outcomes.map_stored(reference).map_err(|error| undecodable_error(&error))?)
+        decode(&arrived.outcomes.map_large_result(reference).map_err(|error| undecodable_error(&error))?)
     }
 
     /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or
@@ -91,9 +91,9 @@ impl Run {
         let (_, reference) = arrived.outcomes.tag_and_value(row).filter(|(tag, _)| *tag == STORED)?;
         if self.backend.is_inside_task() {
             let lent = map_encoded_reference(reference).ok()?;
-            return lent.map_private(&(0..lent.length())).ok();
+            return lent.map_private(&(0..lent.mapped_len())).ok();
         }
-        arrived.outcomes.stored_file(reference).ok()?.map_private().ok()
+        arrived.outcomes.large_result_file(reference).ok()?.map_private().ok()
     }
 
     /// The error of a row without a value, or with an `Err` that counts as a failure.
@@ -126,7 +126,7 @@ impl Run {
         &self,
         arrived: impl IntoIterator<Item = &'a ArrivedSegment>,
     ) -> Option<(TaskError, &'a ArrivedSegment, u32)> {
-        let errors_count = self.inbox.rules().errors_count;
+        let errors_count = self.inbox.rules().err_is_failure;
         let mut first: Option<(usize, &ArrivedSegment, u32)> = None;
         for arrived in arrived {
             for (tag, rows) in arrived.outcomes.tag_ranges() {
@@ -157,9 +157,9 @@ impl Run {
     /// The error of a task that has no outcome, in a part that is over.
     #[cold]
     pub(super) fn missing_outcome_error(&self, part: u32, task: u32) -> TaskError {
-        let inbox_state = self.inbox.state();
-        let end = inbox_state.ends.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
-        let pending = inbox_state.pending.get(part as usize).and_then(|pending| pending.segment_of(task));
+        let inbox_state = self.inbox.lock_state();
+        let end = inbox_state.ended_parts.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
+        let pending = inbox_state.pending_arguments.get(part as usize).and_then(|pending| pending.segment_of(task));
         drop(inbox_state);
         let index = self.parts[part as usize].call_indices.call_index(task);
         let failed = match end {
@@ -209,8 +209,8 @@ impl Run {
 
     /// The cluster error that ended the whole call, if any.
     pub(super) fn cluster_error(&self) -> Option<Error> {
-        let inbox_state = self.inbox.state();
-        inbox_state.ends.iter().find_map(|(_, end)| batch_end_error(end))
+        let inbox_state = self.inbox.lock_state();
+        inbox_state.ended_parts.iter().find_map(|(_, end)| batch_end_error(end))
     }
 }
 

@@ -153,7 +153,7 @@ pub(super) enum AppendStatus {
 impl Run {
     /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being
     /// taken one by one.
-    pub(super) fn open(plan: RunConfig<'_>, hold: bool) -> Result<Self, RunError> {
+    pub(super) fn open(plan: RunConfig<'_>, holds_all_outcomes: bool) -> Result<Self, RunError> {
         let RunConfig { options, failure_limit, err_is_failure, mut map_context } = plan;
         let mut call_options = options.call_options.clone();
         let unreadable = |error| RunError::new(RunFailure::Cluster(error), PartialOutcomes::default());
@@ -162,18 +162,18 @@ impl Run {
         // Only the program stops it.
         call_options.fail_after = failure_limit.filter(|_| resume_keys.is_none());
         call_options.errors_count = Some(err_is_failure);
-        let stop_after = failure_limit.map(u64::from);
+        let failure_limit = failure_limit.map(u64::from);
         let replicas = options.replicas;
-        let rules = OutcomeRules { hold, stop_after, errors_count: err_is_failure, replicas };
+        let rules = OutcomeRules { holds_all_outcomes, failure_limit, err_is_failure, replicas };
         let inbox = Arc::new(Inbox::new(rules, options.call_number.clone().unwrap_or_default()));
         let backend = Backend::open(options, &inbox)?;
         let (groups, max_nbytes) = match backend.is_inside_task() {
             false => (CallGroups::DISABLED, options.max_nbytes),
-            true => (CallGroups::new(options, hold), None),
+            true => (CallGroups::new(options, holds_all_outcomes), None),
         };
         let is_remote = backend.blobs().is_some_and(|data| data.data_plane().is_some());
         if is_remote {
-            inbox.state().slots = backend.slots();
+            inbox.lock_state().slots_to_fill = backend.slots();
         }
         let mut cached_calls = CachedCalls::new(options);
         let mut batch_options =
@@ -462,7 +462,7 @@ impl Run {
         let place = self.parts.len();
         let number = u32::try_from(place).unwrap_or(u32::MAX);
         let inbox = Arc::clone(&self.inbox);
-        self.inbox.state().parts = number + 1;
+        self.inbox.lock_state().part_count = number + 1;
         let outbox = Outbox::new(spec, self.defaults.map_context.context.clone(), inbox, number);
         let data = self.backend.blobs();
         let context_arrays = &self.defaults.map_context.arrays;
@@ -479,7 +479,7 @@ impl Run {
         if data_plane.is_some() || data.is_none() {
             let keep_alives =
                 context_arrays.iter().map(|named| Arc::clone(&named.mapping) as KeepAlive).collect();
-            outbox.set_common_needs(ChunkNeeds::of(context_arrays, []), keep_alives);
+            outbox.set_common_needs(ChunkNeeds::from_arguments(context_arrays, []), keep_alives);
         }
         let outbox = Arc::new(outbox);
         let functions = vec![entry];
@@ -517,7 +517,7 @@ impl Run {
     /// Marks the end of the tasks.
     pub(super) fn seal(&mut self) {
         self.finalize_total();
-        self.inbox.state().sealed = true;
+        self.inbox.lock_state().sealed = true;
         self.seal_parts(|_| true);
     }
 
@@ -531,13 +531,13 @@ impl Run {
     /// Acknowledges outcome segments of a part.
     pub(super) fn acknowledge(&self, part: usize, segments: u32, bytes: usize) {
         let outbox = &self.parts[part].outbox;
-        self.backend.notify(outbox.consume(segments, bytes), outbox);
+        self.backend.notify(outbox.record_consumed(segments, bytes), outbox);
     }
 
     /// Whether the call has ended, or was stopped by failures.
     pub(crate) fn is_over(&self) -> bool {
-        let inbox_state = self.inbox.state();
-        inbox_state.is_over() || inbox_state.is_stopped(self.inbox.rules())
+        let inbox_state = self.inbox.lock_state();
+        inbox_state.is_over() || inbox_state.has_reached_failure_limit(self.inbox.rules())
     }
 
     /// The fewest tasks that must be in flight before the caller may wait. With a fixed
@@ -560,7 +560,7 @@ impl Run {
         let tail = |part: &OpenBatch| if part.sealed { 0 } else { part.call_indices.task_count() % size };
         let tails: u64 = self.parts.iter().map(|part| u64::from(tail(part))).sum();
         let others_end = (self.appended_count as u64).saturating_sub(tails);
-        if tails == 0 || self.inbox.state().finished < others_end {
+        if tails == 0 || self.inbox.lock_state().finished_tasks < others_end {
             return (tails > 0).then_some(others_end);
         }
         self.seal_parts(|part| tail(part) > 0);
@@ -571,7 +571,7 @@ impl Run {
 
     /// Updates the count of ended tasks, and releases their data. Returns whether the call is over.
     pub(super) fn poll_finished(&mut self) -> bool {
-        self.finished_at_last_check = self.inbox.state().finished;
+        self.finished_at_last_check = self.inbox.lock_state().finished_tasks;
         self.release_finished_tasks();
         self.is_over()
     }
@@ -581,8 +581,8 @@ impl Run {
         if self.keep_alives.is_empty() && !self.cached_calls.has_stale_checks() {
             return;
         }
-        let inbox_state = self.inbox.state();
-        let arrived = inbox_state.arrived.iter().skip(self.released_segments);
+        let inbox_state = self.inbox.lock_state();
+        let arrived = inbox_state.unread_segments.iter().skip(self.released_segments);
         let arrived: Vec<_> = arrived.map(|it| (it.part, it.range, it.outcomes.clone())).collect();
         drop(inbox_state);
         self.released_segments += arrived.len();
@@ -613,8 +613,8 @@ impl Run {
     }
 
     fn progress_counts(&self) -> (u64, u64) {
-        let inbox_state = self.inbox.state();
-        (inbox_state.finished, inbox_state.failures)
+        let inbox_state = self.inbox.lock_state();
+        (inbox_state.finished_tasks, inbox_state.failures)
     }
 
     /// Whether segments were sent since the last call. If so, the caller should check the window.
@@ -643,11 +643,11 @@ impl Drop for Run {
     /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
         self.finalize_total();
-        let inbox_state = self.inbox.state();
-        let hold = self.inbox.rules().hold;
+        let inbox_state = self.inbox.lock_state();
+        let hold = self.inbox.rules().holds_all_outcomes;
         let over = |outbox: &Outbox| {
-            let ended = || inbox_state.ends.iter().any(|(ended, _)| *ended == outbox.part);
-            (hold || outbox.is_shared()) && ended()
+            let ended = || inbox_state.ended_parts.iter().any(|(ended, _)| *ended == outbox.part_index);
+            (hold || outbox.shares_batch()) && ended()
         };
         let left: Vec<&OpenBatch> = self.parts.iter().filter(|part| !over(&part.outbox)).collect();
         drop(inbox_state);

@@ -147,7 +147,7 @@ impl OutcomeStream {
         if let Some(piece) = self.current_span.take()
             && let Some(arrived) = Arc::into_inner(piece.segment)
         {
-            self.buffered_bytes -= arrived.outcomes.weight();
+            self.buffered_bytes -= arrived.outcomes.weighted_bytes();
             let part = arrived.part as usize;
             self.segment_counts[part].taken += 1;
             self.acknowledge(part, self.segment_counts[part].taken, arrived.outcomes.bytes().len());
@@ -175,11 +175,11 @@ impl OutcomeStream {
     /// Moves arrived outcomes from the inbox into `pieces`.
     fn drain_inbox(&mut self) {
         let received = {
-            let mut inbox_state = self.run.inbox.state();
+            let mut inbox_state = self.run.inbox.lock_state();
             // Read under the same lock, so that outcomes which arrived with the end are not missed.
             self.is_over = inbox_state.is_over() && inbox_state.sealed;
-            inbox_state.arrived_bytes = 0;
-            std::mem::take(&mut inbox_state.arrived)
+            inbox_state.unread_bytes = 0;
+            std::mem::take(&mut inbox_state.unread_segments)
         };
         for arrived in received {
             self.run.recompute_stale(arrived.part, arrived.range, &arrived.outcomes);
@@ -189,8 +189,8 @@ impl OutcomeStream {
                 self.segment_counts.resize(part + 1, SegmentCounts::default());
             }
             self.received_tasks[part].insert(arrived.range);
-            self.buffered_bytes += arrived.outcomes.weight();
-            self.largest_result_bytes = self.largest_result_bytes.max(arrived.outcomes.largest_bytes());
+            self.buffered_bytes += arrived.outcomes.weighted_bytes();
+            self.largest_result_bytes = self.largest_result_bytes.max(arrived.outcomes.largest_result_bytes());
             self.segment_counts[part].received += 1;
             if self.buffers_until_end {
                 self.acknowledge(part, self.segment_counts[part].received, arrived.outcomes.bytes().len());
@@ -283,7 +283,7 @@ impl Run {
                 )
             };
             let cause = match self.deadline_ms() {
-                Some(limit_ms) if self.inbox.state().ends.iter().any(|(_, end)| is_late(end)) => {
+                Some(limit_ms) if self.inbox.lock_state().ended_parts.iter().any(|(_, end)| is_late(end)) => {
                     Cause::DeadlinePassed { limit_ms }
                 }
                 Some(_) | None => Cause::Cancelled {

@@ -123,7 +123,7 @@ impl UntypedRun {
 
     /// Brings the window up to date. Call it before a series of appends.
     pub fn update_window(&mut self) {
-        if self.outcomes.run.inbox.state().is_over() {
+        if self.outcomes.run.inbox.lock_state().is_over() {
             self.seal();
         }
         self.window.update(&self.outcomes);
@@ -229,7 +229,7 @@ impl UntypedRun {
     fn after_append(&mut self, added: AppendStatus) {
         let run = &mut self.outcomes.run;
         if run.take_sent_flag() {
-            self.window.is_at_byte_limit |= run.inbox.state().pending_bytes() >= IN_FLIGHT_BYTES_MAX;
+            self.window.is_at_byte_limit |= run.inbox.lock_state().pending_bytes() >= IN_FLIGHT_BYTES_MAX;
         }
         if added == AppendStatus::Stopped {
             self.seal();

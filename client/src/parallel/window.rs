@@ -114,9 +114,9 @@ impl ReadAheadWindow {
             self.max_tasks = self.max_tasks.min(fitting_results.max(1));
         }
         self.min_tasks = if run.backend.is_inside_task() { 1 } else { usable + 1 };
-        let inbox_state = run.inbox.state();
+        let inbox_state = run.inbox.lock_state();
         self.is_at_byte_limit =
-            outcomes.buffered_bytes + inbox_state.arrived_bytes + inbox_state.pending_bytes() >= IN_FLIGHT_BYTES_MAX;
+            outcomes.buffered_bytes + inbox_state.unread_bytes + inbox_state.pending_bytes() >= IN_FLIGHT_BYTES_MAX;
     }
 
     /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once

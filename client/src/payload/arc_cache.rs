@@ -7,7 +7,7 @@
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use allhands_calls::arrays::mapping::Stored;
+use allhands_calls::arrays::mapping::StoredBlob;
 use allhands_calls::arrays::task::content_of_argument;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
@@ -32,7 +32,7 @@ pub(crate) struct LargeArgument {
     /// The hash of the encoded value, once the key of a named run has needed it.
     digest: OnceLock<[u8; 32]>,
     /// The blob that holds the encoded value, while that blob is in use.
-    stored_blob: Mutex<Option<Weak<Stored>>>,
+    stored_blob: Mutex<Option<Weak<StoredBlob>>>,
     value: OnceLock<OriginalValue>,
 }
 
@@ -108,8 +108,8 @@ impl LargeArgument {
     pub(crate) fn get_or_store<E>(
         &self,
         cluster: ClusterId,
-        store: impl FnOnce(&[u8]) -> Result<Arc<Stored>, E>,
-    ) -> Result<(Arc<Stored>, bool), E> {
+        store: impl FnOnce(&[u8]) -> Result<Arc<StoredBlob>, E>,
+    ) -> Result<(Arc<StoredBlob>, bool), E> {
         let mut stored = self.stored_blob.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(existing) = stored.as_ref().and_then(Weak::upgrade)
             && existing.cluster() == cluster
@@ -337,14 +337,14 @@ mod tests {
             let put = |bytes: &[u8]| {
                 times.set(times.get() + 1);
                 let blob = store.put_bytes(bytes).unwrap();
-                Ok::<_, std::convert::Infallible>(Arc::new(Stored::local(cluster, blob)))
+                Ok::<_, std::convert::Infallible>(Arc::new(StoredBlob::local(cluster, blob)))
             };
             argument.get_or_store(cluster, put).unwrap().0
         };
         let first = stored(one);
         let again = stored(one);
         assert!(Arc::ptr_eq(&first, &again));
-        assert_eq!((first.reference().bytes, times.get()), (argument.encoded().len() as u64, 1));
+        assert_eq!((first.blob_ref().bytes, times.get()), (argument.encoded().len() as u64, 1));
         stored(other);
         assert_eq!(times.get(), 2, "another cluster has its own");
     }

@@ -105,14 +105,14 @@ impl Offloader {
                 }
                 None => {
                     let stored = data.put_bytes(string)?;
-                    let is_new = self.count_repeat(&stored.reference(), entry);
+                    let is_new = self.count_repeat(&stored.blob_ref(), entry);
                     (Arc::new(stored), is_new)
                 }
             };
             if is_new {
                 offloaded.stored_bytes += string.len();
             }
-            offloaded.row_strings.push(StandIn::Blob(stored.reference()).to_bytes().into());
+            offloaded.row_strings.push(StandIn::Blob(stored.blob_ref()).to_bytes().into());
             offloaded.stand_in_mask |= 1 << place;
             offloaded.keep_alives.push(stored);
         }

@@ -70,7 +70,7 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
                 "a shared array is not downloaded just to print a task's arguments",
             ));
         }
-        let mapping = mapping::find(content, &bytes).inspect_err(|_| skip_fallbacks());
+        let mapping = mapping::find_or_borrow(content, &bytes).inspect_err(|_| skip_fallbacks());
         let mapping = mapping.map_err(D::Error::custom)?;
         Ok(Self::from_parts(mapping, bytes, shape.into()))
     }

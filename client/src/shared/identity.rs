@@ -16,7 +16,7 @@ pub(super) fn write_canonical<T: Pod, S: Serializer>(
     shared: &Shared<[T]>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let BlobRef { id: blob_id, bytes: byte_len } = shared.mapping.blob().map_err(S::Error::custom)?;
+    let BlobRef { id: blob_id, bytes: byte_len } = shared.mapping.to_blob_ref().map_err(S::Error::custom)?;
     let number = NumberType::from_type_name(std::any::type_name::<T>());
     match number {
         Some(element_type) if shared.byte_range == (0..byte_len) && shared.shape.len() == 1 => {

@@ -104,7 +104,7 @@ pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<
         Destination::Cluster(cluster) => cluster.put(elements),
         Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
-            let left = blob_socket::deposit(task, bytes).and_then(mapping::map_new_array);
+            let left = blob_socket::store_array(task, bytes).and_then(mapping::map_new_array);
             Shared::new(left.map_err(Error::from_blob_failure)?, 0, &[elements.len() as u64])
         }
     }
@@ -126,7 +126,7 @@ impl Cluster {
     /// # Errors
     /// There is no room for the array, or the disk fails.
     pub fn put<T: Element>(&self, of: &[T] /* else Parallel::with */) -> Result<Shared<[T]>> {
-        let mapping = Mapping::put(self.blobs().put_bytes(bytemuck::cast_slice(of))?)?;
+        let mapping = Mapping::from_stored_blob(self.blobs().put_bytes(bytemuck::cast_slice(of))?)?;
         Shared::new(mapping, 0, &[of.len() as u64])
     }
 
@@ -136,7 +136,7 @@ impl Cluster {
     /// # Errors
     /// As for [`put`](Self::put), or `reader` fails.
     pub fn put_reader(&self, reader: impl Read + Send) -> Result<Shared<[u8]>> {
-        let mapping = Mapping::put(self.blobs().put_reader(reader)?)?;
+        let mapping = Mapping::from_stored_blob(self.blobs().put_reader(reader)?)?;
         let bytes = mapping.content().bytes();
         Shared::new(mapping, 0, &[bytes])
     }

@@ -142,7 +142,7 @@ fn shared_arrays_are_found_at_any_depth_in_the_arguments_of_a_call() {
     let named: Vec<_> =
         call.call.arrays().iter().map(|named| Arc::as_ptr(&named.mapping)).collect();
     assert_eq!(named, [Arc::as_ptr(a.mapping()), Arc::as_ptr(b.mapping())]);
-    let bytes: Vec<_> = call.call.arrays().iter().map(|named| named.bytes.clone()).collect();
+    let bytes: Vec<_> = call.call.arrays().iter().map(|named| named.byte_range.clone()).collect();
     assert_eq!(bytes, [0..64, 0..72], "of `a` what both handles look at");
     assert_eq!(crate::delayed(|n: u64| n)(1).call.arrays().len(), 0);
     // Written elsewhere, it is nobody's.

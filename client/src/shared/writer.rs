@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::blob_socket::BlobStream;
-use allhands_calls::arrays::mapping::{self, Mapping, Stored};
+use allhands_calls::arrays::mapping::{self, Mapping, StoredBlob};
 use allhands_store::pieces::{PiecesReader, PiecesWriter};
 use bytemuck::Pod;
 
@@ -54,7 +54,7 @@ enum Sink {
     /// The worker that runs this task.
     Worker(BlobStream),
     /// A thread that writes them to this process's store.
-    Local { pieces: PiecesWriter<PipeWriter>, store_thread: JoinHandle<Result<Stored>> },
+    Local { pieces: PiecesWriter<PipeWriter>, store_thread: JoinHandle<Result<StoredBlob>> },
 }
 
 impl<T: Pod> ArrayWriter<T> {
@@ -75,7 +75,7 @@ impl<T: Pod> ArrayWriter<T> {
     pub fn of_rows(row: &[usize]) -> Result<Self> {
         match Destination::current()? {
             Destination::Worker(task) => {
-                let sink = blob_socket::stream(task).map_err(Error::from_blob_failure)?;
+                let sink = blob_socket::open_stream(task).map_err(Error::from_blob_failure)?;
                 Self::with_sink(row, Sink::Worker(sink))
             }
             Destination::Cluster(cluster) => Self::of_rows_on(&cluster, row),
@@ -163,7 +163,7 @@ impl<T: Pod> ArrayWriter<T> {
             Sink::Local { pieces, store_thread } => {
                 // If this fails, the storing thread reports the cause.
                 _ = pieces.finish();
-                Mapping::put(join_store_thread(store_thread)?)?
+                Mapping::from_stored_blob(join_store_thread(store_thread)?)?
             }
         };
         let shape: Vec<u64> = std::iter::once(elements_written / row_length).chain(row_shape).collect();
@@ -171,7 +171,7 @@ impl<T: Pod> ArrayWriter<T> {
     }
 }
 
-fn join_store_thread(store_thread: JoinHandle<Result<Stored>>) -> Result<Stored> {
+fn join_store_thread(store_thread: JoinHandle<Result<StoredBlob>>) -> Result<StoredBlob> {
     store_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 

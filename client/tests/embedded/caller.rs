@@ -126,23 +126,23 @@ fn outcome(promise: &Arc<Promise>) -> Outcome {
 
 /// What a function returns for each of these arguments.
 fn run(caller: &Arc<dyn Caller>, spec: BatchSpec, arguments: &[&[u8]]) -> Vec<Vec<u8>> {
-    let rules = OutcomeRules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let rules = OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false, replicas: None };
     let inbox = &Arc::new(Inbox::new(rules, Default::default()));
     let carrier = Arc::clone(caller).open(inbox);
     let outbox = Arc::new(Outbox::new(spec, Bytes::new(), Arc::clone(inbox), 0));
-    inbox.state().parts = 1;
+    inbox.lock_state().part_count = 1;
     for argument in arguments {
         let strings = std::iter::once(*argument);
         let size = (argument.len(), 0);
         let note = outbox.push(CODEC.byte(), argument_tag(0, 0), size, (strings, &[]), false);
         carrier.notify(note, &outbox);
     }
-    inbox.state().sealed = true;
+    inbox.lock_state().sealed = true;
     carrier.notify(outbox.seal(), &outbox);
-    while !inbox.state().is_over() {
+    while !inbox.lock_state().is_over() {
         drop(Arc::clone(&carrier).wait(inbox, WaitCondition::End, None));
     }
-    let mut arrived: Vec<_> = std::mem::take(&mut inbox.state().arrived).into();
+    let mut arrived: Vec<_> = std::mem::take(&mut inbox.lock_state().unread_segments).into();
     arrived.sort_by_key(|arrived| arrived.range.start);
     let values = arrived.iter().flat_map(|arrived| {
         let rows = 0..arrived.range.len();

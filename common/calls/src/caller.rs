@@ -43,7 +43,7 @@ pub trait Caller: OutcomeSource {
 /// Sends the calls in a run's outboxes to the cluster, and delivers their outcomes to its inbox.
 pub trait Carrier: Debug + Send + Sync {
     /// Picks up the changes in `outbox`: new tasks, the seal, consumed outcomes, or a cancellation.
-    fn take(&self, outbox: &Arc<Outbox>);
+    fn collect_changes(&self, outbox: &Arc<Outbox>);
 
     /// Waits until `inbox` meets the condition `wanted`, or `timeout` has passed. May return early.
     fn wait<'a>(
@@ -54,7 +54,7 @@ pub trait Carrier: Debug + Send + Sync {
     ) -> MutexGuard<'a, InboxState>;
 
     /// Registers `waker` for when `inbox` meets `wanted`. Returns `false` if it already does.
-    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool;
+    fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool;
 }
 
 impl dyn Carrier {
@@ -62,7 +62,7 @@ impl dyn Carrier {
     #[inline]
     pub fn notify(&self, notify: Notify, outbox: &Arc<Outbox>) {
         if notify == Notify::Needed {
-            self.take(outbox);
+            self.collect_changes(outbox);
         }
     }
 }

@@ -19,7 +19,7 @@ pub fn with_context<T>(read: impl FnOnce(&Bytes, BatchId) -> T) -> Option<T> {
 
 /// The batch of the task that runs on this thread.
 #[inline]
-pub fn batch() -> Option<BatchId> {
+pub fn current_batch() -> Option<BatchId> {
     CONTEXT.with_borrow(|context| context.as_ref().map(|(_, batch)| *batch))
 }
 
@@ -48,7 +48,7 @@ pub fn swap(context: Option<(Bytes, BatchId)>) -> Option<(Bytes, BatchId)> {
 
 /// A batch id for tasks that run inline, unique within this process.
 pub fn inline_batch_id() -> BatchId {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+    let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
     BatchId::of_session(ClusterId::default(), SessionId::default(), number)
 }

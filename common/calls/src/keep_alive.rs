@@ -19,7 +19,7 @@ pub struct KeepAlives(VecDeque<CallRange>);
 struct CallRange {
     indices: Range<usize>,
     /// How many outcomes of these calls were not taken yet.
-    remaining: usize,
+    unreleased_calls: usize,
     values: Vec<KeepAlive>,
 }
 
@@ -33,10 +33,10 @@ impl KeepAlives {
         match self.0.back_mut() {
             Some(run) if run.indices.end == index && same(run) => {
                 run.indices.end += 1;
-                run.remaining += 1;
+                run.unreleased_calls += 1;
             }
             _ => {
-                let run = CallRange { indices: index..index + 1, remaining: 1, values };
+                let run = CallRange { indices: index..index + 1, unreleased_calls: 1, values };
                 self.0.push_back(run);
             }
         }
@@ -76,9 +76,9 @@ impl KeepAlives {
         let Some(run) = self.0.get_mut(at).filter(|run| run.indices.contains(&index)) else {
             return Vec::new();
         };
-        run.remaining = run.remaining.saturating_sub(1);
-        let gone = if run.remaining == 0 { std::mem::take(&mut run.values) } else { Vec::new() };
-        while self.0.front().is_some_and(|run| run.remaining == 0) {
+        run.unreleased_calls = run.unreleased_calls.saturating_sub(1);
+        let gone = if run.unreleased_calls == 0 { std::mem::take(&mut run.values) } else { Vec::new() };
+        while self.0.front().is_some_and(|run| run.unreleased_calls == 0) {
             self.0.pop_front();
         }
         gone
@@ -94,7 +94,7 @@ mod tests {
     fn array(length: usize) -> (tempfile::NamedTempFile, Arc<Mapping>) {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), vec![1u8; length]).unwrap();
-        let mapping = Mapping::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
+        let mapping = Mapping::from_file_in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
         (file, mapping)
     }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use allhands_os::{hex, observe};
 
 /// The maximum number of files and directories that one search visits.
-const ENTRIES_MAX: usize = 100_000;
+const VISITED_ENTRIES_MAX: usize = 100_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lookup {
@@ -19,7 +19,7 @@ pub struct Lookup {
     pub path: PathBuf,
     /// The [stamp](allhands_store::tree::stamp::of_path) of the worker's own file at that path, if
     /// it has one. For a search, this is the number of matches.
-    pub found: String,
+    pub found_on_worker: String,
     pub detail: String,
 }
 
@@ -27,7 +27,7 @@ pub struct Lookup {
 pub enum Kind {
     Missing,
     /// The task has used a file of the worker's own in the program's directory.
-    Foreign,
+    WorkerLocalFile,
     /// The program's file has another path on the worker. The detail says why.
     Relocated,
     /// The task has written a file outside its workspace.
@@ -36,37 +36,37 @@ pub enum Kind {
     Searched,
     /// The executor cannot observe all lookups of its tasks. The path is the program's directory,
     /// and the detail says why.
-    Unseen,
+    Unobservable,
     /// The task has opened a shared library by name, but did not get the file at this path.
-    Library,
+    LibraryMismatch,
     /// The task has read a variable that is not set. The path is its name, or `*` if the task has
     /// read all variables.
-    Variable,
+    UnsetVariable,
     /// Tasks have looked up too many files in this directory to report each one. This is treated as
     /// a search.
-    Probed,
+    TooManyLookups,
 }
 
 impl Kind {
     const ALL: [Self; 9] = [
         Self::Missing,
-        Self::Foreign,
+        Self::WorkerLocalFile,
         Self::Relocated,
         Self::Written,
         Self::Searched,
-        Self::Unseen,
-        Self::Library,
-        Self::Variable,
-        Self::Probed,
+        Self::Unobservable,
+        Self::LibraryMismatch,
+        Self::UnsetVariable,
+        Self::TooManyLookups,
     ];
 }
 
 impl Lookup {
     /// Encodes the lookup as one line of text, without the newline.
     pub fn encode(&self) -> String {
-        let Self { kind, path, found, detail } = self;
+        let Self { kind, path, found_on_worker, detail } = self;
         let path = hex::encode(path.as_os_str().as_bytes());
-        format!("{}\t{path}\t{found}\t{}", *kind as usize, detail.replace('\n', "?"))
+        format!("{}\t{path}\t{found_on_worker}\t{}", *kind as usize, detail.replace('\n', "?"))
     }
 
     pub fn decode(line: &str) -> Option<Self> {
@@ -75,13 +75,13 @@ impl Lookup {
         };
         let kind = *Kind::ALL.get(kind.parse::<usize>().ok()?)?;
         let path = OsString::from_vec(hex::decode(path)?).into();
-        Some(Self { kind, path, found: found.into(), detail: detail.into() })
+        Some(Self { kind, path, found_on_worker: found.into(), detail: detail.into() })
     }
 }
 
 /// Whether this is a file that Python's import system looks up. Such files are sent to workers
 /// without being listed in `files`.
-pub fn is_code(path: &Path) -> bool {
+pub fn is_code_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let directories = ["__pycache__", "site-packages", "dist-packages", ".git"];
     [".py", ".pyc", ".pyi", ".so"].iter().any(|end| name.ends_with(end.as_bytes()))
@@ -91,10 +91,10 @@ pub fn is_code(path: &Path) -> bool {
 
 /// The paths in `directory` that match a glob pattern, except for code files. As in the shell, `*`
 /// leaves out hidden files.
-pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
+pub fn glob_matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
     let parts: Vec<&str> = pattern.split('/').filter(|part| !part.is_empty()).collect();
     let mut to_visit = vec![(directory.to_owned(), 0)];
-    let mut entries_left = ENTRIES_MAX;
+    let mut entries_left = VISITED_ENTRIES_MAX;
     std::iter::from_fn(move || {
         while let Some((path, done)) = to_visit.pop() {
             let Some(&part) = parts.get(done) else {
@@ -112,7 +112,7 @@ pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf>
             let mut entries: Vec<_> =
                 entries.map(|it| (it.file_name(), it.file_type().ok())).collect();
             entries_left -= entries.len();
-            entries.retain(|(name, _)| name_matches(part, name) && !is_code(name.as_ref()));
+            entries.retain(|(name, _)| name_matches(part, name) && !is_code_file(name.as_ref()));
             entries.sort_by(|(one, _), (other, _)| other.cmp(one));
             let is_deep = part == "**";
             let is_last = done + 1 == parts.len();
@@ -157,7 +157,7 @@ mod tests {
     fn lookup_round_trips_with_any_path() {
         for kind in Kind::ALL {
             let path = OsStr::from_bytes(b"/caf\xe9 \n").into();
-            let lookup = Lookup { kind, path, found: "boot 1 2".into(), detail: "a b".into() };
+            let lookup = Lookup { kind, path, found_on_worker: "boot 1 2".into(), detail: "a b".into() };
             assert_eq!(Lookup::decode(&lookup.encode()), Some(lookup));
         }
     }
@@ -172,7 +172,7 @@ mod tests {
         }
         let found = |pattern| {
             let near = |it: PathBuf| it.strip_prefix(&directory).unwrap().display().to_string();
-            matches(&directory, pattern).map(near).collect::<Vec<_>>().join(" ")
+            glob_matches(&directory, pattern).map(near).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(found("*"), "1.csv a");
         assert_eq!(found("*/"), "a");

@@ -18,15 +18,15 @@ pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
     /// The chunks of the arrays `named`, and of the blob arguments `offloaded`.
-    pub fn of(named: &[ReferencedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
+    pub fn from_arguments(arrays: &[ReferencedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
-        for ReferencedArray { mapping, bytes } in named {
-            if let Some(blob) = mapping.known_blob() {
-                parts.add_bytes(blob, mapping.content().bytes(), bytes.clone());
+        for ReferencedArray { mapping, byte_range } in arrays {
+            if let Some(blob) = mapping.known_blob_id() {
+                parts.add_byte_range(blob, mapping.content().bytes(), byte_range.clone());
             }
         }
         for BlobRef { id, bytes } in offloaded {
-            parts.add_bytes(id, bytes, 0..bytes);
+            parts.add_byte_range(id, bytes, 0..bytes);
         }
         parts.keep_largest();
         parts
@@ -40,7 +40,7 @@ impl ChunkNeeds {
         Some(Self(named.collect()))
     }
 
-    fn add_bytes(&mut self, blob: BlobId, length: u64, bytes: Range<u64>) {
+    fn add_byte_range(&mut self, blob: BlobId, length: u64, bytes: Range<u64>) {
         let chunks = chunks_covering(bytes);
         if length >= BLOB_BYTES_MIN && !chunks.is_empty() {
             self.add(blob, ChunkRange::new(chunks.start, chunks.end));
@@ -74,23 +74,23 @@ impl ChunkNeeds {
 #[derive(Debug, Default)]
 pub struct NeedsBuilder {
     /// Runs of consecutive tasks with equal needs, from the first task on.
-    runs: Vec<(u32, ChunkNeeds)>,
-    tasks: u32,
+    run_length_needs: Vec<(u32, ChunkNeeds)>,
+    task_count: u32,
 }
 
 impl NeedsBuilder {
     /// Records the needs of the segment's task `task`. Skipped tasks map nothing.
     pub fn add(&mut self, task: u32, parts: ChunkNeeds) {
-        let gap = task.saturating_sub(self.tasks);
+        let gap = task.saturating_sub(self.task_count);
         if gap > 0 {
-            self.runs.push((gap, ChunkNeeds::default()));
+            self.run_length_needs.push((gap, ChunkNeeds::default()));
         }
-        match self.runs.last_mut() {
+        match self.run_length_needs.last_mut() {
             Some((tasks, last)) if *last == parts => *tasks += 1,
-            _ => self.runs.push((1, parts)),
+            _ => self.run_length_needs.push((1, parts)),
         }
-        self.tasks += gap + 1;
-        if self.runs.len() >= 2 * TASK_RUNS_MAX {
+        self.task_count += gap + 1;
+        if self.run_length_needs.len() >= 2 * TASK_RUNS_MAX {
             self.merge_pairs();
         }
     }
@@ -98,19 +98,19 @@ impl NeedsBuilder {
     /// Takes the needs of all `tasks` tasks, with `common` added to each. Returns `None` if they
     /// map nothing.
     pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<SegmentNeeds>> {
-        let Self { runs, tasks: named } = std::mem::take(self);
-        let mut rest = Self { runs, tasks: named };
+        let Self { run_length_needs, task_count: named } = std::mem::take(self);
+        let mut rest = Self { run_length_needs, task_count: named };
         if named < tasks && *common != ChunkNeeds::default() {
-            rest.runs.push((tasks - named, ChunkNeeds::default()));
+            rest.run_length_needs.push((tasks - named, ChunkNeeds::default()));
         }
-        for (_, parts) in &mut rest.runs {
+        for (_, parts) in &mut rest.run_length_needs {
             parts.add_all(common);
         }
-        while rest.runs.len() > TASK_RUNS_MAX {
+        while rest.run_length_needs.len() > TASK_RUNS_MAX {
             rest.merge_pairs();
         }
         let mut needs = SegmentNeeds::default();
-        for (tasks, ChunkNeeds(parts)) in rest.runs {
+        for (tasks, ChunkNeeds(parts)) in rest.run_length_needs {
             let parts = parts.into_iter().filter_map(|(blob, chunks)| {
                 let other = needs.blobs.iter().position(|other| *other == blob);
                 let place = other.unwrap_or_else(|| {
@@ -127,7 +127,7 @@ impl NeedsBuilder {
 
     /// Merges the runs in pairs. A merged range also covers the gap between its two ranges.
     fn merge_pairs(&mut self) {
-        let pairs = self.runs.chunks(2).map(|pair| {
+        let pairs = self.run_length_needs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();
             let mut parts = ChunkNeeds::default();
             for (_, some) in pair {
@@ -135,7 +135,7 @@ impl NeedsBuilder {
             }
             (tasks, parts)
         });
-        self.runs = pairs.collect();
+        self.run_length_needs = pairs.collect();
     }
 }
 

@@ -32,22 +32,22 @@ pub struct Outbox {
     /// Receives the outcomes.
     pub inbox: Arc<Inbox>,
     /// The index of this batch among the parts of the call.
-    pub part: u32,
+    pub part_index: u32,
     /// How many workers keep the arrays that its tasks leave for this process.
     replicas: u8,
     /// Set when the session takes the batch.
     destination: OnceLock<Destination>,
     /// Whether the session checks this outbox at the next beat. Only the session uses it.
-    polled: AtomicBool,
+    is_poll_scheduled: AtomicBool,
 }
 
 /// The batch of the cluster that an outbox feeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     /// A batch of its own.
-    Whole(BatchId),
+    OwnBatch(BatchId),
     /// One task of a batch that is shared with other calls.
-    Task(BatchId, u32),
+    SharedBatch(BatchId, u32),
 }
 
 /// The state that the caller writes and the session takes.
@@ -64,19 +64,19 @@ struct OutboxState {
     batch_keep_alives: Vec<KeepAlive>,
     ready_segments: Vec<CallSegment>,
     /// Counts cuts, so that a beat can tell an old open segment from a new one.
-    cuts: u64,
+    segments_cut: u64,
     /// How many cuts there were at the last beat.
-    cuts_at_last_beat: u64,
+    segments_cut_at_last_tick: u64,
     /// The session checks the outbox at every beat.
-    watched: bool,
+    needs_polling: bool,
     /// The outbox is already queued for the session.
     is_notified: bool,
     sealed: bool,
-    seal_taken: bool,
-    consumed: u32,
+    is_seal_reported: bool,
+    consumed_segments: u32,
     /// The bytes consumed since the session last took the changes.
     consumed_bytes: usize,
-    cancel: Option<String>,
+    cancel_reason: Option<String>,
     /// No further task will run.
     stopped: bool,
 }
@@ -95,13 +95,13 @@ pub struct TaskArguments {
 /// The changes that the session takes in one step.
 #[derive(Debug, Default)]
 pub struct OutboxChanges {
-    pub open: Option<(BatchSpec, Bytes)>,
+    pub batch_to_open: Option<(BatchSpec, Bytes)>,
     pub segments: Vec<CallSegment>,
     pub sealed: bool,
-    pub consumed: u32,
-    pub cancel: Option<String>,
+    pub consumed_segments: u32,
+    pub cancel_reason: Option<String>,
     /// The outbox must be checked after a beat.
-    pub watched: bool,
+    pub needs_polling: bool,
 }
 
 /// Whether the caller must notify the session after a change.
@@ -117,7 +117,7 @@ pub enum Notify {
 }
 
 impl Outbox {
-    pub fn new(spec: BatchSpec, context: Bytes, inbox: Arc<Inbox>, part: u32) -> Self {
+    pub fn new(spec: BatchSpec, context: Bytes, inbox: Arc<Inbox>, part_index: u32) -> Self {
         // Arrays that cannot be recomputed are kept twice.
         let least = if spec.policy.idempotent { 1 } else { 2 };
         let replicas = inbox.rules().replicas.unwrap_or(least);
@@ -128,24 +128,24 @@ impl Outbox {
             keep_alives: KeepAlives::default(),
             batch_keep_alives: Vec::new(),
             ready_segments: Vec::new(),
-            cuts: 0,
-            cuts_at_last_beat: 0,
-            watched: false,
+            segments_cut: 0,
+            segments_cut_at_last_tick: 0,
+            needs_polling: false,
             is_notified: false,
             sealed: false,
-            seal_taken: false,
-            consumed: 0,
+            is_seal_reported: false,
+            consumed_segments: 0,
             consumed_bytes: 0,
-            cancel: None,
+            cancel_reason: None,
             stopped: false,
         };
         let destination = OnceLock::new();
-        let polled = AtomicBool::new(false);
-        Self { state: Mutex::new(state), inbox, part, replicas, destination, polled }
+        let is_poll_scheduled = AtomicBool::new(false);
+        Self { state: Mutex::new(state), inbox, part_index, replicas, destination, is_poll_scheduled }
     }
 
     #[inline]
-    fn state(&self) -> MutexGuard<'_, OutboxState> {
+    fn lock_state(&self) -> MutexGuard<'_, OutboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -165,23 +165,23 @@ impl Outbox {
 
     /// Whether the call shares a batch with others. Its outcome then counts as consumed on arrival.
     #[inline]
-    pub fn is_shared(&self) -> bool {
-        matches!(self.destination(), Some(Destination::Task(..)))
+    pub fn shares_batch(&self) -> bool {
+        matches!(self.destination(), Some(Destination::SharedBatch(..)))
     }
 
     /// Whether the session checks this outbox at the next beat.
-    pub fn is_polled(&self) -> bool {
-        self.polled.load(Ordering::Relaxed)
+    pub fn is_poll_scheduled(&self) -> bool {
+        self.is_poll_scheduled.load(Ordering::Relaxed)
     }
 
-    pub fn set_polled(&self, polled: bool) {
-        self.polled.store(polled, Ordering::Relaxed);
+    pub fn set_poll_scheduled(&self, polled: bool) {
+        self.is_poll_scheduled.store(polled, Ordering::Relaxed);
     }
 
     /// Adds a function and returns its index. Returns `None` if the batch is already open, which
     /// fixes its functions, or if the specification is full.
     pub fn add_function(&self, function: Function) -> Option<u8> {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let (spec, _) = state.spec.as_mut()?;
         let tag = u8::try_from(spec.functions.len()).ok()?;
         spec.functions.push(function);
@@ -194,26 +194,26 @@ impl Outbox {
 
     /// Sets the chunks that every task maps, and the values to keep alive for them.
     pub fn set_common_needs(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.writer.set_common_needs(parts);
         state.batch_keep_alives = keep_alives;
     }
 
     /// Sets the chunks that the next task maps, and the values to keep alive for it.
     pub fn set_next_needs(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.next_chunk_needs = Some(parts);
         if !keep_alives.is_empty() {
-            let place = state.writer.tasks() as usize;
+            let place = state.writer.tasks_written() as usize;
             state.keep_alives.keep(place, keep_alives);
         }
     }
 
     /// The arguments of a task without an outcome, if they are still here.
     pub fn arguments_of(&self, task: u32) -> Option<TaskArguments> {
-        let arguments = self.inbox.state().pending_of(self.part).segment_of(task)?;
+        let arguments = self.inbox.lock_state().pending_arguments_mut(self.part_index).segment_of(task)?;
         let row = task - arguments.range.start;
-        let state = self.state();
+        let state = self.lock_state();
         let keep_alives = state
             .keep_alives
             .values_of(task as usize)
@@ -226,7 +226,7 @@ impl Outbox {
 
     /// The arrays that the arguments of `tasks` and the batch's context refer to.
     pub fn arrays_of(&self, tasks: TaskRange) -> Vec<BlobRef> {
-        let state = self.state();
+        let state = self.lock_state();
         let places = tasks.start as usize..tasks.end as usize;
         let places = if state.keep_alives.is_empty() { 0..0 } else { places };
         let values = places
@@ -238,8 +238,8 @@ impl Outbox {
 
     /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task,
     /// the calls are handed over.
-    pub fn release(&self, tasks: TaskRange) {
-        let mut state = self.state();
+    pub fn release_keep_alives(&self, tasks: TaskRange) {
+        let mut state = self.lock_state();
         if state.keep_alives.is_empty() {
             return;
         }
@@ -261,50 +261,50 @@ impl Outbox {
         (strings, needs): (impl ExactSizeIterator<Item = &'a [u8]>, &[ReferencedExecution]),
         last: bool,
     ) -> Notify {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         if state.stopped {
             return Notify::Stopped;
         }
         if !state.writer.fits(codec, bytes, needs.len()) {
-            self.cut(&mut state);
+            self.cut_segment(&mut state);
         }
         if let Some(parts) = state.next_chunk_needs.take() {
             state.writer.set_next_needs(parts);
         }
         state.writer.push(codec, tag, strings, needs, stored);
         if state.writer.is_full() {
-            self.cut(&mut state);
-        } else if state.watched || last {
+            self.cut_segment(&mut state);
+        } else if state.needs_polling || last {
             return Notify::NotNeeded;
         }
-        state.watched = true;
-        state.notify()
+        state.needs_polling = true;
+        state.mark_notified()
     }
 
     /// Cuts the open segment: the caller is going to wait.
     pub fn flush(&self) -> Notify {
-        let mut state = self.state();
-        self.cut(&mut state);
-        if state.ready_segments.is_empty() { Notify::NotNeeded } else { state.notify() }
+        let mut state = self.lock_state();
+        self.cut_segment(&mut state);
+        if state.ready_segments.is_empty() { Notify::NotNeeded } else { state.mark_notified() }
     }
 
     /// Declares that no more tasks follow.
     pub fn seal(&self) -> Notify {
-        let mut state = self.state();
-        self.cut(&mut state);
+        let mut state = self.lock_state();
+        self.cut_segment(&mut state);
         state.sealed = true;
-        state.notify()
+        state.mark_notified()
     }
 
     /// Records that the caller has consumed `segments` more outcome segments of `bytes` bytes. The
     /// session is notified only once that matters to the cluster. Until then it sees the count with
     /// the next change.
-    pub fn consume(&self, segments: u32, bytes: usize) -> Notify {
-        let mut state = self.state();
-        state.consumed += segments;
+    pub fn record_consumed(&self, segments: u32, bytes: usize) -> Notify {
+        let mut state = self.lock_state();
+        state.consumed_segments += segments;
         state.consumed_bytes += bytes;
         if state.consumed_bytes >= NOTIFY_CONSUMED_BYTES {
-            state.notify()
+            state.mark_notified()
         } else {
             Notify::NotNeeded
         }
@@ -312,53 +312,53 @@ impl Outbox {
 
     /// Rejects further tasks, because none would run.
     pub fn stop(&self) {
-        self.state().stopped = true;
+        self.lock_state().stopped = true;
     }
 
     /// Cancels the batch.
     pub fn cancel(&self, reason: &str) -> Notify {
-        let mut state = self.state();
-        state.cancel = Some(reason.to_owned());
-        state.notify()
+        let mut state = self.lock_state();
+        state.cancel_reason = Some(reason.to_owned());
+        state.mark_notified()
     }
 
     /// Takes the changes after a notification. The first time, also cuts the open segment.
-    pub fn take(&self) -> OutboxChanges {
-        let mut state = self.state();
+    pub fn take_changes(&self) -> OutboxChanges {
+        let mut state = self.lock_state();
         state.is_notified = false;
         if state.spec.is_some() {
-            self.cut(&mut state);
+            self.cut_segment(&mut state);
         }
         state.take_changes()
     }
 
     /// Like [`take`](Self::take), but never cuts the open segment.
     pub fn take_without_cutting(&self) -> OutboxChanges {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.is_notified = false;
         state.take_changes()
     }
 
     /// Takes the changes at a beat. Cuts the open segment if nothing was cut since the previous
     /// beat.
-    pub fn take_at_beat(&self) -> OutboxChanges {
-        let mut state = self.state();
-        if state.writer.open_tasks() == 0 {
-            state.watched = false;
-        } else if state.cuts_at_last_beat == state.cuts {
-            self.cut(&mut state);
+    pub fn take_changes_on_tick(&self) -> OutboxChanges {
+        let mut state = self.lock_state();
+        if state.writer.open_segment_tasks() == 0 {
+            state.needs_polling = false;
+        } else if state.segments_cut_at_last_tick == state.segments_cut {
+            self.cut_segment(&mut state);
         }
-        state.cuts_at_last_beat = state.cuts;
+        state.segments_cut_at_last_tick = state.segments_cut;
         state.take_changes()
     }
 
     /// Cuts the open segment. The inbox keeps its arguments until its tasks have ended, to measure
     /// how much is in flight.
-    fn cut(&self, state: &mut OutboxState) {
+    fn cut_segment(&self, state: &mut OutboxState) {
         if let Some(cut) = state.writer.cut() {
-            self.inbox.add_pending(self.part, cut.tasks, cut.segment.clone(), cut.stored);
+            self.inbox.add_pending(self.part_index, cut.task_count, cut.segment.clone(), cut.offloaded_bytes);
             state.ready_segments.push(cut);
-            state.cuts += 1;
+            state.segments_cut += 1;
         }
     }
 }
@@ -379,7 +379,7 @@ pub fn spec_bytes(spec: &BatchSpec) -> usize {
 
 impl OutboxState {
     #[inline]
-    const fn notify(&mut self) -> Notify {
+    const fn mark_notified(&mut self) -> Notify {
         if self.is_notified {
             return Notify::NotNeeded;
         }
@@ -388,16 +388,16 @@ impl OutboxState {
     }
 
     fn take_changes(&mut self) -> OutboxChanges {
-        let sealed = self.sealed && !self.seal_taken;
-        self.seal_taken = self.sealed;
+        let sealed = self.sealed && !self.is_seal_reported;
+        self.is_seal_reported = self.sealed;
         self.consumed_bytes = 0;
         OutboxChanges {
-            open: self.spec.take(),
+            batch_to_open: self.spec.take(),
             segments: std::mem::take(&mut self.ready_segments),
             sealed,
-            consumed: self.consumed,
-            cancel: self.cancel.take(),
-            watched: self.watched && !self.sealed,
+            consumed_segments: self.consumed_segments,
+            cancel_reason: self.cancel_reason.take(),
+            needs_polling: self.needs_polling && !self.sealed,
         }
     }
 }

@@ -22,7 +22,7 @@ pub struct Outcomes {
     segment: Segment,
     /// The large results, which are held so that they stay in the store. There are few, as each is
     /// above 1 MiB.
-    stored: Vec<LargeResult>,
+    large_results: Vec<LargeResult>,
     /// The arrays that its values refer to.
     arrays: Vec<Arc<Mapping>>,
 }
@@ -31,9 +31,9 @@ pub struct Outcomes {
 #[derive(Debug, Clone)]
 pub enum LargeResult {
     /// Taken over from the worker in this process.
-    Claimed(Blob),
+    Local(Blob),
     /// Fetched from another machine.
-    Received(Arc<dyn FetchedBlob>),
+    Fetched(Arc<dyn FetchedBlob>),
 }
 
 /// Keeps a result that was fetched from another machine in the local store.
@@ -45,8 +45,8 @@ pub trait FetchedBlob: Debug + Send + Sync {
 impl LargeResult {
     fn blob(&self) -> Option<&Blob> {
         match self {
-            Self::Claimed(blob) => Some(blob),
-            Self::Received(received) => received.blob(),
+            Self::Local(blob) => Some(blob),
+            Self::Fetched(received) => received.blob(),
         }
     }
 
@@ -57,7 +57,7 @@ impl LargeResult {
 
 /// Why a large result is unavailable.
 #[derive(Debug, thiserror::Error)]
-pub enum StoredError {
+pub enum LargeResultError {
     /// The string is not a reference, or its blob was not claimed.
     #[error("the worker that ran the task no longer has its result")]
     Gone,
@@ -68,8 +68,8 @@ pub enum StoredError {
 
 impl Outcomes {
     /// Wraps a segment without large results.
-    pub const fn plain(segment: Segment) -> Self {
-        Self { segment, stored: Vec::new(), arrays: Vec::new() }
+    pub const fn from_segment(segment: Segment) -> Self {
+        Self { segment, large_results: Vec::new(), arrays: Vec::new() }
     }
 
     /// Attaches the arrays that the values refer to.
@@ -86,35 +86,35 @@ impl Outcomes {
     /// Runs `read`, which decodes values of this segment. Their handles resolve to this segment's
     /// arrays.
     #[inline]
-    pub fn while_decoding<R>(&self, read: impl FnOnce() -> R) -> R {
+    pub fn with_arrays_in_scope<R>(&self, read: impl FnOnce() -> R) -> R {
         mapping::with_preferred(&self.arrays, read)
     }
 
     /// The size of the largest result. Results inside the segment count with their average size.
-    pub fn largest_bytes(&self) -> u64 {
-        let stored = self.stored.iter().filter_map(LargeResult::blob);
+    pub fn largest_result_bytes(&self) -> u64 {
+        let stored = self.large_results.iter().filter_map(LargeResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
         stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.task_count()).max(1))
     }
 
     /// The bytes held in memory, plus a fraction of those held in a store.
-    pub fn weight(&self) -> usize {
-        let stored = self.stored.iter().filter_map(LargeResult::blob);
+    pub fn weighted_bytes(&self) -> usize {
+        let stored = self.large_results.iter().filter_map(LargeResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
         self.segment.bytes().len()
             + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_WEIGHT_DIVISOR
     }
 
     /// Wraps a segment, and takes over its large results with `claim`.
-    pub fn claimed(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
+    pub fn with_local_results(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
         let claimed =
             large_result_rows(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
-        let stored = claimed.map(LargeResult::Claimed).collect();
-        Self { segment, stored, arrays: Vec::new() }
+        let large_results = claimed.map(LargeResult::Local).collect();
+        Self { segment, large_results, arrays: Vec::new() }
     }
 
     /// The references to the large results of a segment, row by row.
-    pub fn large_results(segment: &Segment) -> Vec<BlobRef> {
+    pub fn large_result_refs(segment: &Segment) -> Vec<BlobRef> {
         large_result_rows(segment).map(|(_, reference)| reference).collect()
     }
 
@@ -123,15 +123,15 @@ impl Outcomes {
     ///
     /// # Errors
     /// The rewritten segment is invalid.
-    pub fn received(
+    pub fn with_fetched_results(
         segment: Segment,
         results: impl IntoIterator<Item = (BlobId, Result<Arc<dyn FetchedBlob>, String>)>,
     ) -> Result<Self, SegmentError> {
-        let mut stored = Vec::new();
+        let mut large_results = Vec::new();
         let mut lost = Vec::new();
         for (id, result) in results {
             match result {
-                Ok(received) => stored.push(LargeResult::Received(received)),
+                Ok(received) => large_results.push(LargeResult::Fetched(received)),
                 Err(why) => lost.push((id, why)),
             }
         }
@@ -141,24 +141,24 @@ impl Outcomes {
             Some(format!("cannot download its {bytes} bytes: {why}"))
         };
         let segment = if lost.is_empty() { segment } else { mark_lost(&segment, why)? };
-        Ok(Self { segment, stored, arrays: Vec::new() })
+        Ok(Self { segment, large_results, arrays: Vec::new() })
     }
 
     /// Maps the large result that `reference` names.
-    pub fn map_stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
-        let (blob, bytes) = self.blob(reference).ok_or(StoredError::Gone)?;
+    pub fn map_large_result(&self, reference: &[u8]) -> Result<Map, LargeResultError> {
+        let (blob, bytes) = self.find_blob(reference).ok_or(LargeResultError::Gone)?;
         Ok(blob.map(0..bytes)?)
     }
 
     /// The file of the large result that `reference` names.
-    pub fn stored_file(&self, reference: &[u8]) -> Result<FileRange, StoredError> {
-        let (blob, bytes) = self.blob(reference).ok_or(StoredError::Gone)?;
+    pub fn large_result_file(&self, reference: &[u8]) -> Result<FileRange, LargeResultError> {
+        let (blob, bytes) = self.find_blob(reference).ok_or(LargeResultError::Gone)?;
         Ok(blob.file_range(0..bytes)?)
     }
 
-    fn blob(&self, reference: &[u8]) -> Option<(&Blob, u64)> {
+    fn find_blob(&self, reference: &[u8]) -> Option<(&Blob, u64)> {
         let BlobRef { id, bytes } = BlobRef::from_bytes(reference)?;
-        Some((self.stored.iter().find(|stored| stored.has_id(&id))?.blob()?, bytes))
+        Some((self.large_results.iter().find(|stored| stored.has_id(&id))?.blob()?, bytes))
     }
 
     /// Extracts one row.
@@ -170,9 +170,9 @@ impl Outcomes {
         let named = segment.tag_and_value(0).filter(|(tag, _)| *tag == STORED);
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
         let is_named = |stored: &&LargeResult| id.is_some_and(|id| stored.has_id(&id));
-        let stored = self.stored.iter().filter(is_named).cloned().collect();
+        let large_results = self.large_results.iter().filter(is_named).cloned().collect();
         // Keeps the other rows' arrays a little longer too: telling them apart would need decoding.
-        Ok(Self { segment, stored, arrays: self.arrays.clone() })
+        Ok(Self { segment, large_results, arrays: self.arrays.clone() })
     }
 }
 

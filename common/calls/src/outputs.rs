@@ -31,27 +31,27 @@ use destination::Destination;
 
 /// The maximum number of replaced files that are kept open, to be restored after a conflict.
 /// Conflicts nearly always occur among the first tasks.
-const ORIGINALS_MAX: usize = 256;
+const ORIGINAL_FILES_MAX: usize = 256;
 
 /// The maximum number of task-created directories that are watched for removal. An executor keeps
 /// far fewer.
-const DIRECTORIES_MAX: usize = 1024;
+const WATCHED_DIRECTORIES_MAX: usize = 1024;
 
 /// The directories that this program has received from its tasks, and the counter that [`removals`]
 /// returns.
-static DIRECTORIES: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
+static WATCHED_DIRECTORIES: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
 
 /// Returns a counter that grows whenever this function finds that the program has removed a
 /// directory that a task had created. Blocks.
-pub fn removals() -> u64 {
-    let (directories, removals) = &mut *DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+pub fn poll_removal_count() -> u64 {
+    let (directories, removals) = &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
     let before = directories.len();
     directories.retain(|directory| directory.is_dir());
     *removals += u64::from(directories.len() < before);
     *removals
 }
 
-fn path_key(path: &Path) -> [u8; 16] {
+fn hash_path(path: &Path) -> [u8; 16] {
     archive::truncate_hash(blake3::hash(path.as_os_str().as_bytes()))
 }
 
@@ -61,22 +61,22 @@ pub struct OutputReceiver {
     /// The directory that stands for `/`. It is empty in a program.
     root: PathBuf,
     /// The paths that were declared as outputs. Nothing is written elsewhere.
-    allowed: BTreeSet<PathBuf>,
+    allowed_paths: BTreeSet<PathBuf>,
     /// A logical clock, which counts the tasks whose outputs have arrived.
-    clock: u64,
+    logical_clock: u64,
     /// When each unfinished batch was opened, and when the newest was.
     open_batches: BTreeMap<BatchId, u64>,
     last_opened_at: u64,
-    written: BTreeMap<[u8; 16], WrittenFile>,
+    written_files: BTreeMap<[u8; 16], WrittenFile>,
     /// The program's original files at some of the written paths, to be restored after a conflict.
-    originals: BTreeMap<[u8; 16], File>,
+    original_files: BTreeMap<[u8; 16], File>,
 }
 
 #[derive(Debug)]
 struct WrittenFile {
     digest: [u8; 16],
-    at: u64,
-    by: TaskId,
+    written_at: u64,
+    written_by: TaskId,
 }
 
 impl OutputReceiver {
@@ -87,27 +87,27 @@ impl OutputReceiver {
 
     /// Lets tasks write to these absolute paths, and below them.
     pub fn allow(&mut self, outputs: impl IntoIterator<Item = PathBuf>) {
-        self.allowed.extend(outputs);
+        self.allowed_paths.extend(outputs);
     }
 
     /// Whether tasks may write to `path`.
     pub fn is_output(&self, path: &Path) -> bool {
-        self.output_of(path).is_ok()
+        self.declared_output_of(path).is_ok()
     }
 
     /// Notes that the calls of `batch` are made now.
-    pub fn open(&mut self, batch: BatchId) {
+    pub fn on_batch_opened(&mut self, batch: BatchId) {
         if self.open_batches.is_empty() {
-            self.written.clear();
+            self.written_files.clear();
         }
-        self.last_opened_at = self.clock;
-        self.open_batches.insert(batch, self.clock);
+        self.last_opened_at = self.logical_clock;
+        self.open_batches.insert(batch, self.logical_clock);
     }
 
     /// Notes that `batch` has ended.
-    pub fn close(&mut self, batch: BatchId) {
+    pub fn on_batch_ended(&mut self, batch: BatchId) {
         if self.open_batches.remove(&batch).is_some() && self.open_batches.is_empty() {
-            self.originals.clear();
+            self.original_files.clear();
         }
     }
 
@@ -143,18 +143,18 @@ impl OutputReceiver {
     }
 
     fn unpack(&mut self, task: TaskId, archive: &mut dyn Read) -> io::Result<()> {
-        let entries = archive::entries(archive)?;
+        let entries = archive::read_entries(archive)?;
         let path_of = |entry: &Entry| PathBuf::from(OsStr::from_bytes(&entry.path));
         // All entries are checked first, so that a rejected task writes nothing.
         for entry in &entries {
             let path = path_of(entry);
-            self.output_of(&path)?;
+            self.declared_output_of(&path)?;
             entry.file.map_or(Ok(()), |contents| self.check_conflict(task, &path, contents))?;
         }
-        self.clock += 1;
+        self.logical_clock += 1;
         for entry in &entries {
             let path = path_of(entry);
-            self.write(task, &path, entry, archive).map_err(|error| {
+            self.write_entry(task, &path, entry, archive).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot write {}: {error}", path.display()))
             })?;
         }
@@ -162,9 +162,9 @@ impl OutputReceiver {
     }
 
     /// The named output that `path` belongs to.
-    fn output_of<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
+    fn declared_output_of<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
         let is_plain = path.components().skip(1).all(|one| matches!(one, Component::Normal(_)));
-        let output = path.ancestors().find(|directory| self.allowed.contains(*directory));
+        let output = path.ancestors().find(|directory| self.allowed_paths.contains(*directory));
         output.filter(|_| is_plain).ok_or_else(|| {
             io::Error::other(format!(
                 "it has sent {}, which is not among the outputs that this program has named",
@@ -178,51 +178,51 @@ impl OutputReceiver {
     fn check_conflict(&mut self, task: TaskId, path: &Path, contents: OutputFileInfo) -> io::Result<()> {
         // The calls of a task were made no earlier than that task was.
         let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);
-        let Some(&WrittenFile { digest, at, by }) = self.written.get(&path_key(path)) else {
+        let Some(&WrittenFile { digest, written_at, written_by }) = self.written_files.get(&hash_path(path)) else {
             return Ok(());
         };
-        if at <= called || by == task || digest == contents.digest {
+        if written_at <= called || written_by == task || digest == contents.digest {
             return Ok(());
         }
         let restore = |mut original: File| {
-            Destination::open(&self.root, self.output_of(path)?, path)?.write(&mut original, None)
+            Destination::open(&self.root, self.declared_output_of(path)?, path)?.write(&mut original, None)
         };
-        let original = self.originals.get(&path_key(path)).map(File::try_clone);
+        let original = self.original_files.get(&hash_path(path)).map(File::try_clone);
         let has = match original.map(|original| original.and_then(rewound).and_then(restore)) {
             Some(Ok(())) => "The program's file stays as it was",
             Some(Err(_)) | None => "The file has what the first has written",
         };
         Err(io::Error::other(format!(
-            "two tasks have written different contents to {}: this one and execution {by}. {has}. \
+            "two tasks have written different contents to {}: this one and execution {written_by}. {has}. \
              Give each task a file of its own, or let tasks return their rows",
             path.display()
         )))
     }
 
-    fn write(
+    fn write_entry(
         &mut self,
-        by: TaskId,
+        written_by: TaskId,
         path: &Path,
         entry: &Entry,
         archive: &mut dyn Read,
     ) -> io::Result<()> {
-        let destination = Destination::open(&self.root, self.output_of(path)?, path)?;
+        let destination = Destination::open(&self.root, self.declared_output_of(path)?, path)?;
         let Some(contents) = entry.file else {
             destination.make_directory()?;
-            let (directories, _) = &mut *DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
-            directories.extend((directories.len() < DIRECTORIES_MAX).then(|| path.to_owned()));
+            let (directories, _) = &mut *WATCHED_DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+            directories.extend((directories.len() < WATCHED_DIRECTORIES_MAX).then(|| path.to_owned()));
             return Ok(());
         };
-        let key = path_key(path);
+        let key = hash_path(path);
         let original = destination.existing_file();
         destination.write(&mut archive.take(contents.bytes), Some(contents))?;
-        let written = WrittenFile { digest: contents.digest, at: self.clock, by };
-        let called = self.open_batches.get(&by.batch).copied().unwrap_or(self.last_opened_at);
-        let is_first = self.written.insert(key, written).is_none_or(|earlier| earlier.at <= called);
+        let written = WrittenFile { digest: contents.digest, written_at: self.logical_clock, written_by };
+        let called = self.open_batches.get(&written_by.batch).copied().unwrap_or(self.last_opened_at);
+        let is_first = self.written_files.insert(key, written).is_none_or(|earlier| earlier.written_at <= called);
         if is_first {
-            self.originals.remove(&key);
-            let has_room = self.originals.len() < ORIGINALS_MAX;
-            self.originals.extend(original.filter(|_| has_room).map(|file| (key, file)));
+            self.original_files.remove(&key);
+            let has_room = self.original_files.len() < ORIGINAL_FILES_MAX;
+            self.original_files.extend(original.filter(|_| has_room).map(|file| (key, file)));
         }
         Ok(())
     }

@@ -32,14 +32,14 @@ use crate::keep_alive::KeepAlive;
 pub trait OutcomeSource: fmt::Debug + Send + Sync {
     /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per
     /// promise.
-    fn request(&self, promise: &Arc<Promise>);
+    fn request_outcome(&self, promise: &Arc<Promise>);
 
     /// Returns the existing promise for `of`. Otherwise the error says whether a new one is
     /// `counted`.
-    fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool>;
+    fn find_promise(&self, awaited: Awaited) -> Result<Arc<Promise>, bool>;
 
     /// Called when a requested promise is dropped without its outcome.
-    fn forget(&self, promise: &Promise);
+    fn withdraw_request(&self, promise: &Promise);
 
     /// Called when a counted promise of `task` is dropped.
     fn release(&self, task: TaskId);
@@ -49,7 +49,7 @@ pub trait OutcomeSource: fmt::Debug + Send + Sync {
     fn cancel(&self, promise: &Promise) -> bool;
 
     /// Fetches the large result `reference` into `promise`.
-    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference);
+    fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference);
 }
 
 /// A function of the user's program.
@@ -66,35 +66,35 @@ pub trait UnsentCall: Any + fmt::Debug + Send + Sync {
 
 /// The outcome of one task, as far as this process knows it.
 pub struct Promise {
-    subject: Subject,
+    promised_call: PromisedCall,
     /// The id of the task's cluster, or zero if that is unknown.
     cluster: ClusterId,
-    home: Arc<dyn OutcomeSource>,
+    source: Arc<dyn OutcomeSource>,
     /// Whether the home keeps a reference count of this promise, as it does for the tasks of its
     /// own batches.
-    counted: bool,
+    is_ref_counted: bool,
     /// The function, if this process made the call.
     function: Option<&'static dyn Function>,
     /// The function's return type, if the cluster reported it.
-    returns: Option<ReturnType>,
+    return_type: Option<ReturnType>,
     /// The execution whose result contained this one. The cluster keeps this one no longer than its
     /// origin.
-    origin: Option<Arc<Self>>,
+    parent: Option<Arc<Self>>,
     /// Whether the origin returns this execution in an `Ok`. Its `Err` has another type than this
     /// execution's results.
-    flattens: bool,
+    flattens_parent_result: bool,
     /// Whether the outcome will arrive without a further request.
-    will_arrive: AtomicBool,
+    is_outcome_expected: AtomicBool,
     /// Whether the execution was passed to another call. Its value is then not fetched before it is
     /// read.
-    is_passed: AtomicBool,
-    settled: WaitCell<Settled>,
+    is_passed_to_call: AtomicBool,
+    final_state: WaitCell<Settled>,
     /// The large result that the outcome refers to. Set when its value is first requested.
-    fetched: OnceLock<Box<WaitCell<FetchResult>>>,
+    large_result: OnceLock<Box<WaitCell<FetchResult>>>,
 }
 
 /// The subject of a promise.
-enum Subject {
+enum PromisedCall {
     Task(Awaited),
     /// A call that was not sent, because its result was cached here.
     Unsent(Box<dyn UnsentCall>),
@@ -143,7 +143,7 @@ pub struct Outcome {
     /// Arrays that its value refers to, kept alive until it is decoded.
     pub arrays: Arc<[Arc<Mapping>]>,
     /// The error that its function returned, as text, or its stack if it has timed out.
-    pub error: Option<Box<str>>,
+    pub error_text: Option<Box<str>>,
 }
 
 /// The text of the error that the function of the task in `row` returned, or its stack if it has
@@ -154,7 +154,7 @@ pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
 }
 
 impl Settled {
-    pub fn resident(&self) -> Option<ResidentRef> {
+    pub fn resident_location(&self) -> Option<ResidentRef> {
         match self {
             Self::Outcome(outcome) => ResidentRef::from_outcome(outcome.tag, &outcome.bytes),
             Self::Ended(_) | Self::NoSession => None,
@@ -176,7 +176,7 @@ pub struct ReturnType {
     /// The type's name in that program.
     pub name: Arc<str>,
     /// A hash of the type's structure; 0 if unknown.
-    pub shape: u64,
+    pub shape_hash: u64,
 }
 
 /// The parameters of [`Promise::new`].
@@ -184,17 +184,17 @@ pub struct ReturnType {
 pub struct PromiseParams {
     pub awaited: Awaited,
     pub cluster: ClusterId,
-    pub home: Arc<dyn OutcomeSource>,
+    pub source: Arc<dyn OutcomeSource>,
     pub function: Option<&'static dyn Function>,
     /// The return type, if the function is not known here.
-    pub returns: Option<ReturnType>,
-    pub origin: Option<Arc<Promise>>,
+    pub return_type: Option<ReturnType>,
+    pub parent: Option<Arc<Promise>>,
     /// The promise follows the execution that its origin returns in an `Ok`.
-    pub flattens: bool,
+    pub flattens_parent_result: bool,
     /// The home counts the promise.
-    pub counted: bool,
+    pub is_ref_counted: bool,
     /// The home delivers the outcome without being asked.
-    pub will_arrive: bool,
+    pub is_outcome_expected: bool,
 }
 
 impl Promise {
@@ -202,63 +202,63 @@ impl Promise {
         let PromiseParams {
             awaited,
             cluster,
-            home,
+            source,
             function,
-            returns,
-            origin,
-            flattens,
-            counted,
-            will_arrive,
+            return_type,
+            parent,
+            flattens_parent_result,
+            is_ref_counted,
+            is_outcome_expected,
         } = params;
         Arc::new(Self {
-            subject: Subject::Task(awaited),
+            promised_call: PromisedCall::Task(awaited),
             cluster,
-            home,
-            counted,
+            source,
+            is_ref_counted,
             function,
-            returns,
-            origin,
-            flattens,
-            will_arrive: AtomicBool::new(will_arrive),
-            is_passed: AtomicBool::new(false),
-            settled: WaitCell::default(),
-            fetched: OnceLock::new(),
+            return_type,
+            parent,
+            flattens_parent_result,
+            is_outcome_expected: AtomicBool::new(is_outcome_expected),
+            is_passed_to_call: AtomicBool::new(false),
+            final_state: WaitCell::default(),
+            large_result: OnceLock::new(),
         })
     }
 
     /// A promise for a call that has no task yet.
-    pub fn unsent(
+    pub fn for_unsent_call(
         call: Box<dyn UnsentCall>,
-        (cluster, home, function): (ClusterId, Arc<dyn OutcomeSource>, &'static dyn Function),
+        (cluster, source, function): (ClusterId, Arc<dyn OutcomeSource>, &'static dyn Function),
     ) -> Arc<Self> {
         Arc::new(Self {
-            subject: Subject::Unsent(call),
+            promised_call: PromisedCall::Unsent(call),
             cluster,
-            home,
-            counted: false,
+            source,
+            is_ref_counted: false,
             function: Some(function),
-            returns: None,
-            origin: None,
-            flattens: false,
-            will_arrive: AtomicBool::new(true),
-            is_passed: AtomicBool::new(false),
-            settled: WaitCell::default(),
-            fetched: OnceLock::new(),
+            return_type: None,
+            parent: None,
+            flattens_parent_result: false,
+            is_outcome_expected: AtomicBool::new(true),
+            is_passed_to_call: AtomicBool::new(false),
+            final_state: WaitCell::default(),
+            large_result: OnceLock::new(),
         })
     }
 
     pub fn awaited(&self) -> Awaited {
-        match &self.subject {
-            Subject::Task(of) => *of,
-            Subject::Unsent(call) => call.task(),
+        match &self.promised_call {
+            PromisedCall::Task(of) => *of,
+            PromisedCall::Unsent(call) => call.task(),
         }
     }
 
     /// The call, if it was not sent.
     pub fn unsent_call(&self) -> Option<&dyn UnsentCall> {
-        match &self.subject {
-            Subject::Task(_) => None,
-            Subject::Unsent(call) => Some(&**call),
+        match &self.promised_call {
+            PromisedCall::Task(_) => None,
+            PromisedCall::Unsent(call) => Some(&**call),
         }
     }
 
@@ -268,12 +268,12 @@ impl Promise {
 
     /// The origin, if it returns this execution in an `Ok`. It may return an `Err` of its own
     /// instead.
-    pub fn flattened_origin(&self) -> Option<&Arc<Self>> {
-        self.origin.as_ref().filter(|_| self.flattens)
+    pub fn flattened_parent(&self) -> Option<&Arc<Self>> {
+        self.parent.as_ref().filter(|_| self.flattens_parent_result)
     }
 
-    pub const fn home(&self) -> &Arc<dyn OutcomeSource> {
-        &self.home
+    pub const fn source(&self) -> &Arc<dyn OutcomeSource> {
+        &self.source
     }
 
     pub const fn function(&self) -> Option<&'static dyn Function> {
@@ -288,18 +288,18 @@ impl Promise {
 
     /// The function's return type, if another program made the call.
     pub fn foreign_return_type(&self) -> Option<&ReturnType> {
-        self.returns.as_ref().filter(|returned| !returned.name.is_empty())
+        self.return_type.as_ref().filter(|returned| !returned.name.is_empty())
     }
 
     /// The final state, or `None` while the promise is pending.
     #[inline]
     pub fn settled(&self) -> Option<&Settled> {
-        self.settled.get()
+        self.final_state.get()
     }
 
     /// Settles the promise and notifies its waiters. Later calls are ignored.
     pub fn settle(&self, settled: Settled) {
-        self.settled.set(settled);
+        self.final_state.set(settled);
     }
 
     /// Arrays that its value may hold handles on.
@@ -312,29 +312,29 @@ impl Promise {
 
     /// Requests the outcome from the home, unless it is here or on its way.
     pub fn request(self: &Arc<Self>) {
-        if self.settled().is_none() && !self.will_arrive.swap(true, Ordering::Relaxed) {
-            self.home.request(self);
+        if self.settled().is_none() && !self.is_outcome_expected.swap(true, Ordering::Relaxed) {
+            self.source.request_outcome(self);
         }
     }
 
-    pub fn is_passed(&self) -> bool {
-        self.is_passed.load(Ordering::Relaxed)
+    pub fn is_passed_to_call(&self) -> bool {
+        self.is_passed_to_call.load(Ordering::Relaxed)
     }
 
     /// The location of the task's value, if that is resident in the memory of workers.
-    pub fn resident(&self) -> Option<ResidentRef> {
-        self.settled()?.resident()
+    pub fn resident_location(&self) -> Option<ResidentRef> {
+        self.settled()?.resident_location()
     }
 
     /// Whether the outcome arrives without a further request.
-    pub fn will_arrive(&self) -> bool {
-        self.will_arrive.load(Ordering::Relaxed)
+    pub fn is_outcome_expected(&self) -> bool {
+        self.is_outcome_expected.load(Ordering::Relaxed)
     }
 
     /// Registers `waiter` and requests the outcome. If the promise is settled, the waiter is
     /// notified at once.
     pub fn add_waiter(self: &Arc<Self>, waiter: Waiter) {
-        self.settled.add_waiter(waiter);
+        self.final_state.add_waiter(waiter);
         self.request();
     }
 
@@ -351,18 +351,18 @@ impl Promise {
 impl Promise {
     /// Returns the outcome's large result `reference`, or registers `waker` and returns `None`. The
     /// first call starts the fetch.
-    pub fn poll_large(
+    pub fn poll_large_result(
         self: &Arc<Self>,
         reference: ResultReference,
         waker: &Waker,
     ) -> Option<&FetchResult> {
         let mut first = false;
-        let fetched = self.fetched.get_or_init(|| {
+        let fetched = self.large_result.get_or_init(|| {
             first = true;
             Box::default()
         });
         if first {
-            self.home.fetch(self, reference);
+            self.source.fetch_large_result(self, reference);
         }
         if fetched.get().is_none() {
             fetched.add_waiter(Waiter::Wake(waker.clone()));
@@ -371,48 +371,48 @@ impl Promise {
     }
 
     /// Completes the fetch of the large result.
-    pub fn put_large(&self, result: FetchResult) {
-        self.fetched.get_or_init(Box::default).set(result);
+    pub fn set_large_result(&self, result: FetchResult) {
+        self.large_result.get_or_init(Box::default).set(result);
     }
 }
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        let is_requested = !self.counted
-            && self.will_arrive.load(Ordering::Relaxed)
-            && self.settled.get().is_none();
-        if let Subject::Task(of) = self.subject {
-            if self.counted {
-                self.home.release(of.task);
+        let is_requested = !self.is_ref_counted
+            && self.is_outcome_expected.load(Ordering::Relaxed)
+            && self.final_state.get().is_none();
+        if let PromisedCall::Task(of) = self.promised_call {
+            if self.is_ref_counted {
+                self.source.release(of.task);
             }
             if is_requested {
-                self.home.forget(self);
+                self.source.withdraw_request(self);
             }
         }
         // Drops a long chain of origins in a loop, not recursively.
-        let mut origin = self.origin.take();
+        let mut origin = self.parent.take();
         while let Some(mut last) = origin.and_then(Arc::into_inner) {
-            origin = last.origin.take();
+            origin = last.parent.take();
         }
     }
 }
 
 impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.subject {
-            Subject::Task(of) => write!(f, "Promise({}, {:?})", of.task, self.settled()),
+        match &self.promised_call {
+            PromisedCall::Task(of) => write!(f, "Promise({}, {:?})", of.task, self.settled()),
             // Asking for its task would submit it.
-            Subject::Unsent(_) => write!(f, "Promise(unsent, {:?})", self.settled()),
+            PromisedCall::Unsent(_) => write!(f, "Promise(unsent, {:?})", self.settled()),
         }
     }
 }
 
 /// Parses an outcome segment of exactly one task.
-pub fn outcome_of(segment: &Bytes) -> Option<Outcome> {
+pub fn parse_single_outcome(segment: &Bytes) -> Option<Outcome> {
     let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.task_count() == 1)?;
     let (tag, string) = segment.tag_and_value(0)?;
     let bytes = segment.bytes().slice_ref(string);
     let codec = segment.codec();
-    let error = error_text_of(&segment, 0);
-    Some(Outcome { tag, codec, bytes, arguments: None, arrays: Arc::default(), error })
+    let error_text = error_text_of(&segment, 0);
+    Some(Outcome { tag, codec, bytes, arguments: None, arrays: Arc::default(), error_text })
 }

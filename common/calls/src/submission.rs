@@ -17,12 +17,12 @@ use crate::writer::{CallSegment, DEPENDENCY_BYTES, Writer};
 #[derive(Debug)]
 pub struct Submission<'a> {
     /// The function and its settings.
-    pub key: &'a dyn BatchingKey,
+    pub batching_key: &'a dyn BatchingKey,
     pub codec: u8,
     pub tag: u16,
-    pub strings: &'a [&'a [u8]],
+    pub encoded_arguments: &'a [&'a [u8]],
     /// The executions that the arguments refer to.
-    pub needs: &'a [ReferencedExecution],
+    pub dependencies: &'a [ReferencedExecution],
     /// The arrays that the arguments refer to.
     pub arrays: &'a [ReferencedArray],
     /// The chunks that the task maps, if the cluster has to know.
@@ -38,17 +38,17 @@ pub struct Submission<'a> {
 impl<'a> Submission<'a> {
     /// A call whose arguments refer to nothing.
     pub const fn new(
-        key: &'a dyn BatchingKey,
+        batching_key: &'a dyn BatchingKey,
         codec: u8,
         tag: u16,
-        strings: &'a [&'a [u8]],
+        encoded_arguments: &'a [&'a [u8]],
     ) -> Self {
         Self {
-            key,
+            batching_key,
             codec,
             tag,
-            strings,
-            needs: &[],
+            encoded_arguments,
+            dependencies: &[],
             arrays: &[],
             chunk_needs: None,
             stored_bytes: 0,
@@ -60,22 +60,22 @@ impl<'a> Submission<'a> {
     /// A segment of this call alone, as a task sends it: without chunk needs or stored arguments.
     pub fn to_segment(&self) -> CallSegment {
         let mut writer = Writer::default();
-        writer.push(self.codec, self.tag, self.strings.iter().copied(), self.needs, 0);
-        writer.take()
+        writer.push(self.codec, self.tag, self.encoded_arguments.iter().copied(), self.dependencies, 0);
+        writer.finish_segment()
     }
 
     /// The length of its arguments and dependencies.
     #[inline]
-    pub fn bytes(&self) -> usize {
-        let strings: usize = self.strings.iter().map(|string| string.len()).sum();
-        strings + self.needs.len() * DEPENDENCY_BYTES
+    pub fn encoded_bytes(&self) -> usize {
+        let strings: usize = self.encoded_arguments.iter().map(|string| string.len()).sum();
+        strings + self.dependencies.len() * DEPENDENCY_BYTES
     }
 }
 
 /// Decides which calls share a batch: those with the same function and settings.
 pub trait BatchingKey: Any + fmt::Debug + Send + Sync {
     /// Whether calls with the key `other` may share a batch with these.
-    fn is_same(&self, other: &dyn BatchingKey) -> bool;
+    fn can_share_batch(&self, other: &dyn BatchingKey) -> bool;
 
     /// The group of these calls.
     fn group(&self) -> Option<&str>;
@@ -91,7 +91,7 @@ pub trait BatchingKey: Any + fmt::Debug + Send + Sync {
 }
 
 impl BatchingKey for BatchSpec {
-    fn is_same(&self, other: &dyn BatchingKey) -> bool {
+    fn can_share_batch(&self, other: &dyn BatchingKey) -> bool {
         let other: &dyn Any = other;
         other.downcast_ref() == Some(self)
     }

@@ -54,7 +54,7 @@ impl Caller for Worker {
         spec: &dyn Fn() -> BatchSpec,
     ) -> Result<Arc<Promise>, BatchEnd> {
         let called = CallBatch {
-            call_number: call.key.call_number().and_then(OnceLock::get).copied(),
+            call_number: call.batching_key.call_number().and_then(OnceLock::get).copied(),
             spec: spec(),
             context: Bytes::new(),
             cut: call.to_segment(),
@@ -62,7 +62,7 @@ impl Caller for Worker {
         };
         let submitted = wait_for_calls().and_then(|()| tasks::submit(called));
         let (batch, number) = submitted.map_err(|why| BatchEnd::TaskCannotWait(why.to_string()))?;
-        if let Some(shared) = call.key.call_number() {
+        if let Some(shared) = call.batching_key.call_number() {
             shared.get_or_init(|| number);
         }
         let promise = promise_of(batch, call.function);
@@ -112,12 +112,12 @@ fn promise_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Pr
     Promise::new(PromiseParams {
         awaited: Awaited { task: TaskId { batch, index: 0 }, follow: false },
         cluster: ClusterId::default(),
-        home: caller(),
-        returns: None,
+        source: caller(),
+        return_type: None,
         function,
-        origin: None,
-        flattens: false,
-        counted: false,
-        will_arrive: false,
+        parent: None,
+        flattens_parent_result: false,
+        is_ref_counted: false,
+        is_outcome_expected: false,
     })
 }

@@ -77,7 +77,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         );
         return Err(io::Error::other(message));
     }
-    blob_socket::open(blob_fd);
+    blob_socket::set_socket(blob_fd);
     let isolation =
         std::env::var(ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
     let is_exclusive = isolation == Some(Isolation::Task);

@@ -85,7 +85,7 @@ impl Session {
             return Ok(());
         }
         let arrays = referenced_arrays.iter().filter_map(|ReferencedArray { mapping, .. }| {
-            let blob = BlobRef { id: mapping.known_blob()?, bytes: mapping.content().bytes() };
+            let blob = BlobRef { id: mapping.known_blob_id()?, bytes: mapping.content().bytes() };
             Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as KeepAlive]))
         });
         let large = large.iter().map(|blob| (*blob, None, held.to_vec()));

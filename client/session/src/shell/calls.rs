@@ -59,7 +59,7 @@ impl ParallelBatch {
         context: Bytes,
         opened_at: Instant,
     ) -> Self {
-        let consumed_segments = outbox.inbox.rules().hold.then_some(0);
+        let consumed_segments = outbox.inbox.rules().holds_all_outcomes.then_some(0);
         let unfinished = RangeSet::new();
         let first_task = 0;
         let next_task = Some(0);
@@ -87,8 +87,8 @@ impl ParallelBatch {
     pub(super) fn deliver(&mut self, range: TaskRange, outcomes: Outcomes) -> Option<u32> {
         let range = TaskRange::new(self.first_task + range.start, self.first_task + range.end);
         self.unfinished.remove(range);
-        self.outbox.release(range);
-        if self.outbox.inbox.deliver(self.outbox.part, range, outcomes) {
+        self.outbox.release_keep_alives(range);
+        if self.outbox.inbox.deliver(self.outbox.part_index, range, outcomes) {
             self.outbox.stop();
         }
         self.consumed_segments = self.consumed_segments.map(|held| held + 1);
@@ -97,15 +97,15 @@ impl ParallelBatch {
 
     fn track_new_tasks(&mut self, cut: &CallSegment) {
         if let Some(next) = &mut self.next_task {
-            self.unfinished.insert(TaskRange::new(*next, *next + cut.tasks));
-            *next += cut.tasks;
+            self.unfinished.insert(TaskRange::new(*next, *next + cut.task_count));
+            *next += cut.task_count;
         }
         self.has_dependencies |= !cut.dependencies.is_empty();
     }
 
     /// The argument segments of `tasks`. `None` if some were dropped to save memory.
     fn argument_segments(&self, tasks: TaskRange) -> Option<ArgumentSegments> {
-        let pending = self.outbox.inbox.state().pending_of(self.outbox.part).covering(tasks);
+        let pending = self.outbox.inbox.lock_state().pending_arguments_mut(self.outbox.part_index).segments_covering(tasks);
         let cut = pending.into_iter().filter(|_| !tasks.is_empty()).map(|pending| {
             let own = pending.range.intersection(tasks);
             let from = pending.range.start;
@@ -147,7 +147,7 @@ impl Shell {
         let (batch, sequence) = self.session.submits.next_batch_id()?;
         let spec = Arc::clone(&call.spec);
         let context = call.context.clone();
-        let number = call.outbox.inbox.get_or_init_number(sequence);
+        let number = call.outbox.inbox.get_or_init_call_number(sequence);
         self.events.push(Event::OpenBatch { batch, sequence, first_sequence: number, spec, context, keeps_outcomes: false });
         self.batches.insert(batch, ActiveBatch::Parallel(call));
         Some(batch)
@@ -173,12 +173,12 @@ impl Shell {
             }
         }
         if let [batch] = *batches
-            && taken.consumed > 0
+            && taken.consumed_segments > 0
             && !self.resubmitted_batches.contains_key(&outbox_key(outbox))
         {
-            self.events.push(Event::Consumed { batch, segments: taken.consumed });
+            self.events.push(Event::Consumed { batch, segments: taken.consumed_segments });
         }
-        if let Some(reason) = taken.cancel {
+        if let Some(reason) = taken.cancel_reason {
             self.resubmitted_batches.remove(&outbox_key(outbox));
             self.cancel_batches(batches, &reason);
         }
@@ -245,7 +245,7 @@ impl Shell {
                 }
             };
             outbox.stop();
-            outbox.inbox.end(outbox.part, end);
+            outbox.inbox.end_part(outbox.part_index, end);
         }
         if tasks > 0 {
             notice(format_args!(

@@ -140,7 +140,7 @@ impl Shell {
     /// arrays.
     pub(super) fn leaves_results_on_workers(&self, batch: BatchId) -> bool {
         let opened = self.batches.get(&batch);
-        matches!(opened, Some(ActiveBatch::Parallel(call)) if call.outbox.inbox.leaves_large_on_workers())
+        matches!(opened, Some(ActiveBatch::Parallel(call)) if call.outbox.inbox.defers_large_results())
     }
 
     /// How many workers keep the arrays that a task has left.

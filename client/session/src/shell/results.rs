@@ -72,7 +72,7 @@ impl Shell {
         if !called {
             return self.session.detached_job.push_outcomes(batch, range, segment, arrays);
         }
-        let mut names = Outcomes::large_results(&segment);
+        let mut names = Outcomes::large_result_refs(&segment);
         if self.leaves_results_on_workers(batch) {
             names.retain(|large| !arrays.iter().any(|left| left.content() == large.content()));
         }
@@ -80,13 +80,13 @@ impl Shell {
             self.batches_with_blobs.insert(batch);
         }
         if self.blobs.data_plane().is_none() {
-            let outcomes = Outcomes::claimed(segment, |row, id| {
+            let outcomes = Outcomes::with_local_results(segment, |row, id| {
                 self.blobs.claim_blob(TaskId { batch, index: range.start + row }, id)
             });
             return self.deliver_outcomes(batch, range, Ok(outcomes.with_arrays(arrays)));
         }
         if names.is_empty() && !self.deliveries.has_queued(&batch) {
-            return self.deliver_outcomes(batch, range, Ok(Outcomes::plain(segment).with_arrays(arrays)));
+            return self.deliver_outcomes(batch, range, Ok(Outcomes::from_segment(segment).with_arrays(arrays)));
         }
         self.deliveries.push_outcomes(batch, range, (segment, arrays), names);
         self.start_queued_fetches();
@@ -143,7 +143,7 @@ impl Shell {
                         .fetch_results
                         .into_iter()
                         .map(|(id, result)| (id, result.map(|it| it as _)));
-                    let outcomes = Outcomes::received(segment, stored);
+                    let outcomes = Outcomes::with_fetched_results(segment, stored);
                     let outcomes = outcomes.map(|outcomes| outcomes.with_arrays(arrays));
                     self.deliver_outcomes(batch, ready.range, outcomes);
                 }

@@ -36,13 +36,13 @@ pub(super) struct SingleCalls {
 /// The specification of the shared batch that this call can join, or `None` if it needs its own.
 /// Concurrency, range size and failure limit mean nothing for one task, so they are normalized.
 pub(super) fn shared_batch_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<BatchSpec> {
-    let (spec, context) = taken.open.as_ref()?;
-    let lone = |cut: &CallSegment| cut.tasks == 1 && cut.dependencies.is_empty();
+    let (spec, context) = taken.batch_to_open.as_ref()?;
+    let lone = |cut: &CallSegment| cut.task_count == 1 && cut.dependencies.is_empty();
     let one_task = taken.sealed && matches!(&taken.segments[..], [only] if lone(only));
     let alone = one_task && outbox.inbox.has_single_part();
     let Policy { deadline_ms, prefer, batch_size, .. } = &spec.policy;
     let whole = deadline_ms.is_some() || *prefer == Prefer::Threads;
-    if !alone || whole || !context.is_empty() || taken.cancel.is_some() {
+    if !alone || whole || !context.is_empty() || taken.cancel_reason.is_some() {
         return None;
     }
     let policy = Policy {
@@ -100,7 +100,7 @@ impl SingleCalls {
                 _ => outcomes.extract_row(row)?,
             };
             if let Some(call) = self.remove(task) {
-                call.inbox.finish(call.part, one);
+                call.inbox.finish_single_task_part(call.part_index, one);
             }
         }
         Ok(())
@@ -109,7 +109,7 @@ impl SingleCalls {
     /// Ends all remaining calls.
     pub(super) fn end(self, end: &BatchEnd) {
         for call in self.outboxes.into_iter().flatten() {
-            call.inbox.end(call.part, end.clone());
+            call.inbox.end_part(call.part_index, end.clone());
         }
     }
 }
@@ -126,18 +126,18 @@ impl Shell {
             let end = BatchEnd::Unreadable(
                 "the call was never sent, because a bug in allhands damaged its arguments".into(),
             );
-            return call.inbox.end(call.part, end);
+            return call.inbox.end_part(call.part_index, end);
         };
         let mut strings = [&[][..]; ARITY_MAX];
         // This process wrote the segment, so the row is valid.
         let (tag, arity) = arguments.row(0, &mut strings).unwrap_or_default();
         let submission = Submission {
-            chunk_needs: cut.needs.and_then(|needs| ChunkNeeds::of_first_task(&needs)),
+            chunk_needs: cut.chunk_needs.and_then(|needs| ChunkNeeds::of_first_task(&needs)),
             ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
         };
         // Cannot fail: `init_batch_ids` runs before the loop.
         let Some(task) = self.session.add_single_parallel_call(submission, &|| spec.clone()) else { return };
-        call.set_destination(Destination::Task(task.batch, task.index));
+        call.set_destination(Destination::SharedBatch(task.batch, task.index));
         let opened = self.batches.entry(task.batch);
         if let ActiveBatch::SingleCalls(singles) =
             opened.or_insert_with(|| ActiveBatch::SingleCalls(SingleCalls::new(spec)))

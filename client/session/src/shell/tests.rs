@@ -125,7 +125,7 @@ fn idle_client_uses_little_cpu() {
 fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
-    let rules = OutcomeRules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let rules = OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false, replicas: None };
     let outbox = Arc::new(Outbox::new(
         spec(),
         Bytes::new(),
@@ -140,16 +140,16 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
 
     let promise = submit(&session, "one", &[]).unwrap();
     let named = promise.awaited().task.batch;
-    let needs = [ReferencedExecution { promise, need: DependencyKind::Value, place: 0 }];
+    let needs = [ReferencedExecution { promise, dependency_kind: DependencyKind::Value, argument_index: 0 }];
     push(&needs);
     for _ in 0..2 {
         shell.next_flush_at = Some(Instant(0));
         shell.on_alarm();
     }
     let appended = shell.events.iter().filter_map(|event| match event {
-        Event::Append { batch, .. } => Some(Destination::Whole(*batch)),
+        Event::Append { batch, .. } => Some(Destination::OwnBatch(*batch)),
         _ => None,
     });
-    let expected = [Destination::Whole(named), outbox.destination().unwrap()];
+    let expected = [Destination::OwnBatch(named), outbox.destination().unwrap()];
     assert_eq!(appended.collect::<Vec<_>>(), expected);
 }

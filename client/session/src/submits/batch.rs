@@ -224,7 +224,7 @@ impl KeptBatch {
         let tasks = tasks.min(self.task_count);
         let call_count = (tasks.saturating_sub(self.committed_tasks) as usize).min(self.uncommitted.len());
         self.committed_tasks = self.committed_tasks.max(tasks);
-        self.arguments.commit(tasks, 1);
+        self.arguments.mark_committed(tasks, 1);
         let mut committed = CommittedCalls { call_count, ..CommittedCalls::default() };
         for UncommittedCall { argument_bytes, dependencies } in self.uncommitted.drain(..call_count) {
             committed.argument_bytes += argument_bytes;
@@ -257,8 +257,8 @@ impl KeptBatch {
             let codec = segment.codec();
             let bytes = copy_or_share(segment, string);
             let arrays = Arc::default();
-            let error = error_text_of(segment, row);
-            let outcome = Outcome { tag, codec, bytes, arguments: None, arrays, error };
+            let error_text = error_text_of(segment, row);
+            let outcome = Outcome { tag, codec, bytes, arguments: None, arrays, error_text };
             Some((promise, Settled::Outcome(outcome)))
         });
         settled.collect()
@@ -290,8 +290,8 @@ impl KeptBatch {
         self.result_bytes += segment.bytes().len() as u64 + large.sum::<u64>();
         self.settled_tasks.insert(range);
         let valueless = segment.tag_ranges().any(|(tag, _)| !is_value(tag));
-        let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
-        self.arguments.finish(range);
+        let pending = if valueless { self.arguments.segments_covering(range) } else { Vec::new() };
+        self.arguments.mark_finished(range);
         let mut settlements = ArrivedOutcomes::default();
         let arrays: BTreeMap<_, _> = arrays.iter().map(|it| (it.content(), it)).collect();
         for (row, task) in (0u32..).zip(range.start..range.end) {
@@ -321,8 +321,8 @@ impl KeptBatch {
                         of.map(|pending| (pending.arguments.clone(), task - pending.range.start));
                     let bytes = copy_or_share(segment, string);
                     let codec = segment.codec();
-                    let error = error_text_of(segment, row);
-                    Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
+                    let error_text = error_text_of(segment, row);
+                    Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error_text })
                 }
                 None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),
             };

@@ -65,7 +65,7 @@ impl OpenBatch {
 
     /// Whether `task` is in this batch's open segment.
     fn is_in_open_segment(&self, task: TaskId) -> bool {
-        self.id == task.batch && task.index >= self.writer.tasks() - self.writer.open_tasks()
+        self.id == task.batch && task.index >= self.writer.tasks_written() - self.writer.open_segment_tasks()
     }
 }
 
@@ -78,12 +78,12 @@ impl SubmitTable {
         spec: &dyn Fn() -> BatchSpec,
         kept: bool,
     ) -> Option<TaskId> {
-        let at = self.find_open_batch(call.key, kept).or_else(|| self.open_batch(call.key, spec(), kept))?;
+        let at = self.find_open_batch(call.batching_key, kept).or_else(|| self.open_batch(call.batching_key, spec(), kept))?;
         let id = self.open_batches[at].id;
-        if !self.open_batches[at].writer.fits(call.codec, call.bytes(), call.needs.len()) {
+        if !self.open_batches[at].writer.fits(call.codec, call.encoded_bytes(), call.dependencies.len()) {
             self.flush_segment_at(at);
         }
-        for named in call.needs {
+        for named in call.dependencies {
             let on = named.promise.awaited().task;
             if on.batch != id
                 && let Some(other) = self.open_batches.iter().position(|open| open.is_in_open_segment(on))
@@ -92,12 +92,12 @@ impl SubmitTable {
             }
         }
         let writer = &mut self.open_batches[at].writer;
-        let index = writer.tasks();
+        let index = writer.tasks_written();
         if let Some(parts) = call.chunk_needs.take() {
             writer.set_next_needs(parts);
         }
-        let strings = call.strings.iter().copied();
-        writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
+        let strings = call.encoded_arguments.iter().copied();
+        writer.push(call.codec, call.tag, strings, call.dependencies, call.stored_bytes);
         if writer.is_full() {
             self.flush_segment_at(at);
         }
@@ -106,10 +106,10 @@ impl SubmitTable {
 
     /// Finds the open batch for `key`. If it is full, seals it instead.
     fn find_open_batch(&mut self, key: &dyn BatchingKey, kept: bool) -> Option<usize> {
-        let at = self.open_batches.iter().position(|open| open.keeps_outcomes == kept && open.key.is_same(key))?;
+        let at = self.open_batches.iter().position(|open| open.keeps_outcomes == kept && open.key.can_share_batch(key))?;
         let OpenBatch { id, writer, append_count, .. } = &self.open_batches[at];
         let is_full = *append_count >= APPENDS_PER_BATCH_MAX
-            || writer.tasks() >= TASKS_PER_BATCH_MAX
+            || writer.tasks_written() >= TASKS_PER_BATCH_MAX
             || self.batches.get(id).is_some_and(KeptBatch::has_reached_result_limit);
         if is_full {
             self.seal(at);
@@ -148,7 +148,7 @@ impl SubmitTable {
         let Some(cut) = open.writer.cut() else { return };
         open.append_count += 1;
         if let Some(batch) = self.batches.get_mut(&open.id) {
-            batch.arguments.push(cut.tasks, cut.segment.clone(), cut.stored);
+            batch.arguments.push(cut.task_count, cut.segment.clone(), cut.offloaded_bytes);
         }
         self.events.push(append_event(open.id, cut));
     }
@@ -191,8 +191,8 @@ impl Session {
         for at in 0..table.open_batches.len() {
             table.flush_segment_at(at);
             let OpenBatch { writer, last_growth, .. } = &mut table.open_batches[at];
-            if last_growth.is_none_or(|(tasks, _)| tasks != writer.tasks()) {
-                *last_growth = Some((writer.tasks(), now));
+            if last_growth.is_none_or(|(tasks, _)| tasks != writer.tasks_written()) {
+                *last_growth = Some((writer.tasks_written(), now));
             }
         }
         let pause = self.round_trip() / FLUSHES_PER_ROUND_TRIP;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::FetchedBlob;
-use allhands_calls::promise::{FetchedValue, Outcome, Promise, Settled, outcome_of};
+use allhands_calls::promise::{FetchedValue, Outcome, Promise, Settled, parse_single_outcome};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
@@ -78,12 +78,12 @@ impl Session {
     pub(crate) fn settle_requested(&self, given: Vec<(OutcomeReply, Vec<Arc<Mapping>>)>) {
         for (OutcomeReply { awaited, outcome, .. }, arrays) in given {
             let promises = self.submits.table().requested_outcomes.take(awaited);
-            let settled = match outcome_of(&outcome.bytes) {
+            let settled = match parse_single_outcome(&outcome.bytes) {
                 Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
                 None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),
             };
             for promise in promises.iter().filter_map(Weak::upgrade) {
-                if settled.resident().is_some() {
+                if settled.resident_location().is_some() {
                     let mut table = self.submits.table();
                     table.register_unfetched_value(&promise, &settled, true);
                     self.notify_loop(table);
@@ -98,7 +98,7 @@ impl Session {
         let Some(data_plane) = data.data_plane() else {
             let gone = "the worker that ran the task no longer has its result";
             let here = data.local_result(&reference.id).map(|blob| FetchedValue::Stored(blob, None));
-            return promise.put_large(here.ok_or_else(|| gone.into()));
+            return promise.set_large_result(here.ok_or_else(|| gone.into()));
         };
         let mut table = self.submits.table();
         let waiting = table.fetch_waiters.entry(reference.id).or_default();
@@ -120,7 +120,7 @@ impl Session {
     pub(crate) fn deliver_to_promises(&self, blob: BlobId, result: &FetchedResult) {
         let waiting = self.submits.table().fetch_waiters.remove(&blob).unwrap_or_default();
         for promise in waiting.iter().filter_map(Weak::upgrade) {
-            promise.put_large(result.clone().and_then(|received| match received.blob().cloned() {
+            promise.set_large_result(result.clone().and_then(|received| match received.blob().cloned() {
                 Some(blob) => Ok(FetchedValue::Stored(blob, Some(received))),
                 None => Err("the local copy has disappeared: was TMPDIR cleaned?".into()),
             }));

@@ -47,7 +47,7 @@ impl SubmitTable {
         settled: &Settled,
         is_wanted: bool,
     ) {
-        let Some(value) = settled.resident() else { return };
+        let Some(value) = settled.resident_location() else { return };
         let new = || MissingValue { value, promises: Vec::new(), has_reader: false };
         self.unfetched_values
             .0
@@ -95,7 +95,7 @@ impl Session {
         let missing = table.unfetched_values.0.remove(&id.task);
         drop(table);
         for promise in missing.iter().flat_map(|it| &it.promises).filter_map(Weak::upgrade) {
-            promise.put_large(value.clone().map(FetchedValue::Bytes));
+            promise.set_large_result(value.clone().map(FetchedValue::Bytes));
         }
         self.submits.calls_ended.notify_all();
     }

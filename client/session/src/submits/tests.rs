@@ -40,13 +40,13 @@ fn submit_with(
 ) -> Result<Arc<Promise>, BatchEnd> {
     let named = |promise: &&Arc<Promise>| ReferencedExecution {
         promise: Arc::clone(promise),
-        need: DependencyKind::Value,
-        place: 0,
+        dependency_kind: DependencyKind::Value,
+        argument_index: 0,
     };
     let needs: Vec<ReferencedExecution> = names.iter().map(named).collect();
     let key = &BatchSpec { name: function.into(), ..spec() };
     let strings = &[argument];
-    session.submit_call(Submission { needs: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
+    session.submit_call(Submission { dependencies: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
 }
 
 /// What the loop sees, in short.

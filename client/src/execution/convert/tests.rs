@@ -31,7 +31,7 @@ fn filling_of<R>(call: &Delayed<R>) -> (ArgumentRecipe, Vec<(TaskId, DependencyK
         .call
         .dependencies()
         .iter()
-        .map(|named| (named.promise.awaited().task, named.need, named.place));
+        .map(|named| (named.promise.awaited().task, named.dependency_kind, named.argument_index));
     (filling, needs.collect())
 }
 
@@ -145,7 +145,7 @@ fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
     let execution = unknown::<u8>(task(1));
     let handle = given::<Execution<u8>>(&execution);
     let needs = |call: &[referenced::ReferencedExecution]| -> Vec<(TaskId, DependencyKind)> {
-        call.iter().map(|named| (named.promise.awaited().task, named.need)).collect()
+        call.iter().map(|named| (named.promise.awaited().task, named.dependency_kind)).collect()
     };
     assert_eq!(handle.call.arguments.stand_in_mask(), 0);
     assert_eq!(needs(handle.call.dependencies()), [(task(1), DependencyKind::Handle)]);
@@ -162,7 +162,7 @@ fn nested_task_handle_is_flattened_when_passed_to_a_parameter_that_takes_a_handl
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.
     assert_eq!(
-        (call.call.arguments.stand_in_mask(), call.call.dependencies()[0].need),
+        (call.call.arguments.stand_in_mask(), call.call.dependencies()[0].dependency_kind),
         (0, DependencyKind::Handle)
     );
     let bytes = call.call.arguments.iter().next().unwrap();

@@ -49,7 +49,7 @@ impl LevelRun {
         let plan = RunConfig { options, failure_limit: None, err_is_failure: false, map_context };
         let cluster = ClusterEngine::open(plan, false)?;
         let calls = CallReader::new(source, false);
-        cluster.run.outcomes.run.inbox.leave_large_on_workers(true);
+        cluster.run.outcomes.run.inbox.set_defer_large_results(true);
         let display = options.progress_display(calls.remaining(source));
         let mergeable_calls = MergeableCalls::new(forward, &cluster.run.outcomes.run, options);
         Ok(Self { engine: Some(cluster), calls, mergeable_calls, display, failure_limit })

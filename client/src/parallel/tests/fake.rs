@@ -417,7 +417,7 @@ impl Batch {
             let ran = ran.and_then(|strings| {
                 let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
                 let (ran, _) =
-                    referenced::gather(|| panics::catch(|| call(codec, &strings, &mut out)));
+                    referenced::collect_executions(|| panics::catch(|| call(codec, &strings, &mut out)));
                 ran
             });
             let tag = match ran {

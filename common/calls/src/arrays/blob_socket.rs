@@ -35,13 +35,13 @@ use crate::arrays::cache;
 static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
 
 /// Sets the socket for all requests of this process.
-pub fn open(socket: OwnedFd) {
+pub fn set_socket(socket: OwnedFd) {
     _ = SOCKET.set(socket);
 }
 
 /// Starts, once, a thread that empties the cache of mappings whenever the worker sends
 /// `RELEASE_MAPPED_BLOBS`.
-fn evict_when_crowded(socket: &'static OwnedFd) {
+fn start_eviction_listener(socket: &'static OwnedFd) {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         let thread = thread::Builder::new().name("allhands-maps".into()).stack_size(64 << 10);
@@ -61,17 +61,17 @@ fn evict_when_crowded(socket: &'static OwnedFd) {
 #[derive(Debug)]
 pub struct LentRange {
     /// The range of the content that `file` holds.
-    pub bytes: Range<u64>,
+    pub byte_range: Range<u64>,
     pub file: FileRange,
     /// The identity of the file, if it is a file in place.
-    pub in_place: Option<FileRef>,
+    pub in_place_file: Option<FileRef>,
 }
 
 /// Borrows a file that holds at least the bytes `range` of `content`.
 ///
 /// # Errors
 /// The worker cannot provide them, or this process is no executor and has no worker.
-pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
+pub fn borrow_range(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
             "an array of {} bytes is not held by this process: keep the original handle alive \
@@ -80,18 +80,18 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
         );
         return Err(Cause::BlobLost { message, blob: None });
     };
-    evict_when_crowded(socket);
+    start_eviction_listener(socket);
     let unlent = |what: &dyn Display| Cause::Unlent { message: format!("{content}: {what}") };
     match round_trip(
         socket,
         &BlobRequest::Borrow { content, start: range.start, end: range.end },
         None,
     ) {
-        Ok((BlobReply::Lent { start, end, offset, in_place }, Some(file)))
+        Ok((BlobReply::Lent { start, end, offset, in_place: in_place_file }, Some(file)))
             if start <= range.start && range.end <= end =>
         {
             let file = FileRange { file, offset, bytes: end - start };
-            Ok(LentRange { bytes: start..end, file, in_place })
+            Ok(LentRange { byte_range: start..end, file, in_place_file })
         }
         Ok((BlobReply::Lent { .. }, Some(_))) => Err(unlent(
             &"the worker provided the wrong part of the array: this is a bug in allhands",
@@ -108,7 +108,7 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
 ///
 /// # Errors
 /// Memory or the worker's store has no room for the bytes.
-pub fn deposit(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause> {
+pub fn store_array(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause> {
     send_to_store(task, &[array], false)
 }
 
@@ -116,7 +116,7 @@ pub fn deposit(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause> {
 ///
 /// # Errors
 /// As [`deposit`].
-pub fn deposit_result(task: StartedTaskRef, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
+pub fn store_result(task: StartedTaskRef, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
     send_to_store(task, pieces, true)
 }
 
@@ -136,10 +136,10 @@ fn send_to_store(
         true => BlobRequest::Result { task, bytes },
         false => BlobRequest::Deposit { task, bytes },
     };
-    stored_reference(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
+    blob_ref_from_reply(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
 }
 
-fn stored_reference(reply: BlobReply) -> Result<BlobRef, Cause> {
+fn blob_ref_from_reply(reply: BlobReply) -> Result<BlobRef, Cause> {
     match reply {
         BlobReply::Stored(reference) => Ok(reference),
         BlobReply::Refused(cause) => Err(cause),
@@ -153,8 +153,8 @@ fn stored_reference(reply: BlobReply) -> Result<BlobRef, Cause> {
 /// the array.
 #[derive(Debug)]
 pub struct BlobStream {
-    pieces: PiecesWriter<PipeWriter>,
-    reply: OwnedFd,
+    pipe_writer: PiecesWriter<PipeWriter>,
+    reply_socket: OwnedFd,
     _permit: WriterPermit,
 }
 
@@ -162,12 +162,12 @@ pub struct BlobStream {
 #[derive(Debug)]
 struct WriterPermit;
 
-static WRITERS: AtomicUsize = AtomicUsize::new(0);
+static ACTIVE_WRITERS: AtomicUsize = AtomicUsize::new(0);
 
 impl WriterPermit {
-    fn take() -> Result<Self, Cause> {
+    fn try_acquire() -> Result<Self, Cause> {
         let one_more = |writers| (writers < WRITERS_MAX).then_some(writers + 1);
-        match WRITERS.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
+        match ACTIVE_WRITERS.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
             Ok(_) => Ok(Self),
             Err(_) => Err(Cause::BadResult {
                 message: format!(
@@ -181,7 +181,7 @@ impl WriterPermit {
 
 impl Drop for WriterPermit {
     fn drop(&mut self) {
-        WRITERS.fetch_sub(1, Ordering::Relaxed);
+        ACTIVE_WRITERS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -189,14 +189,14 @@ impl Drop for WriterPermit {
 ///
 /// # Errors
 /// There is no worker, or this process has too many files open or writes too many arrays.
-pub fn stream(task: StartedTaskRef) -> Result<BlobStream, Cause> {
-    let permit = WriterPermit::take()?;
+pub fn open_stream(task: StartedTaskRef) -> Result<BlobStream, Cause> {
+    let permit = WriterPermit::try_acquire()?;
     let start = || -> io::Result<BlobStream> {
         let socket = SOCKET.get().ok_or(io::ErrorKind::NotConnected)?;
         let (theirs, mine) = io::pipe()?;
         let request = BlobRequest::Stream { task };
-        let reply = send_request(socket, &request, Some(&theirs.into()))?;
-        Ok(BlobStream { pieces: PiecesWriter::new(mine), reply, _permit: permit })
+        let reply_socket = send_request(socket, &request, Some(&theirs.into()))?;
+        Ok(BlobStream { pipe_writer: PiecesWriter::new(mine), reply_socket, _permit: permit })
     };
     start().map_err(|error| stream_error(&error))
 }
@@ -211,7 +211,7 @@ impl BlobStream {
     /// # Errors
     /// The worker has no room for it.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), Cause> {
-        self.pieces.push(bytes).map_err(|error| self.write_error(&error))
+        self.pipe_writer.push(bytes).map_err(|error| self.explain_write_error(&error))
     }
 
     /// Ends the array and returns its reference.
@@ -219,16 +219,16 @@ impl BlobStream {
     /// # Errors
     /// As [`push`](Self::push).
     pub fn finish(self) -> Result<BlobRef, Cause> {
-        let Self { pieces, reply, _permit } = self;
+        let Self { pipe_writer, reply_socket, _permit } = self;
         // If the worker has stopped reading, its reply says why.
-        _ = pieces.finish();
-        stored_reference(receive_reply(&reply).map_err(|error| stream_error(&error))?.0)
+        _ = pipe_writer.finish();
+        blob_ref_from_reply(receive_reply(&reply_socket).map_err(|error| stream_error(&error))?.0)
     }
 
     /// Explains a failed write, with the worker's refusal if there is one.
-    fn write_error(&self, error: &io::Error) -> Cause {
+    fn explain_write_error(&self, error: &io::Error) -> Cause {
         if error.kind() == io::ErrorKind::BrokenPipe
-            && let Ok((BlobReply::Refused(cause), _)) = receive_reply(&self.reply)
+            && let Ok((BlobReply::Refused(cause), _)) = receive_reply(&self.reply_socket)
         {
             return cause;
         }

@@ -17,9 +17,9 @@ static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
 });
 
 /// The maximum total size of the cached mappings.
-const BYTES_MAX: u64 = 8 << 30;
+const CACHED_BYTES_MAX: u64 = 8 << 30;
 
-static CACHED: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
+static CACHED_MAPPINGS: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
 
 /// When a mapping was last used, on a counter that all mappings share.
 #[derive(Debug, Default)]
@@ -27,8 +27,8 @@ pub struct LastUsed(AtomicU64);
 
 impl LastUsed {
     pub fn touch(&self) {
-        static USES: AtomicU64 = AtomicU64::new(1);
-        self.0.store(USES.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+        static USE_COUNTER: AtomicU64 = AtomicU64::new(1);
+        self.0.store(USE_COUNTER.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
     }
 
     fn get(&self) -> u64 {
@@ -38,14 +38,14 @@ impl LastUsed {
 
 /// Caches `mapping`, and evicts others if necessary.
 pub fn insert(mapping: &Arc<Mapping>) {
-    let mut cached = CACHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cached = CACHED_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner);
     // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system
     // call, so only large mappings are checked.
     let is_stale =
-        |cached: &mut Arc<Mapping>| cached.length() >= 1 << 20 && cached.check().is_err();
+        |cached: &mut Arc<Mapping>| cached.mapped_len() >= 1 << 20 && cached.check_unchanged().is_err();
     let mut evicted: Vec<_> = cached.extract_if(.., is_stale).collect();
     while !cached.is_empty()
-        && (cached.len() >= *MAPS_MAX || total_bytes(&cached) + mapping.length() > BYTES_MAX)
+        && (cached.len() >= *MAPS_MAX || total_bytes(&cached) + mapping.mapped_len() > CACHED_BYTES_MAX)
     {
         let oldest = (0..cached.len()).min_by_key(|at| cached[*at].last_used().get()).unwrap_or(0);
         evicted.push(cached.swap_remove(oldest));
@@ -61,10 +61,10 @@ pub fn insert(mapping: &Arc<Mapping>) {
 
 /// Empties the cache. Mappings that tasks still use stay mapped.
 pub fn clear() {
-    let evicted = std::mem::take(&mut *CACHED.lock().unwrap_or_else(PoisonError::into_inner));
+    let evicted = std::mem::take(&mut *CACHED_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner));
     drop(evicted);
 }
 
 fn total_bytes(cached: &[Arc<Mapping>]) -> u64 {
-    cached.iter().map(|mapping| mapping.length()).sum()
+    cached.iter().map(|mapping| mapping.mapped_len()).sum()
 }

@@ -16,9 +16,9 @@ static HAS_HANDLES: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// Whether arguments are being written.
-    static WRITING: Cell<bool> = const { Cell::new(false) };
+    static IS_RECORDING: Cell<bool> = const { Cell::new(false) };
     /// The arrays recorded so far.
-    static RECORDED: RefCell<Vec<ReferencedArray>> = const { RefCell::new(Vec::new()) };
+    static RECORDED_ARRAYS: RefCell<Vec<ReferencedArray>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An array that arguments refer to, and the range that their handles cover.
@@ -26,7 +26,7 @@ thread_local! {
 pub struct ReferencedArray {
     pub mapping: Arc<Mapping>,
     /// The smallest range that covers all handles on the array.
-    pub bytes: Range<u64>,
+    pub byte_range: Range<u64>,
 }
 
 /// The blob references of `mappings`, without duplicates.
@@ -51,16 +51,16 @@ pub fn is_enabled() -> bool {
 
 /// Records a handle on the bytes `range` of `mapping`, if an argument is being written.
 pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
-    if !WRITING.get() {
+    if !IS_RECORDING.get() {
         return;
     }
-    RECORDED.with_borrow_mut(|named| {
+    RECORDED_ARRAYS.with_borrow_mut(|named| {
         match named.iter_mut().find(|there| Arc::ptr_eq(&there.mapping, mapping)) {
-            Some(ReferencedArray { bytes, .. }) => {
-                *bytes = bytes.start.min(range.start)..bytes.end.max(range.end);
+            Some(ReferencedArray { byte_range, .. }) => {
+                *byte_range = byte_range.start.min(range.start)..byte_range.end.max(range.end);
             }
             None => {
-                named.push(ReferencedArray { mapping: Arc::clone(mapping), bytes: range.clone() });
+                named.push(ReferencedArray { mapping: Arc::clone(mapping), byte_range: range.clone() });
             }
         }
     });
@@ -70,21 +70,21 @@ pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
 #[inline]
 pub fn recording<R>(write: impl FnOnce() -> R) -> R {
     // A `Serialize` implementation may make another call, so this can nest.
-    let _before = is_enabled().then(|| WritingGuard(WRITING.replace(true)));
+    let _before = is_enabled().then(|| RecordingGuard(IS_RECORDING.replace(true)));
     write()
 }
 
 /// Restores `WRITING` on drop, also if a user's `Serialize` panics.
-struct WritingGuard(bool);
+struct RecordingGuard(bool);
 
-impl Drop for WritingGuard {
+impl Drop for RecordingGuard {
     fn drop(&mut self) {
-        WRITING.set(self.0);
+        IS_RECORDING.set(self.0);
     }
 }
 
 /// Takes the arrays that this thread has recorded since the last call.
 #[inline]
 pub fn take() -> Vec<ReferencedArray> {
-    if is_enabled() { RECORDED.take() } else { Vec::new() }
+    if is_enabled() { RECORDED_ARRAYS.take() } else { Vec::new() }
 }

@@ -25,7 +25,7 @@ use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, install_sigbus_handler};
 
 use super::cache::{self, LastUsed};
-use super::transport::{BlobPinner, Offering, RemoteBlob};
+use super::transport::{BlobPinner, BlobOfferGuard, RemoteBlob};
 use super::{handles, task};
 use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
@@ -36,16 +36,16 @@ use crate::error::{Error, ErrorKind, Result};
 pub struct Mapping {
     content: Content,
     /// The range of the content that `map` covers.
-    mapped: Range<u64>,
+    mapped_range: Range<u64>,
     /// Empty until the bytes are first needed.
     map: OnceLock<Map>,
     origin: Origin,
     /// Whether a task of this process has stored the array with the worker.
-    made_here: AtomicBool,
+    is_stored_by_local_task: AtomicBool,
     /// Replicas on workers, requested with `replicate`.
     replication: Mutex<Option<ReplicationGuard>>,
     /// The blob identity of a file in place, once it has been hashed.
-    as_blob: OnceLock<Content>,
+    hashed_content: OnceLock<Content>,
     last_used: LastUsed,
 }
 
@@ -53,11 +53,11 @@ pub struct Mapping {
 #[derive(Debug)]
 pub enum Origin {
     /// This process put them into a store.
-    Put(Stored),
+    Put(StoredBlob),
     /// A task has left them with a worker on another machine.
     Remote(Box<dyn RemoteBlob>),
     /// They are in a file that this process has opened.
-    InPlace { file: Arc<FileInPlace>, offers: Offers },
+    InPlace { file: Arc<FileInPlace>, offers: FileOfferGuards },
     /// Lent by the worker: the file, the offset of the mapped bytes in it, and its identity if it
     /// is a file in place.
     Lent(OwnedFd, u64, Option<FileRef>),
@@ -66,22 +66,22 @@ pub enum Origin {
 /// A blob that this process has put into a store for a cluster. The store keeps the blob until this
 /// is dropped.
 #[derive(Debug)]
-pub struct Stored {
+pub struct StoredBlob {
     cluster: ClusterId,
     blob: Blob,
     /// Offers the blob to workers on other machines.
-    offering: Option<Box<dyn Offering>>,
+    offer_guard: Option<Box<dyn BlobOfferGuard>>,
 }
 
-impl Stored {
+impl StoredBlob {
     /// A blob in the store of an embedded cluster.
     pub const fn local(cluster: ClusterId, blob: Blob) -> Self {
-        Self { cluster, blob, offering: None }
+        Self { cluster, blob, offer_guard: None }
     }
 
     /// A blob in this process's store, offered to the workers of `cluster`.
-    pub fn offered(cluster: ClusterId, blob: Blob, offering: Box<dyn Offering>) -> Self {
-        Self { cluster, blob, offering: Some(offering) }
+    pub fn offered(cluster: ClusterId, blob: Blob, offering: Box<dyn BlobOfferGuard>) -> Self {
+        Self { cluster, blob, offer_guard: Some(offering) }
     }
 
     pub const fn cluster(&self) -> ClusterId {
@@ -89,7 +89,7 @@ impl Stored {
     }
 
     /// The reference that a task gets in place of the bytes.
-    pub fn reference(&self) -> BlobRef {
+    pub fn blob_ref(&self) -> BlobRef {
         BlobRef { id: self.blob.id(), bytes: self.blob.manifest().bytes() }
     }
 }
@@ -99,7 +99,7 @@ impl Stored {
 struct ReplicationGuard {
     pinner: Arc<dyn BlobPinner>,
     blob: BlobId,
-    workers: u8,
+    replica_count: u8,
 }
 
 impl Drop for ReplicationGuard {
@@ -118,45 +118,45 @@ pub fn too_many_pins_message() -> String {
 
 impl Mapping {
     /// Maps a whole file.
-    pub fn in_place(file: Arc<FileInPlace>) -> Result<Arc<Self>> {
+    pub fn from_file_in_place(file: Arc<FileInPlace>) -> Result<Arc<Self>> {
         install_sigbus_handler();
         let identity = file.identity();
         let mapped = 0..identity.bytes;
         let map = file.map(mapped.clone()).map_err(Error::data)?;
         let content = Content::File(identity);
-        let offers = Offers::default();
+        let offers = FileOfferGuards::default();
         Ok(register(Self::new(content, mapped, Some(map), Origin::InPlace { file, offers })))
     }
 
     /// Maps a blob that this process has put.
-    pub fn put(stored: Stored) -> Result<Arc<Self>> {
-        let reference = stored.reference();
+    pub fn from_stored_blob(stored: StoredBlob) -> Result<Arc<Self>> {
+        let reference = stored.blob_ref();
         let mapped = 0..reference.bytes;
         let map = stored.blob.map(mapped.clone()).map_err(Error::data)?;
         Ok(register(Self::new(reference.content(), mapped, Some(map), Origin::Put(stored))))
     }
 
     /// Wraps a blob that a task has left in this process's store. It is mapped on first use.
-    pub fn from_task_result(stored: Stored) -> Arc<Self> {
-        let reference = stored.reference();
+    pub fn from_task_result(stored: StoredBlob) -> Arc<Self> {
+        let reference = stored.blob_ref();
         let all = 0..reference.bytes;
         register(Self::new(reference.content(), all, None, Origin::Put(stored)))
     }
 
     /// Wraps an array that a task has left on another machine. It is fetched on first use.
     pub fn remote(remote: Box<dyn RemoteBlob>) -> Arc<Self> {
-        let reference = remote.reference();
+        let reference = remote.blob_ref();
         let all = 0..reference.bytes;
         register(Self::new(reference.content(), all, None, Origin::Remote(remote)))
     }
 
-    fn new(content: Content, mapped: Range<u64>, map: Option<Map>, origin: Origin) -> Self {
-        let as_blob = OnceLock::new();
+    fn new(content: Content, mapped_range: Range<u64>, map: Option<Map>, origin: Origin) -> Self {
+        let hashed_content = OnceLock::new();
         let last_used = LastUsed::default();
-        let made_here = AtomicBool::new(false);
+        let is_stored_by_local_task = AtomicBool::new(false);
         let map = map.map_or_else(OnceLock::new, OnceLock::from);
         let replication = Mutex::new(None);
-        Self { content, mapped, map, origin, made_here, replication, as_blob, last_used }
+        Self { content, mapped_range, map, origin, is_stored_by_local_task, replication, hashed_content, last_used }
     }
 
     pub const fn content(&self) -> Content {
@@ -168,15 +168,15 @@ impl Mapping {
     pub fn serialized_content(self: &Arc<Self>) -> Result<Content, InPlaceError> {
         match &self.origin {
             Origin::InPlace { file, .. } if handles_may_leave_machine() => {
-                if let Some(blob) = self.as_blob.get() {
+                if let Some(blob) = self.hashed_content.get() {
                     // If the file has changed, its remaining chunks can no longer be sent.
                     file.check()?;
                     return Ok(*blob);
                 }
                 let manifest = file.manifest()?;
                 let content = Content::Blob { id: manifest.id(), bytes: manifest.bytes() };
-                if self.as_blob.set(content).is_ok() {
-                    live().entry(content).or_default().push(Arc::downgrade(self));
+                if self.hashed_content.set(content).is_ok() {
+                    lock_live_mappings().entry(content).or_default().push(Arc::downgrade(self));
                 }
                 Ok(content)
             }
@@ -185,13 +185,13 @@ impl Mapping {
     }
 
     /// The array's blob reference. A file in place is hashed, unless its hash is known.
-    pub fn blob(&self) -> Result<BlobRef, InPlaceError> {
+    pub fn to_blob_ref(&self) -> Result<BlobRef, InPlaceError> {
         if let Content::Blob { id, bytes } = self.content {
             return Ok(BlobRef { id, bytes });
         }
         let manifest = match &self.origin {
-            Origin::Put(stored) => return Ok(stored.reference()),
-            Origin::Remote(remote) => return Ok(remote.reference()),
+            Origin::Put(stored) => return Ok(stored.blob_ref()),
+            Origin::Remote(remote) => return Ok(remote.blob_ref()),
             Origin::InPlace { file, .. } => file.manifest()?,
             Origin::Lent(file, ..) => {
                 let path = path_of(file);
@@ -221,12 +221,12 @@ impl Mapping {
     /// The bytes `range`, which must lie within `mapped`. Returns `None` if they are not mapped
     /// yet.
     #[inline]
-    pub fn bytes(&self, range: &Range<u64>) -> Option<&[u8]> {
+    pub fn bytes_if_mapped(&self, range: &Range<u64>) -> Option<&[u8]> {
         if range.is_empty() {
             return Some(&[]);
         }
         let map = self.map.get()?;
-        let at = |offset: u64| (offset - self.mapped.start) as usize;
+        let at = |offset: u64| (offset - self.mapped_range.start) as usize;
         Some(&map[at(range.start)..at(range.end)])
     }
 
@@ -238,14 +238,14 @@ impl Mapping {
     /// The bytes are lost, or unavailable for now.
     pub fn load(&self, range: &Range<u64>) -> Result<Option<Map>, Cause> {
         let map = match &self.origin {
-            Origin::Put(stored) => stored.blob.map(self.mapped.clone()).map_err(|error| {
+            Origin::Put(stored) => stored.blob.map(self.mapped_range.clone()).map_err(|error| {
                 let message = format!(
                     "cannot read an array, perhaps because its cluster has shut down: {}",
                     chain(&error)
                 );
                 Cause::BlobLost { message, blob: None }
             })?,
-            Origin::Remote(remote) if *range == self.mapped => remote.load(range)?,
+            Origin::Remote(remote) if *range == self.mapped_range => remote.load(range)?,
             Origin::Remote(remote) => return remote.load(range).map(Some),
             // These origins are mapped when they are created.
             Origin::InPlace { .. } | Origin::Lent(..) => return Ok(None),
@@ -263,11 +263,11 @@ impl Mapping {
     /// process.
     pub fn replicate(&self, workers: u8) -> Result<()> {
         let (pinner, blob) = match &self.origin {
-            Origin::Put(stored) => match &stored.offering {
-                Some(offering) => (offering.pinner(), stored.reference()),
+            Origin::Put(stored) => match &stored.offer_guard {
+                Some(offering) => (offering.pinner(), stored.blob_ref()),
                 None => return Ok(()),
             },
-            Origin::Remote(remote) => (remote.pinner(), remote.reference()),
+            Origin::Remote(remote) => (remote.pinner(), remote.blob_ref()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
                 let what = "cannot set how many workers keep a copy of this array: the array must \
                     come from `put` or a task's result, and the caller must not be a task";
@@ -276,28 +276,28 @@ impl Mapping {
         };
         let mut replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
         let replicas = workers.max(1);
-        if !pinner.keep(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false })
+        if !pinner.pin_blob(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false })
         {
             return Err(Error::new(ErrorKind::Shape(too_many_pins_message())));
         }
-        *replication = Some(ReplicationGuard { pinner, blob: blob.id, workers: replicas });
+        *replication = Some(ReplicationGuard { pinner, blob: blob.id, replica_count: replicas });
         Ok(())
     }
 
     /// The number of replicas requested with `replicate`, if any.
     pub fn replicas(&self) -> Option<u8> {
         let replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
-        replication.as_ref().map(|replication| replication.workers)
+        replication.as_ref().map(|replication| replication.replica_count)
     }
 
     /// Whether a task of this process has stored the array with the worker.
-    pub fn is_made_here(&self) -> bool {
-        self.made_here.load(Ordering::Relaxed)
+    pub fn is_stored_by_local_task(&self) -> bool {
+        self.is_stored_by_local_task.load(Ordering::Relaxed)
     }
 
     /// The array's blob id, if it is known without hashing.
-    pub fn known_blob(&self) -> Option<BlobId> {
-        match self.as_blob.get().unwrap_or(&self.content) {
+    pub fn known_blob_id(&self) -> Option<BlobId> {
+        match self.hashed_content.get().unwrap_or(&self.content) {
             Content::Blob { id, .. } => Some(*id),
             Content::File(_) => None,
         }
@@ -316,8 +316,8 @@ impl Mapping {
     }
 
     /// How many bytes are mapped.
-    pub const fn length(&self) -> u64 {
-        self.mapped.end - self.mapped.start
+    pub const fn mapped_len(&self) -> u64 {
+        self.mapped_range.end - self.mapped_range.start
     }
 
     /// All mapped bytes. Empty if nothing is mapped yet.
@@ -334,14 +334,14 @@ impl Mapping {
             Origin::InPlace { file, .. } => file.file_range(range.clone()).map_err(Error::data)?,
             Origin::Lent(file, offset, _) => {
                 let file = file.try_clone().map_err(Error::data)?;
-                FileRange { file, offset: offset + (range.start - self.mapped.start), bytes }
+                FileRange { file, offset: offset + (range.start - self.mapped_range.start), bytes }
             }
         };
         file.map_private().map_err(Error::data)
     }
 
     /// Fails if the array is a file in place that has changed.
-    pub fn check(&self) -> Result<(), Cause> {
+    pub fn check_unchanged(&self) -> Result<(), Cause> {
         let changed = |path: PathBuf| Cause::SourceChanged { path: path.display().to_string() };
         match &self.origin {
             Origin::InPlace { file, .. } => {
@@ -362,7 +362,7 @@ impl Mapping {
     }
 
     fn covers(&self, range: &Range<u64>) -> bool {
-        range.is_empty() || self.mapped.start <= range.start && range.end <= self.mapped.end
+        range.is_empty() || self.mapped_range.start <= range.start && range.end <= self.mapped_range.end
     }
 }
 
@@ -375,14 +375,14 @@ fn path_of(file: &OwnedFd) -> PathBuf {
 /// The offers of a file in place to remote clusters, one per cluster. They last as long as the file
 /// is held.
 #[derive(Debug, Default)]
-pub struct Offers(Mutex<Vec<(ClusterId, Box<dyn Offering>)>>);
+pub struct FileOfferGuards(Mutex<Vec<(ClusterId, Box<dyn BlobOfferGuard>)>>);
 
-impl Offers {
+impl FileOfferGuards {
     /// Calls `offer`, unless the file is already offered to `cluster`.
-    pub fn offer(
+    pub fn offer_once(
         &self,
         cluster: ClusterId,
-        offer: impl FnOnce() -> Result<Box<dyn Offering>>,
+        offer: impl FnOnce() -> Result<Box<dyn BlobOfferGuard>>,
     ) -> Result<()> {
         let mut offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !offers.iter().any(|(other, _)| *other == cluster) {
@@ -409,26 +409,26 @@ fn handles_may_leave_machine() -> bool {
 /// All live mappings of this process. A mapping removes itself when it is dropped.
 static LIVE_MAPPINGS: Mutex<BTreeMap<Content, Vec<Weak<Mapping>>>> = Mutex::new(BTreeMap::new());
 
-fn live() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Mapping>>>> {
+fn lock_live_mappings() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Mapping>>>> {
     LIVE_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Clears the list in the child of a fork, because the mappings belong to the parent's sessions.
-pub fn forget_live() {
-    live().clear();
+pub fn clear_after_fork() {
+    lock_live_mappings().clear();
 }
 
 fn register(mapping: Mapping) -> Arc<Mapping> {
     handles::enable();
     let mapping = Arc::new(mapping);
-    live().entry(mapping.content).or_default().push(Arc::downgrade(&mapping));
+    lock_live_mappings().entry(mapping.content).or_default().push(Arc::downgrade(&mapping));
     mapping
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        let mut live = live();
-        for name in [Some(&self.content), self.as_blob.get()].into_iter().flatten() {
+        let mut live = lock_live_mappings();
+        for name in [Some(&self.content), self.hashed_content.get()].into_iter().flatten() {
             if let Some(maps) = live.get_mut(name) {
                 maps.retain(|map| map.strong_count() > 0);
                 if maps.is_empty() {
@@ -440,11 +440,11 @@ impl Drop for Mapping {
 }
 
 /// The map that holds `range` of `content`, borrowed from the worker if need be.
-pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause> {
+pub fn find_or_borrow(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause> {
     // Dropped only after the list is unlocked: dropping the last reference to a mapping locks the
     // list.
     let held: Vec<Arc<Mapping>> = {
-        let live = live();
+        let live = lock_live_mappings();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
     let found = find_preferred(content, range);
@@ -456,13 +456,13 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
     handles::enable();
     let mapping = match found {
         // A task does not start before all its arrays are mapped.
-        Some(mapping) if context::is_set() && mapping.bytes(range).is_none() => {
+        Some(mapping) if context::is_set() && mapping.bytes_if_mapped(range).is_none() => {
             mapping.load(range).map(|_| mapping)
         }
         Some(mapping) => Ok(mapping),
-        None => borrow(content, range.clone()),
+        None => borrow_and_cache(content, range.clone()),
     };
-    let mapping = mapping.and_then(|mapping| mapping.check().map(|()| mapping));
+    let mapping = mapping.and_then(|mapping| mapping.check_unchanged().map(|()| mapping));
     for mapping in &mapping {
         mapping.last_used.touch();
     }
@@ -481,20 +481,20 @@ pub fn map_encoded_reference(reference: &[u8]) -> Result<Arc<Mapping>, Cause> {
 
 /// Maps the whole blob `reference`.
 pub fn map_blob(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
-    find(reference.content(), &(0..reference.bytes))
+    find_or_borrow(reference.content(), &(0..reference.bytes))
 }
 
-fn borrow(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
+fn borrow_and_cache(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
     let mapping = borrow_uncached(content, range)?;
     cache::insert(&mapping);
     Ok(mapping)
 }
 
 fn borrow_uncached(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
-    let LentRange { bytes, file, in_place } = blob_socket::borrow(content, range)?;
+    let LentRange { byte_range, file, in_place_file } = blob_socket::borrow_range(content, range)?;
     let map = file.map().map_err(|error| Cause::Unlent { message: chain(&error) })?;
-    let origin = Origin::Lent(file.file, file.offset, in_place);
-    Ok(register(Mapping::new(content, bytes, Some(map), origin)))
+    let origin = Origin::Lent(file.file, file.offset, in_place_file);
+    Ok(register(Mapping::new(content, byte_range, Some(map), origin)))
 }
 
 /// Maps an array that a task of this process has just stored with its worker. The mapping is not
@@ -506,7 +506,7 @@ pub fn map_new_array(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
         Some(mapping) => mapping,
         None => borrow_uncached(content, all)?,
     };
-    mapping.made_here.store(true, Ordering::Relaxed);
+    mapping.is_stored_by_local_task.store(true, Ordering::Relaxed);
     Ok(mapping)
 }
 
@@ -523,7 +523,7 @@ pub fn find_for_cluster(cluster: ClusterId, content: Content) -> Option<Arc<Mapp
 pub fn find_remote(cluster: ClusterId, id: &BlobId) -> Option<Arc<Mapping>> {
     let named = |bytes| Content::Blob { id: *id, bytes };
     let held: Vec<Arc<Mapping>> = {
-        let live = live();
+        let live = lock_live_mappings();
         let named = live.range(named(0)..=named(u64::MAX)).flat_map(|(_, mappings)| mappings);
         named.filter_map(Weak::upgrade).collect()
     };
@@ -534,7 +534,7 @@ pub fn find_remote(cluster: ClusterId, id: &BlobId) -> Option<Arc<Mapping>> {
 fn find_live(content: Content, is_match: impl Fn(&Mapping) -> bool) -> Option<Arc<Mapping>> {
     let all = 0..content.bytes();
     let held: Vec<Arc<Mapping>> = {
-        let live = live();
+        let live = lock_live_mappings();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
     held.iter().find(|mapping| mapping.covers(&all) && is_match(mapping)).cloned()
@@ -542,31 +542,31 @@ fn find_live(content: Content, is_match: impl Fn(&Mapping) -> bool) -> Option<Ar
 
 thread_local! {
     /// Mappings that `find` prefers on this thread; see `with_preferred`.
-    static PREFERRED: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
+    static PREFERRED_MAPPINGS: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Runs `read`, and resolves the handles that it decodes to `mappings` first. Another cluster of
 /// this process may have the same content.
 #[inline]
 pub fn with_preferred<R>(mappings: &[Arc<Mapping>], read: impl FnOnce() -> R) -> R {
-    struct Restore(Vec<Arc<Mapping>>);
-    impl Drop for Restore {
+    struct PreferredMappingsGuard(Vec<Arc<Mapping>>);
+    impl Drop for PreferredMappingsGuard {
         fn drop(&mut self) {
-            PREFERRED.set(std::mem::take(&mut self.0));
+            PREFERRED_MAPPINGS.set(std::mem::take(&mut self.0));
         }
     }
     if mappings.is_empty() {
         return read();
     }
-    let _restore = Restore(PREFERRED.replace(mappings.to_vec()));
+    let _restore = PreferredMappingsGuard(PREFERRED_MAPPINGS.replace(mappings.to_vec()));
     read()
 }
 
 fn find_preferred(content: Content, range: &Range<u64>) -> Option<Arc<Mapping>> {
-    PREFERRED.with_borrow(|preferred| {
+    PREFERRED_MAPPINGS.with_borrow(|preferred| {
         let is_match = |mapping: &&Arc<Mapping>| {
             mapping.covers(range)
-                && (mapping.content == content || mapping.as_blob.get() == Some(&content))
+                && (mapping.content == content || mapping.hashed_content.get() == Some(&content))
         };
         preferred.iter().find(is_match).cloned()
     })

@@ -14,9 +14,9 @@ use crate::context;
 #[derive(Debug, Default)]
 struct TaskArrays {
     /// Files in place that the task uses. They are checked for changes when it ends.
-    in_place: Vec<Arc<Mapping>>,
+    in_place_files: Vec<Arc<Mapping>>,
     /// The mappings of the task's arguments that are blobs.
-    lent: Vec<Arc<Mapping>>,
+    blob_arguments: Vec<Arc<Mapping>>,
     /// Why a handle's array was not found, or has changed.
     failure: Option<Cause>,
     /// The task fails with `failure`, whatever it returns.
@@ -24,8 +24,8 @@ struct TaskArrays {
 }
 
 thread_local! {
-    static TASK: RefCell<TaskArrays> = const {
-        RefCell::new(TaskArrays { in_place: Vec::new(), lent: Vec::new(), failure: None, must_fail: false })
+    static TASK_ARRAYS: RefCell<TaskArrays> = const {
+        RefCell::new(TaskArrays { in_place_files: Vec::new(), blob_arguments: Vec::new(), failure: None, must_fail: false })
     };
 }
 
@@ -37,18 +37,18 @@ thread_local! {
 /// changed, which voids the result.
 #[inline]
 pub fn run<R>(
-    lent: Vec<Arc<Mapping>>,
+    blob_arguments: Vec<Arc<Mapping>>,
     run: impl FnOnce() -> R,
     is_refused: impl FnOnce(&R) -> bool,
 ) -> Result<R, Cause> {
     // A task may run other tasks inline, each with its own state. `run` is called in one place
     // only, so that it is inlined.
     let outer =
-        handles::is_enabled().then(|| TASK.replace(TaskArrays { lent, ..TaskArrays::default() }));
+        handles::is_enabled().then(|| TASK_ARRAYS.replace(TaskArrays { blob_arguments, ..TaskArrays::default() }));
     let ran = run();
     match outer {
-        Some(outer) => check_after_run(TASK.replace(outer), ran, is_refused),
-        None if handles::is_enabled() => check_after_run(TASK.take(), ran, is_refused),
+        Some(outer) => check_after_run(TASK_ARRAYS.replace(outer), ran, is_refused),
+        None if handles::is_enabled() => check_after_run(TASK_ARRAYS.take(), ran, is_refused),
         // The usual case: this process has never had a handle.
         None => Ok(ran),
     }
@@ -64,7 +64,7 @@ fn check_after_run<R>(
     {
         return Err(failure);
     }
-    task.in_place.iter().try_for_each(|file| file.check())?;
+    task.in_place_files.iter().try_for_each(|file| file.check_unchanged())?;
     Ok(ran)
 }
 
@@ -74,15 +74,15 @@ pub struct MovableTaskArrays(TaskArrays);
 
 impl MovableTaskArrays {
     /// The state of a task whose blob arguments are `lent`.
-    pub fn new(lent: Vec<Arc<Mapping>>) -> Self {
-        Self(TaskArrays { lent, ..TaskArrays::default() })
+    pub fn new(blob_arguments: Vec<Arc<Mapping>>) -> Self {
+        Self(TaskArrays { blob_arguments, ..TaskArrays::default() })
     }
 
     /// Runs a part of the task on this thread.
     pub fn enter<R>(&mut self, run: impl FnOnce() -> R) -> R {
-        let outer = TASK.replace(std::mem::take(&mut self.0));
+        let outer = TASK_ARRAYS.replace(std::mem::take(&mut self.0));
         let ran = run();
-        self.0 = TASK.replace(outer);
+        self.0 = TASK_ARRAYS.replace(outer);
         ran
     }
 
@@ -90,7 +90,7 @@ impl MovableTaskArrays {
     ///
     /// # Errors
     /// As [`run`].
-    pub fn end<R>(&mut self, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, Cause> {
+    pub fn finish_and_check<R>(&mut self, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, Cause> {
         check_after_run(std::mem::take(&mut self.0), ran, is_refused)
     }
 }
@@ -101,7 +101,7 @@ pub fn record_lookup(found: &Result<Arc<Mapping>, Cause>) {
     if !context::is_set() {
         return;
     }
-    TASK.with_borrow_mut(|task| match found {
+    TASK_ARRAYS.with_borrow_mut(|task| match found {
         Err(cause) => task.failure = Some(cause.clone()),
         Ok(mapping) => task.record_use(mapping),
     });
@@ -109,8 +109,8 @@ pub fn record_lookup(found: &Result<Arc<Mapping>, Cause>) {
 
 impl TaskArrays {
     fn record_use(&mut self, mapping: &Arc<Mapping>) {
-        if mapping.is_in_place() && !self.in_place.iter().any(|file| Arc::ptr_eq(file, mapping)) {
-            self.in_place.push(Arc::clone(mapping));
+        if mapping.is_in_place() && !self.in_place_files.iter().any(|file| Arc::ptr_eq(file, mapping)) {
+            self.in_place_files.push(Arc::clone(mapping));
         }
     }
 }
@@ -118,10 +118,10 @@ impl TaskArrays {
 /// Runs `read`, which decodes a value for this task and later ones. Also returns the files in place
 /// that the value uses.
 pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
-    let before = TASK.with_borrow_mut(|task| std::mem::take(&mut task.in_place));
+    let before = TASK_ARRAYS.with_borrow_mut(|task| std::mem::take(&mut task.in_place_files));
     let value = read();
-    TASK.with_borrow_mut(|task| {
-        let read = std::mem::replace(&mut task.in_place, before);
+    TASK_ARRAYS.with_borrow_mut(|task| {
+        let read = std::mem::replace(&mut task.in_place_files, before);
         for mapping in &read {
             task.record_use(mapping);
         }
@@ -133,9 +133,9 @@ pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
 ///
 /// # Errors
 /// One of the files has changed.
-pub fn record_reuse(files: &[Arc<Mapping>]) -> Result<(), Cause> {
-    files.iter().try_for_each(|file| file.check())?;
-    TASK.with_borrow_mut(|task| {
+pub fn record_reused_files(files: &[Arc<Mapping>]) -> Result<(), Cause> {
+    files.iter().try_for_each(|file| file.check_unchanged())?;
+    TASK_ARRAYS.with_borrow_mut(|task| {
         for file in files {
             task.record_use(file);
         }
@@ -144,8 +144,8 @@ pub fn record_reuse(files: &[Arc<Mapping>]) -> Result<(), Cause> {
 }
 
 /// Makes the task fail with `cause`, or else with the cause of its failed handle lookup.
-pub fn fail(cause: Option<Cause>) {
-    TASK.with_borrow_mut(|task| {
+pub fn force_failure(cause: Option<Cause>) {
+    TASK_ARRAYS.with_borrow_mut(|task| {
         task.must_fail = true;
         if cause.is_some() {
             task.failure = cause;
@@ -159,8 +159,8 @@ pub fn content_of_argument(bytes: &[u8]) -> Option<Content> {
     if !handles::is_enabled() {
         return None;
     }
-    TASK.with_borrow(|task| {
+    TASK_ARRAYS.with_borrow(|task| {
         let is_match = |mapping: &&Arc<Mapping>| std::ptr::eq(bytes, mapping.mapped_bytes());
-        task.lent.iter().find(is_match).map(|mapping| mapping.content())
+        task.blob_arguments.iter().find(is_match).map(|mapping| mapping.content())
     })
 }

@@ -15,21 +15,21 @@ use allhands_store::map::{FileRange, Map};
 pub trait BlobPinner: Debug + Send + Sync {
     /// Counts a new handle on a blob that workers must keep. Returns `false` if the limit of
     /// handles is reached.
-    fn keep(&self, keep: KeepRequest) -> bool;
+    fn pin_blob(&self, keep: KeepRequest) -> bool;
 
     /// Releases one handle on `blob`.
     fn release(&self, blob: BlobId);
 }
 
 /// A guard that offers a local blob to workers on other machines.
-pub trait Offering: Debug + Send + Sync {
+pub trait BlobOfferGuard: Debug + Send + Sync {
     /// The session that makes the offer.
     fn pinner(&self) -> Arc<dyn BlobPinner>;
 }
 
 /// An array stored on another machine.
 pub trait RemoteBlob: Any + Debug + Send + Sync {
-    fn reference(&self) -> BlobRef;
+    fn blob_ref(&self) -> BlobRef;
 
     /// The cluster that stores the array.
     fn cluster(&self) -> ClusterId;

@@ -15,13 +15,13 @@ const COMMITTED_BYTES_MAX: usize = 32 << 20;
 #[derive(Debug, Default)]
 pub struct PendingArguments {
     segments: VecDeque<PendingSegment>,
-    bytes: usize,
+    total_bytes: usize,
     /// The part of `bytes` that is the weight of stored arguments.
-    stored: usize,
+    offloaded_bytes: usize,
     /// Bytes of `segments` below `committed`.
     committed_bytes: usize,
-    committed: u32,
-    tasks: u32,
+    committed_tasks: u32,
+    task_count: u32,
 }
 
 /// An argument segment with unfinished tasks.
@@ -29,85 +29,85 @@ pub struct PendingArguments {
 pub struct PendingSegment {
     pub range: TaskRange,
     /// The number of its unfinished tasks.
-    unfinished: u32,
+    unfinished_tasks: u32,
     pub arguments: Bytes,
     /// The extra weight of its stored arguments, in bytes.
-    stored: usize,
+    offloaded_bytes: usize,
 }
 
 impl PendingSegment {
-    fn bytes(&self) -> usize {
-        self.arguments.len() + self.stored
+    fn total_bytes(&self) -> usize {
+        self.arguments.len() + self.offloaded_bytes
     }
 
     /// The average share of `stored` per task.
-    pub fn stored_per_task(&self) -> usize {
-        self.stored / self.range.len().max(1) as usize
+    pub fn offloaded_bytes_per_task(&self) -> usize {
+        self.offloaded_bytes / self.range.len().max(1) as usize
     }
 }
 
 impl PendingArguments {
-    pub fn push(&mut self, tasks: u32, arguments: Bytes, stored: usize) {
-        let range = TaskRange::new(self.tasks, self.tasks + tasks);
-        self.tasks = range.end;
-        let pending = PendingSegment { range, unfinished: tasks, arguments, stored };
-        self.bytes += pending.bytes();
-        self.stored += stored;
+    pub fn push(&mut self, tasks: u32, arguments: Bytes, offloaded_bytes: usize) {
+        let range = TaskRange::new(self.task_count, self.task_count + tasks);
+        self.task_count = range.end;
+        let pending = PendingSegment { range, unfinished_tasks: tasks, arguments, offloaded_bytes };
+        self.total_bytes += pending.total_bytes();
+        self.offloaded_bytes += offloaded_bytes;
         self.segments.push_back(pending);
     }
 
     /// The bytes that count towards a window that is `scale` times as large. Stored arguments count
     /// in full, because the store does not grow with the window.
-    pub const fn bytes(&self, scale: usize) -> usize {
-        (self.bytes - self.stored) / scale + self.stored
+    pub const fn scaled_bytes(&self, scale: usize) -> usize {
+        (self.total_bytes - self.offloaded_bytes) / scale + self.offloaded_bytes
     }
 
     pub const fn uncommitted_bytes(&self) -> usize {
-        self.bytes - self.committed_bytes
+        self.total_bytes - self.committed_bytes
     }
 
     /// Records that the first `tasks` tasks are committed.
-    pub fn commit(&mut self, tasks: u32, scale: usize) {
-        let from = self.segments.partition_point(|pending| pending.range.end <= self.committed);
-        self.committed = self.committed.max(tasks);
+    pub fn mark_committed(&mut self, tasks: u32, scale: usize) {
+        let from = self.segments.partition_point(|pending| pending.range.end <= self.committed_tasks);
+        self.committed_tasks = self.committed_tasks.max(tasks);
         let newly = self.segments.range(from..).take_while(|pending| pending.range.end <= tasks);
-        self.committed_bytes += newly.map(PendingSegment::bytes).sum::<usize>();
+        self.committed_bytes += newly.map(PendingSegment::total_bytes).sum::<usize>();
         while self.committed_bytes > COMMITTED_BYTES_MAX * scale
             && let Some(oldest) = self.segments.pop_front()
         {
-            self.bytes -= oldest.bytes();
-            self.stored -= oldest.stored;
-            self.committed_bytes -= oldest.bytes();
+            self.total_bytes -= oldest.total_bytes();
+            self.offloaded_bytes -= oldest.offloaded_bytes;
+            self.committed_bytes -= oldest.total_bytes();
         }
     }
 
     /// Marks `range` as ended, and drops the segments that have no unfinished task left.
-    pub fn finish(&mut self, range: TaskRange) {
+    pub fn mark_finished(&mut self, range: TaskRange) {
         let from = self.segments.partition_point(|pending| pending.range.end <= range.start);
         let mut ended = from;
         for pending in self.segments.range_mut(from..) {
             if pending.range.start >= range.end {
                 break;
             }
-            pending.unfinished =
-                pending.unfinished.saturating_sub(pending.range.intersection(range).len());
+            pending.unfinished_tasks =
+                pending.unfinished_tasks.saturating_sub(pending.range.intersection(range).len());
             ended += 1;
         }
         for at in (from..ended).rev() {
-            if self.segments[at].unfinished == 0
+            if self.segments[at].unfinished_tasks == 0
                 && let Some(gone) = self.segments.remove(at)
             {
-                self.bytes -= gone.bytes();
-                self.stored -= gone.stored;
-                if gone.range.end <= self.committed {
-                    self.committed_bytes -= gone.bytes();
+                self.total_bytes -= gone.total_bytes();
+                self.offloaded_bytes -= gone.offloaded_bytes;
+                if gone.range.end <= self.committed_tasks {
+                    self.committed_bytes -= gone.total_bytes();
                 }
             }
         }
     }
 
     /// The segments that hold tasks of `range`.
-    pub fn covering(&self, range: TaskRange) -> Vec<PendingSegment> {
+    pub fn segments_covering(&self, range: TaskRange) -> Vec<PendingSegment> {
         let from = self.segments.partition_point(|pending| pending.range.end <= range.start);
         let there =
             self.segments.range(from..).take_while(|pending| pending.range.start < range.end);
@@ -116,7 +116,7 @@ impl PendingArguments {
 
     /// The segment that holds a task, for the error of one that has no outcome.
     pub fn segment_of(&self, task: u32) -> Option<PendingSegment> {
-        self.covering(TaskRange::new(task, task.saturating_add(1))).pop()
+        self.segments_covering(TaskRange::new(task, task.saturating_add(1))).pop()
     }
 }
 
@@ -135,40 +135,40 @@ mod tests {
     #[test]
     fn argument_buffer_is_freed_when_its_last_task_finishes() {
         let mut pending = three();
-        pending.finish(TaskRange::new(5, 35));
-        assert_eq!(pending.bytes(1), 10 + 30);
-        pending.finish(TaskRange::new(0, 5));
-        pending.finish(TaskRange::new(35, 60));
-        assert_eq!(pending.bytes(1), 0);
+        pending.mark_finished(TaskRange::new(5, 35));
+        assert_eq!(pending.scaled_bytes(1), 10 + 30);
+        pending.mark_finished(TaskRange::new(0, 5));
+        pending.mark_finished(TaskRange::new(35, 60));
+        assert_eq!(pending.scaled_bytes(1), 0);
     }
 
     #[test]
     fn blob_arguments_count_toward_the_limit_on_pending_bytes_until_their_tasks_end() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from_static(b"abc"), 100);
-        pending.commit(2, 1);
-        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (103, 0));
-        pending.finish(TaskRange::new(0, 2));
-        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (0, 0));
+        pending.mark_committed(2, 1);
+        assert_eq!((pending.scaled_bytes(1), pending.uncommitted_bytes()), (103, 0));
+        pending.mark_finished(TaskRange::new(0, 2));
+        assert_eq!((pending.scaled_bytes(1), pending.uncommitted_bytes()), (0, 0));
     }
 
     #[test]
     fn limit_on_pending_bytes_scales_for_arguments_in_memory_but_not_for_those_on_disk() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from(vec![0; 40]), 100);
-        assert_eq!((pending.bytes(1), pending.bytes(4)), (140, 110));
+        assert_eq!((pending.scaled_bytes(1), pending.scaled_bytes(4)), (140, 110));
     }
 
     #[test]
     fn arguments_of_finished_tasks_no_longer_count_as_waiting_for_a_raft_commit() {
         let mut pending = three();
-        pending.commit(30, 1);
+        pending.mark_committed(30, 1);
         assert_eq!(pending.uncommitted_bytes(), 30);
-        pending.finish(TaskRange::new(30, 60));
-        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (30, 0));
-        pending.commit(60, 1);
-        pending.finish(TaskRange::new(0, 30));
-        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (0, 0));
+        pending.mark_finished(TaskRange::new(30, 60));
+        assert_eq!((pending.scaled_bytes(1), pending.uncommitted_bytes()), (30, 0));
+        pending.mark_committed(60, 1);
+        pending.mark_finished(TaskRange::new(0, 30));
+        assert_eq!((pending.scaled_bytes(1), pending.uncommitted_bytes()), (0, 0));
     }
 
     #[test]

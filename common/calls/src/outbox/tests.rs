@@ -16,7 +16,7 @@ use crate::inbox::OutcomeRules;
 use crate::writer::CALL_BYTES_MAX;
 
 fn outbox() -> Outbox {
-    let rules = OutcomeRules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let rules = OutcomeRules { holds_all_outcomes: true, failure_limit: None, err_is_failure: false, replicas: None };
     let spec = BatchSpec {
         name: "b".into(),
         functions: Vec::new(),
@@ -35,8 +35,8 @@ fn submitting_a_single_task_wakes_the_sending_thread_only_once() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", true), Notify::NotNeeded);
     assert_eq!(outbox.seal(), Notify::Needed);
-    let taken = outbox.take();
-    assert!(taken.open.is_some() && taken.sealed && !taken.watched);
+    let taken = outbox.take_changes();
+    assert!(taken.batch_to_open.is_some() && taken.sealed && !taken.needs_polling);
     assert_eq!(taken.segments.len(), 1);
 }
 
@@ -45,15 +45,15 @@ fn only_the_first_of_several_queued_tasks_wakes_the_sending_thread() {
     let outbox = outbox();
     assert_eq!(push(&outbox, b"a", false), Notify::Needed);
     assert_eq!(push(&outbox, b"b", false), Notify::NotNeeded);
-    let taken = outbox.take();
-    assert_eq!((taken.segments[0].tasks, taken.watched), (2, true));
+    let taken = outbox.take_changes();
+    assert_eq!((taken.segments[0].task_count, taken.needs_polling), (2, true));
 
     assert_eq!(push(&outbox, b"c", false), Notify::NotNeeded);
-    outbox.take_at_beat();
-    let taken = outbox.take_at_beat();
-    assert_eq!((taken.segments.len(), taken.watched), (1, true));
+    outbox.take_changes_on_tick();
+    let taken = outbox.take_changes_on_tick();
+    assert_eq!((taken.segments.len(), taken.needs_polling), (1, true));
     // Nothing more: the session sleeps, and is told of the next.
-    assert!(!outbox.take_at_beat().watched);
+    assert!(!outbox.take_changes_on_tick().needs_polling);
     assert_eq!(push(&outbox, b"d", false), Notify::Needed);
 }
 
@@ -61,7 +61,7 @@ fn only_the_first_of_several_queued_tasks_wakes_the_sending_thread() {
 fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
     let parts = |blob| {
         let offloaded = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
-        ChunkNeeds::of(&[], [offloaded])
+        ChunkNeeds::from_arguments(&[], [offloaded])
     };
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
@@ -74,7 +74,7 @@ fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
     outbox.set_next_needs(parts(2), Vec::new());
     _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"d"[..]), &[]), true);
     _ = outbox.seal();
-    let needs: Vec<_> = outbox.take().segments.into_iter().map(|cut| cut.needs).collect();
+    let needs: Vec<_> = outbox.take_changes().segments.into_iter().map(|cut| cut.chunk_needs).collect();
     let [Some(first), None, Some(last)] = &needs[..] else { panic!("{needs:?}") };
     let runs =
         |needs: &SegmentNeeds| needs.task_runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
@@ -88,12 +88,12 @@ fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
 fn full_argument_buffer_wakes_the_sending_thread() {
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
-    outbox.take();
+    outbox.take_changes();
     let task = vec![0; SEGMENT_BYTES_TARGET / 4];
     let notes: Vec<Notify> = (0..4).map(|_| push(&outbox, &task, false)).collect();
     assert_eq!(notes[3], Notify::Needed);
-    assert_eq!(outbox.take().segments.len(), 1);
-    assert!(outbox.inbox.state().pending_bytes() > SEGMENT_BYTES_TARGET);
+    assert_eq!(outbox.take_changes().segments.len(), 1);
+    assert!(outbox.inbox.lock_state().pending_bytes() > SEGMENT_BYTES_TARGET);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn arguments_start_a_new_segment_if_the_encoding_changes_or_the_segment_is_full(
     let large = vec![0; CALL_BYTES_MAX];
     _ = push(&outbox, b"c", false);
     _ = push(&outbox, &large, false);
-    let segments = outbox.take().segments;
+    let segments = outbox.take_changes().segments;
     let codecs: Vec<u8> =
         segments.iter().map(|cut| Segment::parse(cut.segment.clone()).unwrap().codec()).collect();
     assert_eq!(codecs, [1, 2, 1, 1]);
@@ -120,7 +120,7 @@ fn no_function_can_be_added_once_the_batch_is_submitted() {
         (outbox.add_function(function()), outbox.add_function(function())),
         (Some(0), Some(1))
     );
-    outbox.take();
+    outbox.take_changes();
     assert_eq!(outbox.add_function(function()), None);
 }
 
@@ -136,7 +136,7 @@ fn batch_refuses_another_function_if_its_metadata_would_exceed_the_size_limit() 
     };
     let tags = [(); 4].map(|()| outbox.add_function(function()));
     assert_eq!(tags, [Some(0), Some(1), None, None]);
-    assert!(spec_bytes(&outbox.take().open.unwrap().0) <= SPEC_BYTES_MAX);
+    assert!(spec_bytes(&outbox.take_changes().batch_to_open.unwrap().0) <= SPEC_BYTES_MAX);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn arrays_used_by_queued_tasks_can_be_looked_up_by_task_indices() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), b"abc").unwrap();
     // Two handles on one file are two maps of one array.
-    let open = || Mapping::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
+    let open = || Mapping::from_file_in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
     let [one, other] = [open(), open()];
     let outbox = outbox();
     let keep = |array: &Arc<Mapping>| vec![Arc::clone(array) as KeepAlive];
@@ -165,7 +165,7 @@ fn arrays_used_by_queued_tasks_can_be_looked_up_by_task_indices() {
     _ = push(&outbox, b"c", false);
     let named = |start, end| outbox.arrays_of(TaskRange::new(start, end)).len();
     assert_eq!([named(0, 1), named(0, 2), named(0, 3)], [0, 1, 1]);
-    outbox.release(TaskRange::new(0, 3));
+    outbox.release_keep_alives(TaskRange::new(0, 3));
     assert_eq!(named(0, 3), 0);
     outbox.set_common_needs(ChunkNeeds::default(), keep(&one));
     assert_eq!(named(0, 1), 1, "what all have");

@@ -21,9 +21,9 @@ fn segment() -> Segment {
 
 #[test]
 fn lost_result_fails_only_its_task() {
-    assert_eq!(Outcomes::large_results(&segment()), [named(1), named(2)]);
+    assert_eq!(Outcomes::large_result_refs(&segment()), [named(1), named(2)]);
     let lost = vec![(named(2).id, Err("nobody has it".into()))];
-    let outcomes = Outcomes::received(segment(), lost).unwrap();
+    let outcomes = Outcomes::with_fetched_results(segment(), lost).unwrap();
     assert_eq!((outcomes.task_count(), outcomes.codec()), (4, 1));
     assert_eq!(outcomes.tag_and_value(0), Some((DONE, &b"first"[..])));
     assert_eq!(outcomes.tag_and_value(1), Some((STORED, &named(1).to_bytes()[..])));
@@ -39,7 +39,7 @@ fn lost_result_fails_only_its_task() {
 
 #[test]
 fn reading_a_large_result_that_was_not_downloaded_is_an_error() {
-    let outcomes = Outcomes::received(segment(), Vec::new()).unwrap();
+    let outcomes = Outcomes::with_fetched_results(segment(), Vec::new()).unwrap();
     let Some((STORED, reference)) = outcomes.tag_and_value(1) else { panic!("{outcomes:?}") };
-    assert!(matches!(outcomes.map_stored(reference), Err(StoredError::Gone)));
+    assert!(matches!(outcomes.map_large_result(reference), Err(LargeResultError::Gone)));
 }

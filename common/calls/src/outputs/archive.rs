@@ -15,10 +15,10 @@ use allhands_store::tree::under_root;
 use crate::arrays::mapping::Mapping;
 
 /// How many bytes of a large archive are fetched at a time.
-const WINDOW_BYTES: u64 = 32 << 20;
+const FETCH_WINDOW_BYTES: u64 = 32 << 20;
 
 /// The maximum encoded size of an archive's list of entries.
-const LIST_BYTES_MAX: u64 = 256 << 20;
+const ENTRY_LIST_BYTES_MAX: u64 = 256 << 20;
 
 /// The files and directories of an archive that is yet to be written.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl ArchivePlan {
         let mut files = Vec::new();
         for path in paths {
             let place = under_root(root, path);
-            let file = contents(&place).map_err(|error| {
+            let file = describe_file(&place).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot send {}: {error}", path.display()))
             })?;
             files.extend(file.map(|contents| (place, contents.bytes)));
@@ -49,7 +49,7 @@ impl ArchivePlan {
     }
 
     /// The length of the archive.
-    pub fn bytes(&self) -> u64 {
+    pub fn archive_bytes(&self) -> u64 {
         self.header.len() as u64 + self.files.iter().map(|(_, bytes)| bytes).sum::<u64>()
     }
 
@@ -66,7 +66,7 @@ impl ArchivePlan {
     }
 }
 
-fn contents(place: &Path) -> io::Result<Option<OutputFileInfo>> {
+fn describe_file(place: &Path) -> io::Result<Option<OutputFileInfo>> {
     let stat = place.symlink_metadata()?;
     if stat.is_dir() {
         return Ok(None);
@@ -93,11 +93,11 @@ pub(super) fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {
 }
 
 /// Reads the start of an archive. The bytes of its files follow, in this order.
-pub(super) fn entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
+pub(super) fn read_entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
     let mut length = [0; 8];
     let mut list = Vec::new();
     archive.read_exact(&mut length)?;
-    archive.take(u64::from_le_bytes(length).min(LIST_BYTES_MAX)).read_to_end(&mut list)?;
+    archive.take(u64::from_le_bytes(length).min(ENTRY_LIST_BYTES_MAX)).read_to_end(&mut list)?;
     codec::decode_snapshot(&list).map_err(io::Error::other)
 }
 
@@ -106,30 +106,30 @@ pub(super) struct BlobReader {
     mapping: Arc<Mapping>,
     position: u64,
     /// The start offset and the map of the fetched part that contains `position`.
-    window: Option<(u64, Map)>,
+    fetched_part: Option<(u64, Map)>,
 }
 
 impl BlobReader {
     pub(super) const fn new(mapping: Arc<Mapping>) -> Self {
-        Self { mapping, position: 0, window: None }
+        Self { mapping, position: 0, fetched_part: None }
     }
 }
 
 impl Read for BlobReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let range = self.position..self.mapping.length().min(self.position + WINDOW_BYTES);
+        let range = self.position..self.mapping.mapped_len().min(self.position + FETCH_WINDOW_BYTES);
         if range.is_empty() {
             return Ok(0);
         }
-        self.window.take_if(|(start, map)| *start + map.len() as u64 <= range.start);
-        if self.window.is_none() && self.mapping.bytes(&range).is_none() {
+        self.fetched_part.take_if(|(start, map)| *start + map.len() as u64 <= range.start);
+        if self.fetched_part.is_none() && self.mapping.bytes_if_mapped(&range).is_none() {
             let loaded = self.mapping.load(&range);
             let loaded = loaded.map_err(|cause| io::Error::other(cause.to_string()))?;
-            self.window = loaded.map(|map| (range.start, map));
+            self.fetched_part = loaded.map(|map| (range.start, map));
         }
-        let read = match &self.window {
+        let read = match &self.fetched_part {
             Some((start, map)) => (&map[(self.position - start) as usize..]).read(into)?,
-            None => self.mapping.bytes(&range).unwrap_or_default().read(into)?,
+            None => self.mapping.bytes_if_mapped(&range).unwrap_or_default().read(into)?,
         };
         self.position += read as u64;
         Ok(read)

@@ -22,7 +22,7 @@ impl Program {
         let directory = tempfile::tempdir().unwrap();
         let mut receiver = OutputReceiver::default();
         receiver.allow([directory.path().join("out")]);
-        receiver.open(BatchId([1; 16]));
+        receiver.on_batch_opened(BatchId([1; 16]));
         Self { directory, receiver, tasks: 0 }
     }
 
@@ -39,7 +39,7 @@ impl Program {
     fn receive(&mut self, batch: u8, files: &[(&str, &str)], more: u64) -> Result<(), String> {
         let entry = |(name, text): &(&str, &str)| {
             let bytes = text.len() as u64 + more;
-            let digest = path_key(text.as_ref());
+            let digest = hash_path(text.as_ref());
             let file = Some(OutputFileInfo { bytes, digest, is_executable: false });
             let path = self.path(name).into_os_string().into_encoded_bytes();
             Entry { path, file }
@@ -96,7 +96,7 @@ fn calls_that_overlap_may_not_write_different_contents_to_one_path() {
     let error = program.receive(1, &[("out/new", ""), ("out/same", "second")], 0).unwrap_err();
     assert!(error.contains("different contents to") && error.contains("out/same"), "{error}");
     assert_eq!([program.read("out/same"), program.read("out/new")], [Some("own".into()), None]);
-    program.receiver.open(BatchId([2; 16]));
+    program.receiver.on_batch_opened(BatchId([2; 16]));
     program.receive(2, &[("out/same", "later")], 0).unwrap();
     assert_eq!(program.read("out/same").unwrap(), "later");
 }
@@ -105,7 +105,7 @@ fn calls_that_overlap_may_not_write_different_contents_to_one_path() {
 fn file_that_cannot_be_finished_leaves_nothing_and_replaces_nothing() {
     let mut program = Program::new();
     program.receive(1, &[("out/file", "whole")], 0).unwrap();
-    program.receiver.open(BatchId([2; 16]));
+    program.receiver.on_batch_opened(BatchId([2; 16]));
     assert!(program.receive(2, &[("out/file", "half")], 4).is_err());
     assert_eq!(program.read("out/file").unwrap(), "whole");
     assert_eq!(fs::read_dir(program.path("out")).unwrap().count(), 1);

@@ -15,24 +15,24 @@ static HAS_EXECUTIONS: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// The index of the argument that is being written, if any.
-    static WRITING: Cell<Option<u8>> = const { Cell::new(None) };
+    static CURRENT_ARGUMENT: Cell<Option<u8>> = const { Cell::new(None) };
     /// The executions recorded so far.
-    static RECORDED: RefCell<Vec<ReferencedExecution>> = const { RefCell::new(Vec::new()) };
+    static RECORDED_EXECUTIONS: RefCell<Vec<ReferencedExecution>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An execution that an argument or a result refers to.
 #[derive(Debug, Clone)]
 pub struct ReferencedExecution {
     pub promise: Arc<Promise>,
-    pub need: DependencyKind,
+    pub dependency_kind: DependencyKind,
     /// The index of the argument that names it.
-    pub place: u8,
+    pub argument_index: u8,
 }
 
 impl ReferencedExecution {
     /// The dependency as it is sent to the cluster, for task `dependent_index` of a batch.
     pub fn dependency(&self, dependent_index: u32) -> Dependency {
-        Dependency { dependent_index, target: self.promise.awaited().task, kind: self.need }
+        Dependency { dependent_index, target: self.promise.awaited().task, kind: self.dependency_kind }
     }
 }
 
@@ -49,33 +49,33 @@ pub fn is_enabled() -> bool {
 
 /// Records a handle on `promise`, if an argument or a result is being written.
 pub fn record_handle(promise: &Arc<Promise>) {
-    if let Some(place) = WRITING.get() {
-        add(promise, DependencyKind::Handle, place);
+    if let Some(argument_index) = CURRENT_ARGUMENT.get() {
+        record_dependency(promise, DependencyKind::Handle, argument_index);
     }
 }
 
 /// Records that the argument at `place` depends on `promise`.
-pub fn add(promise: &Arc<Promise>, need: DependencyKind, place: u8) {
-    promise.is_passed.store(true, Ordering::Relaxed);
-    RECORDED.with_borrow_mut(|named| {
-        named.push(ReferencedExecution { promise: Arc::clone(promise), need, place });
+pub fn record_dependency(promise: &Arc<Promise>, dependency_kind: DependencyKind, argument_index: u8) {
+    promise.is_passed_to_call.store(true, Ordering::Relaxed);
+    RECORDED_EXECUTIONS.with_borrow_mut(|referenced| {
+        referenced.push(ReferencedExecution { promise: Arc::clone(promise), dependency_kind, argument_index });
     });
 }
 
 /// Runs `write`, which writes the argument at `place`, or a result.
 #[inline]
-pub fn recording<R>(place: u8, write: impl FnOnce() -> R) -> R {
+pub fn recording<R>(argument_index: u8, write: impl FnOnce() -> R) -> R {
     // A `Serialize` implementation may make another call, so this can nest.
-    let _before = is_enabled().then(|| WritingGuard(WRITING.replace(Some(place))));
+    let _before = is_enabled().then(|| RecordingGuard(CURRENT_ARGUMENT.replace(Some(argument_index))));
     write()
 }
 
 /// Restores `WRITING` on drop, also if a user's `Serialize` panics.
-struct WritingGuard(Option<u8>);
+struct RecordingGuard(Option<u8>);
 
-impl Drop for WritingGuard {
+impl Drop for RecordingGuard {
     fn drop(&mut self) {
-        WRITING.set(self.0);
+        CURRENT_ARGUMENT.set(self.0);
     }
 }
 
@@ -83,35 +83,35 @@ impl Drop for WritingGuard {
 /// without duplicates. If this call is nested in another value's `Serialize`, that value keeps its
 /// own records.
 #[inline(always)]
-pub fn gather<R>(write: impl FnOnce() -> R) -> (R, Vec<ReferencedExecution>) {
+pub fn collect_executions<R>(write: impl FnOnce() -> R) -> (R, Vec<ReferencedExecution>) {
     // `write` is called in one place only, so that it is inlined: this runs for every task.
-    let outer = is_enabled().then(|| RECORDED.take());
+    let outer = is_enabled().then(|| RECORDED_EXECUTIONS.take());
     let written = write();
-    let named = match outer {
-        Some(outer) => sorted(RECORDED.replace(outer)),
+    let referenced = match outer {
+        Some(outer) => sort_and_dedup(RECORDED_EXECUTIONS.replace(outer)),
         // `write` may have made the first execution of the process.
-        None if is_enabled() => sorted(RECORDED.take()),
+        None if is_enabled() => sort_and_dedup(RECORDED_EXECUTIONS.take()),
         None => Vec::new(),
     };
-    (written, named)
+    (written, referenced)
 }
 
 /// A bit mask of the arguments of the current call that name executions.
 pub fn argument_mask() -> u8 {
-    if is_enabled() { RECORDED.with_borrow(|named| argument_mask_of(named)) } else { 0 }
+    if is_enabled() { RECORDED_EXECUTIONS.with_borrow(|referenced| argument_mask_of(referenced)) } else { 0 }
 }
 
 /// A bit mask of the arguments that refer to the executions in `named`.
-pub fn argument_mask_of(named: &[ReferencedExecution]) -> u8 {
-    named.iter().fold(0, |places, named| places | 1 << named.place)
+pub fn argument_mask_of(referenced: &[ReferencedExecution]) -> u8 {
+    referenced.iter().fold(0, |places, referenced| places | 1 << referenced.argument_index)
 }
 
-fn sorted(mut named: Vec<ReferencedExecution>) -> Vec<ReferencedExecution> {
-    if named.len() > 1 {
+fn sort_and_dedup(mut referenced: Vec<ReferencedExecution>) -> Vec<ReferencedExecution> {
+    if referenced.len() > 1 {
         let key =
-            |named: &ReferencedExecution| (named.promise.awaited().task, named.need, named.place);
-        named.sort_by_key(key);
-        named.dedup_by_key(|named| key(named));
+            |referenced: &ReferencedExecution| (referenced.promise.awaited().task, referenced.dependency_kind, referenced.argument_index);
+        referenced.sort_by_key(key);
+        referenced.dedup_by_key(|referenced| key(referenced));
     }
-    named
+    referenced
 }

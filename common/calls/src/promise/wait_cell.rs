@@ -42,7 +42,7 @@ impl<T> Default for WaitCell<T> {
 }
 
 impl<T> WaitCell<T> {
-    fn waiters(&self) -> MutexGuard<'_, Vec<Waiter>> {
+    fn lock_waiters(&self) -> MutexGuard<'_, Vec<Waiter>> {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -54,7 +54,7 @@ impl<T> WaitCell<T> {
 
     /// Sets the value and notifies the waiters. Later values are dropped.
     pub fn set(&self, value: T) {
-        let mut waiters = self.waiters();
+        let mut waiters = self.lock_waiters();
         if self.value.set(value).is_err() {
             return;
         }
@@ -67,7 +67,7 @@ impl<T> WaitCell<T> {
 
     /// Registers `waiter`, or notifies it at once if the value is set.
     pub fn add_waiter(&self, waiter: Waiter) {
-        let mut waiters = self.waiters();
+        let mut waiters = self.lock_waiters();
         if self.value.get().is_some() {
             drop(waiters);
             return waiter.notify();
@@ -113,6 +113,6 @@ mod tests {
         let waker = Waker::noop();
         once.add_waiter(Waiter::Wake(waker.clone()));
         once.add_waiter(Waiter::Wake(waker.clone()));
-        assert_eq!(once.waiters().len(), 1);
+        assert_eq!(once.lock_waiters().len(), 1);
     }
 }

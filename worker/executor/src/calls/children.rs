@@ -15,7 +15,7 @@ use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
 use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, CallSegment, DEPENDENCY_BYTES};
+use allhands_calls::writer::{ARRAY_REF_BYTES, CALL_BYTES_MAX, CallSegment, DEPENDENCY_BYTES};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, OutcomeReply};
@@ -107,8 +107,8 @@ impl Children {
     /// # Errors
     /// The calls are too large, or the task cannot submit.
     fn submit_cut(&self, outbox: &Outbox, mut cut: CallSegment) -> Result<(), BatchEnd> {
-        let tasks = cut.tasks;
-        let part = outbox.part;
+        let tasks = cut.task_count;
+        let part = outbox.part_index;
         let state = self.state();
         let Some(calls) = state.parts.get(&part) else { return Ok(()) };
         let call_number = state.call_number;
@@ -123,8 +123,8 @@ impl Children {
         let arrays = outbox.arrays_of(range);
         // The worker keeps the arrays until the task has ended, and after that for the task's
         // calls.
-        outbox.release(range);
-        let named_bytes = cut.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_BYTES;
+        outbox.release_keep_alives(range);
+        let named_bytes = cut.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_REF_BYTES;
         let bytes = context.len() + cut.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
             return Err(BatchEnd::Refused(format!(
@@ -145,7 +145,7 @@ impl Children {
             .open
             .insert(batch, Child { part, range, remaining: tasks, next_segment: 0, request: None });
         drop(state);
-        self.inbox.commit(part, tasks);
+        self.inbox.mark_committed(part, tasks);
         Ok(())
     }
 
@@ -205,10 +205,10 @@ impl Children {
         }
         drop(state);
         if rest.is_none() {
-            self.inbox.deliver(part, range, Outcomes::plain(outcomes));
+            self.inbox.deliver(part, range, Outcomes::from_segment(outcomes));
         }
         if is_over || stops {
-            self.inbox.end(part, BatchEnd::Complete { remaining_tasks_error: rest.flatten() });
+            self.inbox.end_part(part, BatchEnd::Complete { remaining_tasks_error: rest.flatten() });
         }
         // Wake last: a waker registered before this point may have seen nothing new.
         let waker = self.state().waker.take();
@@ -234,7 +234,7 @@ impl Children {
                 further.flatten().filter(|on| !on.is_empty())
             };
             if let Err(error) = tasks::block_while(on, Box::new(move || wakes.notify()), wait) {
-                self.inbox.end(0, BatchEnd::TaskCannotWait(error.to_string()));
+                self.inbox.end_part(0, BatchEnd::TaskCannotWait(error.to_string()));
             }
         });
     }
@@ -243,17 +243,17 @@ impl Children {
     fn poll_wanted(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
         // Register before checking, so that a later arrival wakes it.
         self.state().waker = Some(waker.clone());
-        let is_there = self.inbox.state().can_stop_waiting(wanted, self.inbox.rules());
+        let is_there = self.inbox.lock_state().can_stop_waiting(wanted, self.inbox.rules());
         (!is_there).then(|| self.request_segments())
     }
 }
 
 impl Carrier for Children {
     /// Submits the pending calls of a part.
-    fn take(&self, outbox: &Arc<Outbox>) {
-        let part = outbox.part;
-        let OutboxChanges { open, segments, sealed, cancel, .. } = outbox.take_without_cutting();
-        if let Some((spec, context)) = open {
+    fn collect_changes(&self, outbox: &Arc<Outbox>) {
+        let part = outbox.part_index;
+        let OutboxChanges { batch_to_open, segments, sealed, cancel_reason, .. } = outbox.take_without_cutting();
+        if let Some((spec, context)) = batch_to_open {
             let submitted = 0;
             let open_batches = 0;
             let sealed = false;
@@ -263,12 +263,12 @@ impl Carrier for Children {
                 PartCalls { spec, context, started_at, submitted, open_batches, sealed, ended };
             self.state().parts.insert(part, opened);
         }
-        if cancel.is_some() {
+        if cancel_reason.is_some() {
             return self.state().cancel(part, self.waiter_id());
         }
         for cut in segments {
             if let Err(end) = self.submit_cut(outbox, cut) {
-                return self.inbox.end(part, end);
+                return self.inbox.end_part(part, end);
             }
         }
         let mut state = self.state();
@@ -277,7 +277,7 @@ impl Carrier for Children {
         let is_over = calls.try_finish();
         drop(state);
         if is_over {
-            self.inbox.end(part, BatchEnd::Complete { remaining_tasks_error: None });
+            self.inbox.end_part(part, BatchEnd::Complete { remaining_tasks_error: None });
         }
     }
 
@@ -288,15 +288,15 @@ impl Carrier for Children {
         timeout: Option<Duration>,
     ) -> MutexGuard<'a, InboxState> {
         self.wait_for(wanted, timeout);
-        inbox.state()
+        inbox.lock_state()
     }
 
-    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
+    fn register_waker(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
         while self.poll_wanted(wanted, waker).is_some() {
             match tasks::is_polled() {
                 Ok(true) => return true,
                 Ok(false) => self.wait_for(wanted, None),
-                Err(error) => inbox.end(0, BatchEnd::TaskCannotWait(error.to_string())),
+                Err(error) => inbox.end_part(0, BatchEnd::TaskCannotWait(error.to_string())),
             }
         }
         false

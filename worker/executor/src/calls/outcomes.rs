@@ -11,7 +11,7 @@ use allhands_calls::arrays::mapping;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::{
-    FetchedValue, OutcomeSource, Promise, ResultReference, Settled, outcome_of,
+    FetchedValue, OutcomeSource, Promise, ResultReference, Settled, parse_single_outcome,
 };
 
 use allhands_common::execution::{Awaited, OutcomeReply};
@@ -22,15 +22,15 @@ use super::{Worker, YIELD_TIME, prefetch};
 use crate::tasks::{self, TaskCallError};
 
 impl OutcomeSource for Worker {
-    fn request(&self, promise: &Arc<Promise>) {
+    fn request_outcome(&self, promise: &Arc<Promise>) {
         request_outcome(promise);
     }
 
-    fn find(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
+    fn find_promise(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
         Err(false)
     }
 
-    fn forget(&self, promise: &Promise) {
+    fn withdraw_request(&self, promise: &Promise) {
         withdraw_request(promise);
     }
 
@@ -42,16 +42,16 @@ impl OutcomeSource for Worker {
         true
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
+    fn fetch_large_result(&self, promise: &Arc<Promise>, reference: ResultReference) {
         // The worker puts resident values into the outcomes that it gives.
         let reference = match reference {
             ResultReference::Blob(blob) => blob,
             ResultReference::Resident(resident) => {
-                return promise.put_large(Err(resident.lost_message()));
+                return promise.set_large_result(Err(resident.lost_message()));
             }
         };
         let lent = mapping::map_blob(reference).map(FetchedValue::Lent);
-        promise.put_large(lent.map_err(|cause| cause.to_string()));
+        promise.set_large_result(lent.map_err(|cause| cause.to_string()));
     }
 }
 
@@ -59,12 +59,12 @@ impl OutcomeSource for Worker {
 fn request_outcome(promise: &Arc<Promise>) {
     let by = Arc::as_ptr(promise).addr();
     let of = promise.awaited();
-    if let Some(outcome) = tasks::outcome_sent_with_load(of.task).as_ref().and_then(outcome_of) {
+    if let Some(outcome) = tasks::outcome_sent_with_load(of.task).as_ref().and_then(parse_single_outcome) {
         return promise.settle(Settled::Outcome(outcome));
     }
     let promise: Weak<Promise> = Arc::downgrade(promise);
     let on_arrival = move |given: &OutcomeReply| {
-        let outcome = outcome_of(&given.outcome.bytes);
+        let outcome = parse_single_outcome(&given.outcome.bytes);
         if let (Some(promise), Some(outcome)) = (promise.upgrade(), outcome) {
             promise.settle(Settled::Outcome(outcome));
         }

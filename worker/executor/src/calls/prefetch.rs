@@ -66,7 +66,7 @@ pub(super) fn before_wait(on: &[Awaited]) {
         // Earlier calls are not being read in order.
         open.drain(..at);
         let near = open.iter().take(PREFETCH_MAX).filter_map(Weak::upgrade);
-        let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.will_arrive()).collect();
+        let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.is_outcome_expected()).collect();
         // Request many at once, unless these are the last.
         let due = unasked.len() >= PREFETCH_MAX / 2 || open.len() <= PREFETCH_MAX;
         if due { unasked } else { Vec::new() }

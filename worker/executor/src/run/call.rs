@@ -162,7 +162,7 @@ pub(super) fn run(
     // Arrays that an earlier task serialized are not part of this result.
     drop(handles::take());
     let mut strings = [&[][..]; ARITY_MAX];
-    let (result, named) = referenced::gather(|| {
+    let (result, named) = referenced::collect_executions(|| {
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
         let (tag, arity) = segment.row(row, &mut strings).ok_or_else(|| {
             damaged("the encoding of the task's arguments is invalid; this is a bug in allhands")
@@ -317,7 +317,7 @@ fn write_arrays(
         )));
     }
     let mappings = named.iter().map(|named| &named.mapping);
-    let contents = mappings.map(|mapping| (mapping.content(), mapping.is_made_here())).collect();
+    let contents = mappings.map(|mapping| (mapping.content(), mapping.is_stored_by_local_task())).collect();
     write_names(identity, contents, names).map_err(|error| bad(error.to_string()))?;
     Ok(status)
 }
@@ -400,7 +400,7 @@ fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     let task = tasks::current_token().ok_or_else(no_task)?.begun;
     let begun = Instant::now();
     loop {
-        match blob_socket::deposit_result(task, result) {
+        match blob_socket::store_result(task, result) {
             Err(Cause::Unlent { .. }) if begun.elapsed() < STORE_SPACE_TIMEOUT => {
                 std::thread::sleep(STORE_SPACE_POLL_INTERVAL);
             }

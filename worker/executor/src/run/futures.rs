@@ -192,7 +192,7 @@ impl FutureTask {
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;
         let functions = current.active().load.functions();
-        let (result, named) = referenced::gather(|| {
+        let (result, named) = referenced::collect_executions(|| {
             let poll = || {
                 let _runtime = driver::runtime().enter();
                 current.polling(|| future.as_mut().poll(&mut context))
@@ -205,7 +205,7 @@ impl FutureTask {
                 }
                 Err(cause) => Err(cause),
             };
-            let ended = arrays.end(ended, call::is_bad_argument);
+            let ended = arrays.finish_and_check(ended, call::is_bad_argument);
             Some(ended.flatten().and_then(|status| functions.apply_recurrence(*codec, status, out)))
         });
         Some((result?, named))

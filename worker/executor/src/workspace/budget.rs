@@ -41,12 +41,12 @@ impl Budget {
         self.lookups += 1;
         let kind = match lookup.kind {
             _ if self.lookups <= LOOKUPS_MAX => return Some(lookup),
-            Kind::Unseen | Kind::Library | Kind::Variable | Kind::Probed => return Some(lookup),
+            Kind::Unobservable | Kind::LibraryMismatch | Kind::UnsetVariable | Kind::TooManyLookups => return Some(lookup),
             // The program's outputs fill while tasks run, so their directories always differ from
             // the worker's.
             _ if site.is_output(&lookup.path) => return None,
-            Kind::Missing | Kind::Searched => Kind::Probed,
-            kind @ (Kind::Foreign | Kind::Relocated | Kind::Written) => kind,
+            Kind::Missing | Kind::Searched => Kind::TooManyLookups,
+            kind @ (Kind::WorkerLocalFile | Kind::Relocated | Kind::Written) => kind,
         };
         let directory = match lookup.kind {
             _ if self.directories.len() >= DIRECTORIES_MAX => &site.directory,
@@ -54,6 +54,6 @@ impl Budget {
             _ => lookup.path.parent()?,
         };
         self.directories.insert((kind, directory.into())).then_some(())?;
-        if kind == Kind::Probed { probed(directory) } else { Some(lookup) }
+        if kind == Kind::TooManyLookups { probed(directory) } else { Some(lookup) }
     }
 }

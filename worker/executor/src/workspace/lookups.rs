@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code};
+use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code_file};
 use allhands_common::id::BatchId;
 use allhands_common::options::environment::LIBRARY_PATH;
 use allhands_common::options::variables::{PYTHON_TREE, tree_root_variable};
@@ -175,7 +175,7 @@ impl Lookups {
                 true => {}
             });
         };
-        let is_data = |path| self.is_native || !is_code(Path::new(OsStr::from_bytes(path)));
+        let is_data = |path| self.is_native || !is_code_file(Path::new(OsStr::from_bytes(path)));
         match call {
             // An interpreter reports the checks of the program's own code as reads.
             Call::Checks(path) if !self.is_native && is_data(path) => {
@@ -265,18 +265,18 @@ impl Lookups {
         let lookup = |kind, path: &Path| Lookup {
             kind,
             path: path.into(),
-            found: String::new(),
+            found_on_worker: String::new(),
             detail: String::new(),
         };
-        let unseen = |detail: String| Lookup { detail, ..lookup(Kind::Unseen, &site.directory) };
+        let unseen = |detail: String| Lookup { detail, ..lookup(Kind::Unobservable, &site.directory) };
         while let Some((tag, bytes)) = self.journal.take() {
             let path = Path::new(OsStr::from_bytes(&bytes));
             match tag {
                 UNOBSERVABLE | VARIABLE_MISSING if !reported.insert(bytes.clone()) => {}
                 UNOBSERVABLE => all.push(unseen(path.display().to_string())),
-                VARIABLE_MISSING => all.push(lookup(Kind::Variable, path)),
+                VARIABLE_MISSING => all.push(lookup(Kind::UnsetVariable, path)),
                 LIBRARY_LOADED => all
-                    .extend(skipped_library_paths(path).iter().map(|it| lookup(Kind::Library, it))),
+                    .extend(skipped_library_paths(path).iter().map(|it| lookup(Kind::LibraryMismatch, it))),
                 PATTERN_SEARCHED => {
                     // The directory begins with a slash, and has no two in a row.
                     let is_end = |at: &usize| bytes[*at..].starts_with(b"//");
@@ -293,7 +293,7 @@ impl Lookups {
                 self.roots.first().map_or_else(|| directory.into(), |it| under_root(it, directory));
             let mut lookup = self.search_lookup(site, &worker_path, "*", &is_new)?;
             if lookup.kind == Kind::Searched {
-                lookup.kind = Kind::Probed;
+                lookup.kind = Kind::TooManyLookups;
             }
             Some(lookup)
         };
@@ -319,12 +319,12 @@ impl Lookups {
             let found = self.resolve(site, found);
             found.owner != Owner::Worker && !is_new(found.path)
         };
-        let found =
-            lookups::matches(place.worker_path, pattern).filter(is_sent).count().to_string();
+        let found_on_worker =
+            lookups::glob_matches(place.worker_path, pattern).filter(is_sent).count().to_string();
         Some(Lookup {
             kind: Kind::Searched,
             path: place.path.into(),
-            found,
+            found_on_worker,
             detail: pattern.into(),
         })
     }
@@ -382,14 +382,14 @@ fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> 
         // A command may have written it.
         EXISTENCE_CHECKED | FILE_MISSING | FILE_WRITTEN if is_left => Kind::Written,
         EXISTENCE_CHECKED | FILE_MISSING => Kind::Missing,
-        WORKER_FILE_USED | PATTERN_SEARCHED if place.is_in_program_dir => Kind::Foreign,
+        WORKER_FILE_USED | PATTERN_SEARCHED if place.is_in_program_dir => Kind::WorkerLocalFile,
         _ => return None,
     };
     let own = stat.filter(|_| place.owner == Owner::Worker);
-    let found = own.map(|_| stamp::of_path(place.worker_path)).unwrap_or_default();
+    let found_on_worker = own.map(|_| stamp::of_path(place.worker_path)).unwrap_or_default();
     let detail =
         site.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
-    Some(Lookup { kind, path: place.path.into(), found, detail })
+    Some(Lookup { kind, path: place.path.into(), found_on_worker, detail })
 }
 
 /// The paths that the program's loader would have tried for a library before the file that the task

@@ -74,7 +74,7 @@ impl Outputs {
     }
 
     pub(super) fn record_calls(&mut self, batch: BatchId, is_single: bool) {
-        self.receiver.open(batch);
+        self.receiver.on_batch_opened(batch);
         self.unread.extend(is_single.then_some(batch));
     }
 
@@ -252,12 +252,12 @@ fn list(site: &Site) -> io::Result<BTreeMap<PathBuf, Metadata>> {
 }
 
 fn pack(planned: &ArchivePlan, end: &TaskEnd<'_>) -> io::Result<OutputArchive> {
-    if planned.bytes() <= INLINE_BYTES_MAX {
-        let mut archive = Vec::with_capacity(planned.bytes() as usize);
+    if planned.archive_bytes() <= INLINE_BYTES_MAX {
+        let mut archive = Vec::with_capacity(planned.archive_bytes() as usize);
         return planned.write(&mut archive).map(|()| OutputArchive::Inline(archive));
     }
     let refused = |cause: Cause| io::Error::other(cause.to_string());
-    let stream = BlobWriter(blob_socket::stream(end.task).map_err(refused)?);
+    let stream = BlobWriter(blob_socket::open_stream(end.task).map_err(refused)?);
     let mut out = BufWriter::with_capacity(INLINE_BYTES_MAX as usize, stream);
     planned.write(&mut out)?;
     let BlobWriter(stream) = out.into_inner().map_err(io::IntoInnerError::into_error)?;

@@ -28,7 +28,7 @@ fn made(worker: &TestWorker, bytes: usize) -> (BlobRef, Vec<u8>) {
 /// A handle on it, as an outcome that names it gives one.
 fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
     let data_plane = client.blobs().data_plane().unwrap();
-    assert!(data_plane.session().keep(KeepRequest {
+    assert!(data_plane.session().pin_blob(KeepRequest {
         blob,
         replicas,
         known_holder: None,
@@ -130,7 +130,7 @@ fn stored_array_gets_the_requested_replica_count() {
     let content = content(3 * MIB + 1);
     let array = client.put(&content).unwrap();
     array.replicate(2).unwrap();
-    let Some(id) = array.mapping().known_blob() else { panic!("it was put") };
+    let Some(id) = array.mapping().known_blob_id() else { panic!("it was put") };
     let blob = BlobRef { id, bytes: content.len() as u64 };
     cluster.until_held(id, 2);
     array.clone().replicate(3).unwrap();

@@ -140,12 +140,12 @@ fn submit_for(
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.wait_for_room(bytes);
     }
-    let is_single = called.cut.tasks == 1;
+    let is_single = called.cut.task_count == 1;
     if is_single {
         held.state.calls.open.push_back(batch);
     }
     let CallBatch { call_number: call, mut spec, context, cut, arrays } = called;
-    let CallSegment { tasks, segment, dependencies, .. } = cut;
+    let CallSegment { task_count, segment, dependencies, .. } = cut;
     let call = call.unwrap_or_else(|| call_number(batch));
     let own = Variables::from(spec.options.clone());
     let is_set = |name: &String| own.iter().any(|(other, _)| other == name);
@@ -159,7 +159,7 @@ fn submit_for(
     let context = context.into();
     let segment = segment.into();
     let submitted =
-        SubmittedBatch { parent, batch, call_number: call, spec, context, tasks, segment, dependencies, arrays };
+        SubmittedBatch { parent, batch, call_number: call, spec, context, tasks: task_count, segment, dependencies, arrays };
     // If a subprocess was killed, this call could pass its truncated output to other tasks or into
     // the cache.
     load.exit_if_subprocess_killed(executor);
