@@ -33,7 +33,7 @@ pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 pub(crate) fn lock(dir: &Path, name: &str, who: &str) -> anyhow::Result<File> {
     let path = dir.join(name);
     let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
-    match lock::exclusive(&file) {
+    match lock::acquire_exclusive(&file) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => bail!("{who} is running in {} already", dir.display()),
         Err(TryLockError::Error(error)) => {

@@ -80,10 +80,10 @@ impl OutputForwarder {
     ) -> bool {
         match self {
             Self::InProcess(printer) => {
-                let PrintedOutput { stream, is_stderr, is_last, ref bytes, .. } = *piece;
+                let PrintedOutput { stream: stream_id, is_stderr, is_last: flushes_partial_line, ref bytes, .. } = *piece;
                 let (done, is_done) = oneshot::channel();
                 let piece =
-                    Piece { stream, is_error: is_stderr, is_last, bytes: bytes.bytes.to_vec() };
+                    Piece { stream_id, is_stderr: is_stderr, flushes_partial_line, bytes: bytes.bytes.to_vec() };
                 printer.print(piece, move || _ = done.send(()));
                 is_done.await.is_ok()
             }

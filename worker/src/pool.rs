@@ -64,8 +64,8 @@ use temporary::JobDirectories;
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
-    EXECUTOR_RANGES_MAX <= allhands_os::cell::SLOTS
-        && allhands_common::limit::WIDE_EXECUTOR_RANGES_MAX <= allhands_os::cell::WIDE_SLOTS,
+    EXECUTOR_RANGES_MAX <= allhands_os::cell::LOAD_SLOTS
+        && allhands_common::limit::WIDE_EXECUTOR_RANGES_MAX <= allhands_os::cell::WIDE_CELL_SLOTS,
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 

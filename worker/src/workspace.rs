@@ -149,7 +149,7 @@ impl Workspace {
                 });
             let covered = covered.collect::<io::Result<Vec<_>>>()?;
             self.set(SHADOWED_PACKAGES, &covered);
-            view::describe(&directory, &binds)?;
+            view::write_mount_list(&directory, &binds)?;
             self.set(MOUNT_SETUP_DIRECTORY, std::slice::from_ref(&directory));
         }
         if !private.is_empty() {
@@ -194,7 +194,7 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
 pub(crate) fn describe_plain_view(directory: &Path) -> io::Result<()> {
     create_parent(directory)?;
     make_directories(directory)?;
-    view::describe(directory, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
+    view::write_mount_list(directory, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
 }
 
 /// Makes the directory above a workspace, which others may pass but not list.

@@ -31,7 +31,7 @@ pub(super) fn check_user_ids(
     [users, groups]: [RangeInclusive<u32>; 2],
 ) -> anyhow::Result<()> {
     let is_other = *users.end() != rustix::process::geteuid().as_raw();
-    for (wanted, mapped) in [users, groups].iter().zip(proc::mapped_ids().into_iter().flatten()) {
+    for (wanted, mapped) in [users, groups].iter().zip(proc::mapped_uids_and_gids().into_iter().flatten()) {
         let Some(unmapped) = unmapped_ids(wanted, &mapped) else { continue };
         let has: Vec<_> =
             mapped.iter().map(|ids| format!("{}-{}", ids.start, ids.end - 1)).collect();

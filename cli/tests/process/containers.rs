@@ -132,7 +132,7 @@ fn worker_that_is_process_1_reaps_orphans_and_drains() {
     }
     let children = |parent: i32| -> Vec<i32> {
         let all = proc::processes().into_iter().flatten();
-        all.filter(|id| Stat::read(*id).is_some_and(|stat| stat.parent == parent)).collect()
+        all.filter(|id| Stat::read(*id).is_some_and(|stat| stat.parent_pid == parent)).collect()
     };
     let dev = alone();
     let line = output(&mut dev.ask(["token", "create"]));

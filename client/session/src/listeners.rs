@@ -66,10 +66,10 @@ impl Listeners {
             return false;
         };
         if !note.is_copy() && Arc::strong_count(&self.pending_prints) <= QUEUED_NOTES_MAX {
-            let is_error = stream == "stderr";
+            let is_stderr = stream == "stderr";
             let bytes = format!("{text}\n").into();
             let waits = Arc::clone(&self.pending_prints);
-            self.print(Piece { stream: 0, is_error, is_last: true, bytes }, || drop(waits));
+            self.print(Piece { stream_id: 0, is_stderr, flushes_partial_line: true, bytes }, || drop(waits));
         }
         true
     }

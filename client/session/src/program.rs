@@ -64,7 +64,7 @@ impl Executable {
             Some(script) => Platform::PORTABLE.filter(|_| script.is_portable),
             None => allhands_os::elf::glibc_needed(&bytes).map_err(io::Error::other)?,
         };
-        if let Some(appendix) = command_line::appendix() {
+        if let Some(appendix) = command_line::executable_trailer() {
             bytes.extend(appendix);
             file = memory_file(&bytes)?;
         }

@@ -78,7 +78,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         batching_key: &BatchKey {
             entry: call.entry,
             overrides: call.overrides().cloned(),
-            environment_snapshot: SnapshotId::now(),
+            environment_snapshot: SnapshotId::capture(),
         },
         function: Some(call.entry),
         codec: call.codec().byte(),

@@ -11,7 +11,7 @@ use std::ptr;
 use std::sync::{Once, OnceLock};
 
 thread_local! {
-    static MESSAGE: RefCell<String> = const { RefCell::new(String::new()) };
+    static PANIC_MESSAGE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// The action for SIGABRT before [`record`] replaced it.
@@ -23,7 +23,7 @@ static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 pub fn record(message: &str, bytes_max: usize) {
     static INSTALLED: Once = Once::new();
     // This fails only while the thread ends.
-    _ = MESSAGE.try_with(|all| {
+    _ = PANIC_MESSAGE.try_with(|all| {
         let mut all = all.borrow_mut();
         all.push_str(message);
         let excess = all.ceil_char_boundary(all.len().saturating_sub(bytes_max));
@@ -45,13 +45,13 @@ pub fn record(message: &str, bytes_max: usize) {
 
 /// Discards the message of a panic that was caught.
 pub fn clear() {
-    MESSAGE.take();
+    PANIC_MESSAGE.take();
 }
 
 /// Prints the message, and passes the signal on to the previous action.
 extern "C" fn on_abort(signal: libc::c_int) {
     if std::thread::panicking() {
-        _ = MESSAGE.try_with(|message| {
+        _ = PANIC_MESSAGE.try_with(|message| {
             let Ok(message) = message.try_borrow() else { return };
             // SAFETY: the pointer and the length are those of a borrowed string.
             unsafe { libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len()) };

@@ -21,7 +21,7 @@ pub enum BlockedOn {
 impl BlockedOn {
     /// Returns `None` if the thread is running, or may wake without the help of another thread.
     pub fn of_thread(thread: Pid) -> Option<Self> {
-        let line = read(thread, "syscall")?;
+        let line = read_thread_proc_file(thread, "syscall")?;
         let mut words = line.split(' ');
         let call: libc::c_long = words.next()?.parse().ok()?;
         let mut arguments =
@@ -35,10 +35,10 @@ impl BlockedOn {
     }
 
     /// Whether it waits for a lock in one of the program's statics.
-    pub fn is_on_static(self) -> bool {
-        static STATICS: LazyLock<Range<u64>> =
-            LazyLock::new(|| proc::statics_range().unwrap_or(0..0));
-        matches!(self, Self::Futex(address) if STATICS.contains(&address))
+    pub fn is_on_static_lock(self) -> bool {
+        static STATIC_DATA_RANGE: LazyLock<Range<u64>> =
+            LazyLock::new(|| proc::static_data_range().unwrap_or(0..0));
+        matches!(self, Self::Futex(address) if STATIC_DATA_RANGE.contains(&address))
     }
 }
 
@@ -47,11 +47,11 @@ pub fn are_all_blocked(except: &[&str]) -> bool {
     let Some(threads) = proc::list_ids("self/task") else { return false };
     threads.into_iter().filter_map(Pid::from_raw).all(|thread| {
         BlockedOn::of_thread(thread).is_some()
-            || read(thread, "comm").is_some_and(|name| except.contains(&name.trim_end()))
+            || read_thread_proc_file(thread, "comm").is_some_and(|name| except.contains(&name.trim_end()))
     })
 }
 
-fn read(thread: Pid, file: &str) -> Option<String> {
+fn read_thread_proc_file(thread: Pid, file: &str) -> Option<String> {
     proc::read_text(&format!("self/task/{}/{file}", thread.as_raw_pid()))
 }
 
@@ -91,8 +91,8 @@ mod tests {
     #[test]
     fn lock_in_a_static_is_told_from_one_on_the_heap() {
         static LOCK: Mutex<()> = Mutex::new(());
-        assert!(sleep_on(&LOCK).is_on_static());
-        assert!(!sleep_on(&Box::new(Mutex::new(()))).is_on_static());
+        assert!(sleep_on(&LOCK).is_on_static_lock());
+        assert!(!sleep_on(&Box::new(Mutex::new(()))).is_on_static_lock());
         assert_eq!(BlockedOn::of_thread(rustix::thread::gettid()), None);
     }
 }

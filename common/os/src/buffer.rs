@@ -1,14 +1,14 @@
 //! Allocation of large buffers that are about to be filled.
 
 /// Buffers of at least this size use huge pages.
-const HUGE_BYTES_MIN: usize = 4 << 20;
+const HUGE_PAGE_THRESHOLD_BYTES: usize = 4 << 20;
 
 /// Returns an empty buffer with capacity for `bytes`. A large one asks for huge pages, because
 /// faulting in small pages takes several times as long as copying the data.
 #[expect(unsafe_code, reason = "how pages are given is said by their address")]
 pub fn allocate_buffer(bytes: usize) -> Vec<u8> {
     let mut buffer: Vec<u8> = Vec::with_capacity(bytes);
-    if bytes >= HUGE_BYTES_MIN {
+    if bytes >= HUGE_PAGE_THRESHOLD_BYTES {
         let page = rustix::param::page_size();
         let all = buffer.spare_capacity_mut();
         let before = all.as_ptr().align_offset(page).min(all.len());

@@ -9,21 +9,21 @@ unsafe extern "C" {
 }
 
 #[expect(unsafe_code, reason = "it is a variable of C")]
-fn stream() -> *mut FILE {
+fn c_stdout() -> *mut FILE {
     // SAFETY: the C library sets it before `main`.
     unsafe { stdout }
 }
 
 /// Makes C's standard output line-buffered, as that of Rust and Python is in an executor.
 #[expect(unsafe_code, reason = "std does not know this buffer")]
-pub fn buffer_lines() {
+pub fn set_line_buffered() {
     // SAFETY: the stream is valid, and keeps a buffer that the library owns.
-    unsafe { libc::setvbuf(stream(), std::ptr::null_mut(), libc::_IOLBF, 0) };
+    unsafe { libc::setvbuf(c_stdout(), std::ptr::null_mut(), libc::_IOLBF, 0) };
 }
 
 /// Flushes C's standard output, including an unfinished line.
 #[expect(unsafe_code, reason = "std does not know this buffer")]
 pub fn flush() {
     // SAFETY: the stream is valid, and has its own lock.
-    unsafe { libc::fflush(stream()) };
+    unsafe { libc::fflush(c_stdout()) };
 }

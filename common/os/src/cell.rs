@@ -46,15 +46,15 @@ pub const EXTRA_LANES: u32 = 16;
 
 /// The maximum number of loads of one executor. Short loads queue, so the executor need not wait
 /// for a message after each.
-pub const SLOTS: usize = 32;
+pub const LOAD_SLOTS: usize = 32;
 
 /// The maximum number of loads, and of task threads, with a wide cell. Only the pages that are used
 /// take memory.
-pub const WIDE_SLOTS: usize = 4096;
+pub const WIDE_CELL_SLOTS: usize = 4096;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
-const CELL_BYTES: usize = size_of::<Line>() * (1 + SLOTS + (LANES_MAX + EXTRA_LANES) as usize);
-const WIDE_BYTES: usize = size_of::<Line>() * (1 + 2 * WIDE_SLOTS + EXTRA_LANES as usize);
+const CELL_BYTES: usize = size_of::<Line>() * (1 + LOAD_SLOTS + (LANES_MAX + EXTRA_LANES) as usize);
+const WIDE_CELL_BYTES: usize = size_of::<Line>() * (1 + 2 * WIDE_CELL_SLOTS + EXTRA_LANES as usize);
 
 /// A cell that cannot be made or mapped.
 #[derive(Debug, thiserror::Error)]
@@ -83,9 +83,9 @@ pub struct Running {
 /// One side's map of a cell.
 pub struct Cell {
     map: MmapRaw,
-    memory: OwnedFd,
+    memfd: OwnedFd,
     /// The number of slots, which is a power of two.
-    slots: usize,
+    slot_count: usize,
 }
 
 impl Cell {
@@ -102,7 +102,7 @@ impl Cell {
     /// # Errors
     /// As for [`Self::create`].
     pub fn create_wide() -> Result<Self, CellError> {
-        Self::with_length(WIDE_BYTES)
+        Self::with_length(WIDE_CELL_BYTES)
     }
 
     fn with_length(bytes: usize) -> Result<Self, CellError> {
@@ -113,7 +113,7 @@ impl Cell {
         let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL;
         rustix::fs::fcntl_add_seals(&memory, seals).map_err(system("lock the size of"))?;
         let cell = Self::map(memory)?;
-        cell.lines()[0].word.store(MAGIC, Ordering::Release);
+        cell.cache_lines()[0].word.store(MAGIC, Ordering::Release);
         Ok(cell)
     }
 
@@ -134,25 +134,25 @@ impl Cell {
             ));
         }
         let cell = Self::map(memory)?;
-        match cell.lines()[0].word.load(Ordering::Acquire) {
+        match cell.cache_lines()[0].word.load(Ordering::Acquire) {
             MAGIC => Ok(cell),
             _ => Err(CellError::NotACell("the file's magic number is wrong")),
         }
     }
 
-    fn map(memory: OwnedFd) -> Result<Self, CellError> {
-        let map = MmapRaw::map_raw(&memory).map_err(|error| CellError::System("map", error))?;
-        let slots = match map.len() {
-            CELL_BYTES => SLOTS,
-            WIDE_BYTES => WIDE_SLOTS,
+    fn map(memfd: OwnedFd) -> Result<Self, CellError> {
+        let map = MmapRaw::map_raw(&memfd).map_err(|error| CellError::System("map", error))?;
+        let slot_count = match map.len() {
+            CELL_BYTES => LOAD_SLOTS,
+            WIDE_CELL_BYTES => WIDE_CELL_SLOTS,
             _ => return Err(CellError::NotACell("the file's length is wrong")),
         };
-        Ok(Self { map, memory, slots })
+        Ok(Self { map, memfd, slot_count })
     }
 
     /// The maximum number of loads at a time.
-    pub const fn slots(&self) -> usize {
-        self.slots
+    pub const fn slot_count(&self) -> usize {
+        self.slot_count
     }
 
     /// The maximum number of task threads.
@@ -162,8 +162,8 @@ impl Cell {
 
     /// Arms the slot of load `sequence` with `tasks` tasks. Worker only, before it announces the
     /// load.
-    pub fn arm(&self, sequence: u32, tasks: u32) {
-        self.slot(sequence).arm(tasks);
+    pub fn init_load(&self, sequence: u32, tasks: u32) {
+        self.slot(sequence).init_load(tasks);
     }
 
     /// Takes the next task of load `sequence` for `lane`; `None` if none is left. With `timed`,
@@ -172,7 +172,7 @@ impl Cell {
     /// # Panics
     /// When there is no such lane.
     #[inline]
-    pub fn take(&self, sequence: u32, lane: u32, timed: bool) -> Option<u32> {
+    pub fn take_next_task(&self, sequence: u32, lane: u32, timed: bool) -> Option<u32> {
         let index = self.slot(sequence).take()?;
         let started_us = if timed { monotonic_us() } else { 0 };
         self.set_running(lane, Running { sequence, index, started_us });
@@ -181,7 +181,7 @@ impl Cell {
 
     /// Notes that `lane` runs nothing. Executor only, when its load has no task left for it.
     pub fn set_idle(&self, lane: u32) {
-        self.lane(lane).rest();
+        self.lane(lane).set_idle();
     }
 
     /// Notes that the task in `lane` has returned, so the remaining work does not count towards its
@@ -189,8 +189,8 @@ impl Cell {
     ///
     /// # Panics
     /// When there is no such lane.
-    pub fn set_returned(&self, lane: u32) {
-        self.lane(lane).returned();
+    pub fn stop_timeout_clock(&self, lane: u32) {
+        self.lane(lane).stop_timeout_clock();
     }
 
     /// The start time of the task in `lane`; 0 if its load has no timeout.
@@ -208,7 +208,7 @@ impl Cell {
     /// When there is no such lane.
     #[inline]
     pub fn set_running(&self, lane: u32, running: Running) {
-        self.lane(lane).go_on(running);
+        self.lane(lane).set_running(running);
     }
 
     /// Notes the thread that runs the tasks of `lane`. Executor only.
@@ -230,23 +230,23 @@ impl Cell {
     /// new limit. Returns the start and end of the range taken back. Called by the worker, and by
     /// an executor when one of its tasks blocks.
     pub fn lower_limit(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
-        self.slot(sequence).lower(keep)
+        self.slot(sequence).lower_limit(keep)
     }
 
     /// Returns the number of taken tasks of load `sequence`, and its limit.
-    pub fn taken(&self, sequence: u32) -> (u32, u32) {
-        self.slot(sequence).taken()
+    pub fn taken_and_limit(&self, sequence: u32) -> (u32, u32) {
+        self.slot(sequence).taken_and_limit()
     }
 
     /// The running tasks of an executor with `lanes` lanes. A lane that is just switching tasks may
     /// be left out.
-    pub fn running(&self, lanes: u32) -> impl Iterator<Item = Running> + '_ {
+    pub fn running_tasks(&self, lanes: u32) -> impl Iterator<Item = Running> + '_ {
         self.lanes().iter().take((lanes + EXTRA_LANES) as usize).filter_map(Line::running)
     }
 
     #[inline]
     fn slot(&self, sequence: u32) -> &Line {
-        &self.lines()[1 + (sequence as usize & (self.slots - 1))]
+        &self.cache_lines()[1 + (sequence as usize & (self.slot_count - 1))]
     }
 
     #[inline]
@@ -256,12 +256,12 @@ impl Cell {
 
     #[inline]
     fn lanes(&self) -> &[Line] {
-        &self.lines()[1 + self.slots..]
+        &self.cache_lines()[1 + self.slot_count..]
     }
 
     #[inline]
     #[expect(unsafe_code, reason = "memory that another process writes is seen through a pointer")]
-    fn lines(&self) -> &[Line] {
+    fn cache_lines(&self) -> &[Line] {
         let first = self.map.as_ptr().cast::<Line>();
         let lines = self.map.len() / size_of::<Line>();
         // SAFETY: the map has room for so many lines, is aligned to a page, and lives as long as
@@ -274,13 +274,13 @@ impl Cell {
 impl AsFd for Cell {
     /// The descriptor to hand to the executor.
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.memory.as_fd()
+        self.memfd.as_fd()
     }
 }
 
 impl fmt::Debug for Cell {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let slots = (0..self.slots as u32).map(|sequence| self.taken(sequence));
+        let slots = (0..self.slot_count as u32).map(|sequence| self.taken_and_limit(sequence));
         let armed: Vec<(u32, u32)> = slots.filter(|(_, limit)| *limit > 0).collect();
         f.debug_struct("Cell").field("slots", &armed).finish_non_exhaustive()
     }

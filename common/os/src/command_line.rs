@@ -17,7 +17,7 @@ use crate::proc::OWN_EXECUTABLE;
 
 /// The environment variable that holds the command line in hexadecimal, or `@` and its length if it
 /// is appended to the executable.
-const VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
+const COMMAND_LINE_VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 
 /// The longest command line that is sent in the variable. This is about what a coordinator stores
 /// anyway for each single call of a task.
@@ -36,17 +36,17 @@ pub fn set(arguments: &[OsString]) {
 }
 
 /// The command line, if it is so long that it must be appended to the executable that workers get.
-pub fn appendix() -> Option<&'static [u8]> {
+pub fn executable_trailer() -> Option<&'static [u8]> {
     COMMAND_LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
 }
 
 /// The variable for this program's batches.
-pub fn variable() -> Option<(&'static str, String)> {
-    let value = match appendix() {
+pub fn environment_variable() -> Option<(&'static str, String)> {
+    let value = match executable_trailer() {
         Some(line) => format!("@{}", line.len()),
         None => hex::encode(COMMAND_LINE.get()?),
     };
-    Some((VARIABLE, value))
+    Some((COMMAND_LINE_VARIABLE, value))
 }
 
 /// In an executor that lacks its program's command line: replaces this process with one that has
@@ -55,17 +55,17 @@ pub fn variable() -> Option<(&'static str, String)> {
 /// # Errors
 /// The command line cannot be read, or the program cannot be started with it.
 pub fn reexec_if_needed() -> io::Result<()> {
-    let Ok(value) = std::env::var(VARIABLE) else { return Ok(()) };
+    let Ok(value) = std::env::var(COMMAND_LINE_VARIABLE) else { return Ok(()) };
     let line = match value.strip_prefix('@') {
-        Some(bytes) => read_appendix(bytes.parse().map_err(io::Error::other)?)?,
+        Some(bytes) => read_executable_trailer(bytes.parse().map_err(io::Error::other)?)?,
         None => hex::decode(&value).ok_or(io::ErrorKind::InvalidData)?,
     };
     let mut words = line.split(|byte| *byte == 0).map(OsStr::from_bytes);
     let name = words.next().unwrap_or_default();
-    Err(Command::new(OWN_EXECUTABLE).arg0(name).args(words).env_remove(VARIABLE).exec())
+    Err(Command::new(OWN_EXECUTABLE).arg0(name).args(words).env_remove(COMMAND_LINE_VARIABLE).exec())
 }
 
-fn read_appendix(bytes: u32) -> io::Result<Vec<u8>> {
+fn read_executable_trailer(bytes: u32) -> io::Result<Vec<u8>> {
     let mut file = File::open(OWN_EXECUTABLE)?;
     let mut line = Vec::new();
     file.seek(SeekFrom::End(-i64::from(bytes)))?;

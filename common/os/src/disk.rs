@@ -33,7 +33,7 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
     /// not in later writes.
     fn allocate(&self, bytes: Range<u64>) -> io::Result<()>;
     /// Punches a hole: frees this range, which then reads as zeros. The range must not be mapped.
-    fn free(&self, bytes: Range<u64>) -> io::Result<()>;
+    fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()>;
     /// Sets the length. Growing allocates nothing, shrinking frees space. Only for files that were
     /// never handed out.
     fn set_length(&self, bytes: u64) -> io::Result<()>;
@@ -42,16 +42,16 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
     /// Writes two consecutive pieces from `offset` on. Linux caches and maps data that is written
     /// two mebibytes at a time in huge pages (ext4 since 6.16, XFS, tmpfs), so readers have fewer
     /// page faults and faster lookups.
-    fn write_both_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
+    fn write_pair_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
         self.write_at(first, offset)?;
         self.write_at(second, offset + first.len() as u64)
     }
     /// Fills `bytes` from `offset`; a shorter file is `UnexpectedEof`.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     /// Removes the file's write permission.
-    fn seal(&self) -> io::Result<()>;
+    fn make_read_only(&self) -> io::Result<()>;
     /// Restores the write permission.
-    fn unseal(&self) -> io::Result<()>;
+    fn make_writable(&self) -> io::Result<()>;
     /// Makes what was written durable.
     fn sync(&self) -> io::Result<()>;
     /// Its length in bytes.
@@ -155,7 +155,7 @@ impl DiskFile for File {
         Ok(())
     }
 
-    fn free(&self, bytes: Range<u64>) -> io::Result<()> {
+    fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()> {
         fallocate(self, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, bytes)
     }
 
@@ -167,7 +167,7 @@ impl DiskFile for File {
         self.write_all_at(bytes, offset)
     }
 
-    fn write_both_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
+    fn write_pair_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
         let both = [IoSlice::new(first), IoSlice::new(second)];
         let written = retry_on_intr(|| rustix::io::pwritev(self, &both, offset))?;
         // The write may be short, because of a signal or a full disk.
@@ -183,11 +183,11 @@ impl DiskFile for File {
         self.read_exact_at(bytes, offset)
     }
 
-    fn seal(&self) -> io::Result<()> {
+    fn make_read_only(&self) -> io::Result<()> {
         self.set_permissions(fs::Permissions::from_mode(0o400))
     }
 
-    fn unseal(&self) -> io::Result<()> {
+    fn make_writable(&self) -> io::Result<()> {
         self.set_permissions(fs::Permissions::from_mode(0o600))
     }
 
@@ -219,7 +219,7 @@ pub fn is_full(error: &io::Error) -> bool {
 
 /// Whether the error is a shortage of descriptors or memory, or an interruption, and so no fault of
 /// the disk.
-pub fn is_shortage(error: &io::Error) -> bool {
+pub fn is_resource_shortage(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR))
 }
@@ -244,7 +244,7 @@ mod tests {
     fn vectored_write_puts_the_second_buffer_right_after_the_first() {
         let file = tempfile::tempfile().unwrap();
         for pieces in [[&b"abc"[..], b"defg"], [b"hi", b""], [b"", b""]] {
-            file.write_both_at(pieces, 3).unwrap();
+            file.write_pair_at(pieces, 3).unwrap();
             let mut found = vec![0; pieces.concat().len()];
             file.read_exact_at(&mut found, 3).unwrap();
             assert_eq!(found, pieces.concat());

@@ -37,12 +37,12 @@ const DT_VERNEED: u64 = 0x6fff_fffe;
 const RECORDS_MAX: usize = 10_000;
 
 /// Processors by their `e_machine`.
-const MACHINES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
+const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
 /// The processor that an ELF file is for, if it is one that releases are built for.
 pub fn arch(file: &[u8]) -> Option<&'static str> {
     let machine = file.get(18..20).filter(|_| file.starts_with(b"\x7fELF"))?;
-    MACHINES.iter().find(|(number, _)| number.to_le_bytes() == machine).map(|(_, name)| *name)
+    ARCHITECTURES.iter().find(|(number, _)| number.to_le_bytes() == machine).map(|(_, name)| *name)
 }
 
 /// What the dynamic loader has to find for a file.
@@ -56,7 +56,7 @@ pub struct Dependencies {
     pub rpath: Vec<String>,
     /// Directories that are searched after `LD_LIBRARY_PATH`, only for direct dependencies.
     pub runpath: Vec<String>,
-    pub glibc: Option<Version>,
+    pub required_glibc: Option<Version>,
 }
 
 /// What the executable or library in `file` needs; `None` if it is static, or for another
@@ -66,14 +66,14 @@ pub struct Dependencies {
 /// As [`glibc_needed`].
 pub fn dependencies(file: &[u8]) -> Result<Option<Dependencies>, ElfError> {
     let Some(dynamic) = DynamicSection::parse(file)? else { return Ok(None) };
-    let own = MACHINES.iter().map(|(_, name)| *name).find(|name| *name == std::env::consts::ARCH);
+    let own = ARCHITECTURES.iter().map(|(_, name)| *name).find(|name| *name == std::env::consts::ARCH);
     if arch(file) != own {
         return Ok(None);
     }
-    let mut needs = Dependencies { glibc: glibc_needed(file)?, ..Dependencies::default() };
+    let mut needs = Dependencies { required_glibc: glibc_needed(file)?, ..Dependencies::default() };
     for entry in (0..dynamic.entry_count).map(|number| dynamic.entries_offset + 16 * number) {
-        let text = || dynamic.string(dynamic.u32(entry + 8)?).map(String::from_utf8_lossy);
-        match dynamic.u64(entry)? {
+        let text = || dynamic.string_at(dynamic.read_u32(entry + 8)?).map(String::from_utf8_lossy);
+        match dynamic.read_u64(entry)? {
             0 => break,
             DT_NEEDED => needs.libraries.push(text()?.into()),
             DT_SONAME => needs.soname = Some(text()?.into()),
@@ -94,17 +94,17 @@ pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
     let Some(dynamic) = DynamicSection::parse(file)? else {
         return Ok(None);
     };
-    let Some(mut need) = dynamic.offset(DT_VERNEED)? else {
+    let Some(mut need) = dynamic.table_offset(DT_VERNEED)? else {
         return Ok(None);
     };
     let mut newest = None;
     for _ in 0..RECORDS_MAX {
-        let mut version = need + dynamic.u32(need + 8)? as usize;
-        for _ in 0..dynamic.u16(need + 2)? {
-            newest = newest.max(dynamic.version_named(dynamic.u32(version + 8)?)?);
-            version += dynamic.u32(version + 12)? as usize;
+        let mut version = need + dynamic.read_u32(need + 8)? as usize;
+        for _ in 0..dynamic.read_u16(need + 2)? {
+            newest = newest.max(dynamic.glibc_version_at(dynamic.read_u32(version + 8)?)?);
+            version += dynamic.read_u32(version + 12)? as usize;
         }
-        match dynamic.u32(need + 12)? as usize {
+        match dynamic.read_u32(need + 12)? as usize {
             0 => return Ok(newest),
             step => need += step,
         }
@@ -117,18 +117,18 @@ pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
 ///
 /// # Errors
 /// As [`glibc_needed`].
-pub fn glibc_defined(file: &[u8]) -> Result<Option<Version>, ElfError> {
+pub fn glibc_provided(file: &[u8]) -> Result<Option<Version>, ElfError> {
     let Some(dynamic) = DynamicSection::parse(file)? else {
         return Ok(None);
     };
-    let Some(mut definition) = dynamic.offset(DT_VERDEF)? else {
+    let Some(mut definition) = dynamic.table_offset(DT_VERDEF)? else {
         return Ok(None);
     };
     let mut newest = None;
     for _ in 0..RECORDS_MAX {
-        let name = definition + dynamic.u32(definition + 12)? as usize;
-        newest = newest.max(dynamic.version_named(dynamic.u32(name)?)?);
-        match dynamic.u32(definition + 16)? as usize {
+        let name = definition + dynamic.read_u32(definition + 12)? as usize;
+        newest = newest.max(dynamic.glibc_version_at(dynamic.read_u32(name)?)?);
+        match dynamic.read_u32(definition + 16)? as usize {
             0 => return Ok(newest),
             step => definition += step,
         }
@@ -139,7 +139,7 @@ pub fn glibc_defined(file: &[u8]) -> Result<Option<Version>, ElfError> {
 /// The dynamic section of a file.
 struct DynamicSection<'a> {
     file: &'a [u8],
-    loads: Vec<LoadSegment>,
+    load_segments: Vec<LoadSegment>,
     entries_offset: usize,
     entry_count: usize,
     strings_offset: usize,
@@ -149,7 +149,7 @@ struct DynamicSection<'a> {
 struct LoadSegment {
     address: u64,
     offset: u64,
-    bytes: u64,
+    file_size: u64,
 }
 
 impl<'a> DynamicSection<'a> {
@@ -161,20 +161,20 @@ impl<'a> DynamicSection<'a> {
             return Err(ElfError::Unsupported);
         }
         let mut this =
-            Self { file, loads: Vec::new(), entries_offset: 0, entry_count: 0, strings_offset: 0 };
-        let table = this.checked_offset(this.u64(32)?)?;
-        let size = usize::from(this.u16(54)?);
-        for number in 0..usize::from(this.u16(56)?) {
+            Self { file, load_segments: Vec::new(), entries_offset: 0, entry_count: 0, strings_offset: 0 };
+        let table = this.checked_offset(this.read_u64(32)?)?;
+        let size = usize::from(this.read_u16(54)?);
+        for number in 0..usize::from(this.read_u16(56)?) {
             let header = table + number * size;
-            let offset = this.u64(header + 8)?;
-            let bytes = this.u64(header + 32)?;
-            match this.u32(header)? {
+            let offset = this.read_u64(header + 8)?;
+            let file_size = this.read_u64(header + 32)?;
+            match this.read_u32(header)? {
                 PT_LOAD => {
-                    this.loads.push(LoadSegment { address: this.u64(header + 16)?, offset, bytes });
+                    this.load_segments.push(LoadSegment { address: this.read_u64(header + 16)?, offset, file_size });
                 }
                 PT_DYNAMIC => {
                     this.entries_offset = this.checked_offset(offset)?;
-                    this.entry_count = bytes as usize / 16;
+                    this.entry_count = file_size as usize / 16;
                 }
                 _ => {}
             }
@@ -183,16 +183,16 @@ impl<'a> DynamicSection<'a> {
             return Ok(None);
         }
         this.entry_count = this.entry_count.min(file.len() / 16);
-        this.strings_offset = this.offset(DT_STRTAB)?.ok_or(ElfError::Damaged("string table"))?;
+        this.strings_offset = this.table_offset(DT_STRTAB)?.ok_or(ElfError::Damaged("string table"))?;
         Ok(Some(this))
     }
 
     /// The file offset of the table that the dynamic entry `tag` points to.
-    fn offset(&self, tag: u64) -> Result<Option<usize>, ElfError> {
+    fn table_offset(&self, tag: u64) -> Result<Option<usize>, ElfError> {
         for number in 0..self.entry_count {
             let entry = self.entries_offset + 16 * number;
-            if self.u64(entry)? == tag {
-                return self.file_offset(self.u64(entry + 8)?).map(Some);
+            if self.read_u64(entry)? == tag {
+                return self.file_offset(self.read_u64(entry + 8)?).map(Some);
             }
         }
         Ok(None)
@@ -200,9 +200,9 @@ impl<'a> DynamicSection<'a> {
 
     fn file_offset(&self, address: u64) -> Result<usize, ElfError> {
         let within = |load: &&LoadSegment| {
-            address.checked_sub(load.address).is_some_and(|inside| inside < load.bytes)
+            address.checked_sub(load.address).is_some_and(|inside| inside < load.file_size)
         };
-        let load = self.loads.iter().find(within).ok_or(ElfError::Damaged("dynamic table"))?;
+        let load = self.load_segments.iter().find(within).ok_or(ElfError::Damaged("dynamic table"))?;
         self.checked_offset((address - load.address).saturating_add(load.offset))
     }
 
@@ -214,15 +214,15 @@ impl<'a> DynamicSection<'a> {
     }
 
     /// The string at this offset of the string table.
-    fn string(&self, at: u32) -> Result<&'a [u8], ElfError> {
+    fn string_at(&self, at: u32) -> Result<&'a [u8], ElfError> {
         let wrong = ElfError::Damaged("name");
         let text = self.file.get(self.strings_offset + at as usize..).ok_or(wrong)?;
         Ok(&text[..text.iter().position(|byte| *byte == 0).ok_or(wrong)?])
     }
 
     /// The version in a name such as `GLIBC_2.36`; `None` for other names.
-    fn version_named(&self, name: u32) -> Result<Option<Version>, ElfError> {
-        let version = std::str::from_utf8(self.string(name)?)
+    fn glibc_version_at(&self, name: u32) -> Result<Option<Version>, ElfError> {
+        let version = std::str::from_utf8(self.string_at(name)?)
             .ok()
             .and_then(|text| text.strip_prefix("GLIBC_"));
         let mut numbers = version.unwrap_or_default().split('.').map(str::parse::<u16>);
@@ -232,21 +232,21 @@ impl<'a> DynamicSection<'a> {
         }
     }
 
-    fn bytes<const N: usize>(&self, at: usize) -> Result<[u8; N], ElfError> {
+    fn read_array<const N: usize>(&self, at: usize) -> Result<[u8; N], ElfError> {
         let bytes = at.checked_add(N).and_then(|end| self.file.get(at..end));
         bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(ElfError::Damaged("record"))
     }
 
-    fn u16(&self, at: usize) -> Result<u16, ElfError> {
-        self.bytes(at).map(u16::from_le_bytes)
+    fn read_u16(&self, at: usize) -> Result<u16, ElfError> {
+        self.read_array(at).map(u16::from_le_bytes)
     }
 
-    fn u32(&self, at: usize) -> Result<u32, ElfError> {
-        self.bytes(at).map(u32::from_le_bytes)
+    fn read_u32(&self, at: usize) -> Result<u32, ElfError> {
+        self.read_array(at).map(u32::from_le_bytes)
     }
 
-    fn u64(&self, at: usize) -> Result<u64, ElfError> {
-        self.bytes(at).map(u64::from_le_bytes)
+    fn read_u64(&self, at: usize) -> Result<u64, ElfError> {
+        self.read_array(at).map(u64::from_le_bytes)
     }
 }
 
@@ -285,7 +285,7 @@ mod tests {
             let kept = file[at];
             file[at] = 0xff;
             _ = glibc_needed(&file);
-            _ = glibc_defined(&file);
+            _ = glibc_provided(&file);
             _ = dependencies(&file);
             file[at] = kept;
         }

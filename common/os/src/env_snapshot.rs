@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rustix::fs::{AtFlags, CWD};
 
-use crate::variables::addresses;
+use crate::variables::environ_addresses;
 
 /// The variable that holds the number.
-pub const VARIABLE: &str = "ALLHANDS_MOMENT";
+pub const SNAPSHOT_ID_VARIABLE: &str = "ALLHANDS_MOMENT";
 
 /// The number of a recorded state of the variables and the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,26 +27,26 @@ type Variables = BTreeMap<OsString, OsString>;
 struct Snapshot {
     /// The differences from [`Snapshots::initial`]. `None` is a removed variable.
     changes: Vec<(OsString, Option<OsString>)>,
-    directory: Directory,
+    directory: DirectoryIdentity,
 }
 
 /// The path, device and inode. A directory that was removed and made again is another one.
-type Directory = Option<(PathBuf, u64, u64)>;
+type DirectoryIdentity = Option<(PathBuf, u64, u64)>;
 
 /// All states so far. They are never dropped, because a worker may start an executor for a call at
 /// any time.
 #[derive(Debug, Default)]
 struct Snapshots {
-    initial: Variables,
-    states: Vec<Arc<Snapshot>>,
-    numbers: BTreeMap<Arc<Snapshot>, SnapshotId>,
+    initial_variables: Variables,
+    snapshots_by_id: Vec<Arc<Snapshot>>,
+    ids_by_snapshot: BTreeMap<Arc<Snapshot>, SnapshotId>,
     /// The state of the last call, and the addresses of its variables.
-    last: Option<(SnapshotId, Vec<usize>)>,
+    last_capture: Option<(SnapshotId, Vec<usize>)>,
 }
 
 static SNAPSHOTS: OnceLock<Mutex<Snapshots>> = OnceLock::new();
 
-fn snapshots() -> Option<MutexGuard<'static, Snapshots>> {
+fn lock_snapshots() -> Option<MutexGuard<'static, Snapshots>> {
     Some(SNAPSHOTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
@@ -54,7 +54,7 @@ fn snapshots() -> Option<MutexGuard<'static, Snapshots>> {
 /// with each call.
 pub fn enable() {
     SNAPSHOTS
-        .get_or_init(|| Mutex::new(Snapshots { initial: variables(), ..Snapshots::default() }));
+        .get_or_init(|| Mutex::new(Snapshots { initial_variables: current_variables(), ..Snapshots::default() }));
 }
 
 /// Whether [`enable`] was called.
@@ -62,56 +62,56 @@ pub fn is_enabled() -> bool {
     SNAPSHOTS.get().is_some()
 }
 
-fn variables() -> Variables {
+fn current_variables() -> Variables {
     std::env::vars_os().collect()
 }
 
-fn directory() -> Directory {
+fn current_directory() -> DirectoryIdentity {
     let status = rustix::fs::statat(CWD, c"", AtFlags::EMPTY_PATH).ok()?;
     Some((std::env::current_dir().ok()?, status.st_dev, status.st_ino))
 }
 
 impl SnapshotId {
     /// Records the current state, and returns its id. Returns `None` before [`enable`].
-    pub fn now() -> Option<Self> {
-        let mut all = snapshots()?;
-        let directory = directory();
-        if let Some((last, seen)) = &all.last
-            && all.states[last.0].directory == directory
-            && addresses().is_some_and(|now| now.eq(seen.iter().copied()))
+    pub fn capture() -> Option<Self> {
+        let mut all = lock_snapshots()?;
+        let directory = current_directory();
+        if let Some((last, seen)) = &all.last_capture
+            && all.snapshots_by_id[last.0].directory == directory
+            && environ_addresses().is_some_and(|now| now.eq(seen.iter().copied()))
         {
             return Some(*last);
         }
-        let seen = addresses().map(Iterator::collect);
-        let Snapshots { initial, states, numbers, last } = &mut *all;
-        let now = variables();
-        let removed = initial.keys().filter(|name| !now.contains_key(*name));
+        let seen = environ_addresses().map(Iterator::collect);
+        let Snapshots { initial_variables, snapshots_by_id, ids_by_snapshot, last_capture } = &mut *all;
+        let now = current_variables();
+        let removed = initial_variables.keys().filter(|name| !now.contains_key(*name));
         let mut changes: Vec<_> = removed.map(|name| (name.clone(), None)).collect();
-        let set = now.into_iter().filter(|(name, value)| initial.get(name) != Some(value));
+        let set = now.into_iter().filter(|(name, value)| initial_variables.get(name) != Some(value));
         changes.extend(set.map(|(name, value)| (name, Some(value))));
         let state = Arc::new(Snapshot { changes, directory });
-        let id = *numbers.entry(state).or_insert_with_key(|state| {
-            states.push(Arc::clone(state));
-            Self(states.len() - 1)
+        let id = *ids_by_snapshot.entry(state).or_insert_with_key(|state| {
+            snapshots_by_id.push(Arc::clone(state));
+            Self(snapshots_by_id.len() - 1)
         });
-        *last = seen.map(|seen| (id, seen));
+        *last_capture = seen.map(|seen| (id, seen));
         Some(id)
     }
 
     /// The value of [`VARIABLE`].
-    pub fn value(self) -> String {
+    pub fn to_env_value(self) -> String {
         self.0.to_string()
     }
 }
 
 /// Applies the snapshot that a batch's variables name to `command`, in place of the current
 /// environment. Returns whether they name one.
-pub fn restore(env: &[(String, String)], command: &mut Command) -> bool {
-    let named = env.iter().find(|(name, _)| name == VARIABLE);
+pub fn apply_to_command(env: &[(String, String)], command: &mut Command) -> bool {
+    let named = env.iter().find(|(name, _)| name == SNAPSHOT_ID_VARIABLE);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
-    let (Some(number), Some(all)) = (number, snapshots()) else { return false };
-    let Some(state) = all.states.get(number) else { return false };
-    command.env_clear().envs(&all.initial);
+    let (Some(number), Some(all)) = (number, lock_snapshots()) else { return false };
+    let Some(state) = all.snapshots_by_id.get(number) else { return false };
+    command.env_clear().envs(&all.initial_variables);
     for (name, value) in &state.changes {
         match value {
             Some(value) => command.env(name, value),

@@ -14,7 +14,7 @@ use rustix::net::{
 };
 
 /// The maximum number of descriptors in one message.
-pub const FILES_MAX: usize = 2;
+pub const DESCRIPTORS_MAX: usize = 2;
 
 /// Creates a connected pair of message-oriented (`SEQPACKET`) sockets.
 ///
@@ -30,7 +30,7 @@ pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
 /// # Errors
 /// The other end is closed, there are more than [`FILES_MAX`] files, or the system call fails.
 pub fn send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
-    send_with(socket, message, files, SendFlags::NOSIGNAL)
+    send_with_flags(socket, message, files, SendFlags::NOSIGNAL)
 }
 
 /// As [`send`], but never blocks. For a peer that may never read.
@@ -38,10 +38,10 @@ pub fn send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::
 /// # Errors
 /// As [`send`], or the socket's buffer is full.
 pub fn try_send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
-    send_with(socket, message, files, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)
+    send_with_flags(socket, message, files, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)
 }
 
-fn send_with(
+fn send_with_flags(
     socket: impl AsFd,
     message: &[u8],
     files: &[BorrowedFd<'_>],
@@ -53,10 +53,10 @@ fn send_with(
             "too many file descriptors for one socket message",
         )
     };
-    if files.len() > FILES_MAX {
+    if files.len() > DESCRIPTORS_MAX {
         return Err(too_many());
     }
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     if !files.is_empty() && !ancillary.push(SendAncillaryMessage::ScmRights(files)) {
         return Err(too_many());
@@ -77,7 +77,7 @@ fn send_with(
 /// this process has too many open (`QuotaExceeded`).
 pub fn receive(socket: impl AsFd, bytes_max: usize) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut bytes = vec![0; bytes_max];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let got = loop {
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
         let mut parts = [IoSliceMut::new(&mut bytes)];

@@ -8,8 +8,8 @@
 use libc::{c_int, c_ulong};
 
 const PR_FUTEX_HASH: c_int = 78;
-const SET_SLOTS: c_ulong = 1;
-const GET_SLOTS: c_ulong = 2;
+const PR_FUTEX_HASH_SET_SLOTS: c_ulong = 1;
+const PR_FUTEX_HASH_GET_SLOTS: c_ulong = 2;
 
 /// The size of the enlarged table, which must be a power of two. A bucket takes 64 bytes.
 const BUCKETS: u16 = 4096;
@@ -17,22 +17,22 @@ const BUCKETS: u16 = 4096;
 /// Makes room for thousands of waiting threads, which takes some 30 ms. If the kernel refuses,
 /// wake-ups are only slower.
 pub fn grow_table() {
-    if is_small() {
-        futex_hash_prctl(SET_SLOTS, BUCKETS.into());
+    if is_table_small() {
+        futex_hash_prctl(PR_FUTEX_HASH_SET_SLOTS, BUCKETS.into());
     }
 }
 
 /// Whether the table has fewer than `BUCKETS` buckets. Older kernels return an error, as they have
 /// one large table for all processes.
-fn is_small() -> bool {
-    (1..BUCKETS.into()).contains(&futex_hash_prctl(GET_SLOTS, 0))
+fn is_table_small() -> bool {
+    (1..BUCKETS.into()).contains(&futex_hash_prctl(PR_FUTEX_HASH_GET_SLOTS, 0))
 }
 
 fn futex_hash_prctl(operation: c_ulong, buckets: c_ulong) -> c_int {
-    const NONE: c_ulong = 0;
+    const UNUSED_ARGUMENT: c_ulong = 0;
     // SAFETY: the call takes only numbers, and the kernel moves the waiting threads to the new
     // table.
-    unsafe { libc::prctl(PR_FUTEX_HASH, operation, buckets, NONE, NONE) }
+    unsafe { libc::prctl(PR_FUTEX_HASH, operation, buckets, UNUSED_ARGUMENT, UNUSED_ARGUMENT) }
 }
 
 #[cfg(test)]
@@ -42,6 +42,6 @@ mod tests {
     #[test]
     fn table_of_a_process_with_threads_grows() {
         std::thread::spawn(grow_table).join().unwrap();
-        assert!(!is_small());
+        assert!(!is_table_small());
     }
 }

@@ -8,19 +8,19 @@ use std::path::PathBuf;
 use crate::elf::{self, Version};
 
 /// Where distributions keep `libc.so.6`. These are searched if this process has not mapped it.
-const DIRECTORIES: [&str; 6] =
+const LIBC_DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/lib/aarch64-linux-gnu", "/lib64", "/usr/lib64", "/usr/lib", "/lib"];
 
 /// The glibc of this machine; `None` where there is none.
 pub fn installed_version() -> Option<Version> {
-    mapped_path()
+    loaded_libc_path()
         .into_iter()
-        .chain(DIRECTORIES.map(|directory| PathBuf::from(directory).join("libc.so.6")))
-        .find_map(|path| elf::glibc_defined(&std::fs::read(path).ok()?).ok()?)
+        .chain(LIBC_DIRECTORIES.map(|directory| PathBuf::from(directory).join("libc.so.6")))
+        .find_map(|path| elf::glibc_provided(&std::fs::read(path).ok()?).ok()?)
 }
 
 /// The glibc that this process has mapped, if it is dynamically linked.
-fn mapped_path() -> Option<PathBuf> {
+fn loaded_libc_path() -> Option<PathBuf> {
     let maps = crate::proc::read_text("self/maps")?;
     maps.lines().find_map(|line| {
         let path = &line[line.find('/')?..];

@@ -41,10 +41,10 @@ pub(crate) struct Replacement {
 #[derive(Debug, Default)]
 pub(crate) struct RedirectState {
     /// How many objects the loader had added and removed at the last redirection.
-    loader_counts: Option<(u64, u64)>,
-    redirected_bases: Vec<usize>,
+    load_and_unload_counts: Option<(u64, u64)>,
+    patched_base_addresses: Vec<usize>,
     /// How many slots were written.
-    pub(crate) slots_written: usize,
+    pub(crate) patched_slot_count: usize,
 }
 
 #[repr(C)]
@@ -55,7 +55,7 @@ struct Relocation {
     addend: usize,
 }
 
-struct Object<'a> {
+struct LoadedObject<'a> {
     base: usize,
     headers: &'a [Elf64_Phdr],
 }
@@ -67,7 +67,7 @@ struct Object<'a> {
 /// effect.
 pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut RedirectState) {
     for Replacement { name, original, .. } in
-        replacements.iter().filter(|_| state.loader_counts.is_none())
+        replacements.iter().filter(|_| state.load_and_unload_counts.is_none())
     {
         // SAFETY: the name ends with a zero byte.
         let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
@@ -76,7 +76,7 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
         unsafe { libc::dlerror() };
     }
     while let Some(changes) =
-        loader_counts().filter(|changes| Some(*changes) != state.loader_counts)
+        load_and_unload_counts().filter(|changes| Some(*changes) != state.load_and_unload_counts)
     {
         // The loader lists an object before it has filled its slots. This waits for a `dlopen` on
         // another thread.
@@ -84,25 +84,25 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut Redirect
         unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
         // A new object may have the address of a removed one.
         state
-            .redirected_bases
-            .retain(|_| state.loader_counts.is_some_and(|(_, removed)| removed == changes.1));
+            .patched_base_addresses
+            .retain(|_| state.load_and_unload_counts.is_some_and(|(_, removed)| removed == changes.1));
         for_each_object(|info| {
             let base = info.dlpi_addr as usize;
             let count = info.dlpi_phnum.into();
             let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;
-            if is_settled && !state.redirected_bases.contains(&base) {
+            if is_settled && !state.patched_base_addresses.contains(&base) {
                 // SAFETY: the loader passes so many headers, and keeps the object during this call.
                 let headers = unsafe { std::slice::from_raw_parts(info.dlpi_phdr, count) };
-                state.slots_written += Object { base, headers }.redirect(replacements).unwrap_or(0);
-                state.redirected_bases.push(base);
+                state.patched_slot_count += LoadedObject { base, headers }.redirect(replacements).unwrap_or(0);
+                state.patched_base_addresses.push(base);
             }
             is_settled
         });
-        state.loader_counts = Some(changes);
+        state.load_and_unload_counts = Some(changes);
     }
 }
 
-fn loader_counts() -> Option<(u64, u64)> {
+fn load_and_unload_counts() -> Option<(u64, u64)> {
     let mut changes = None;
     for_each_object(|info| {
         changes = Some((info.dlpi_adds, info.dlpi_subs));
@@ -114,7 +114,7 @@ fn loader_counts() -> Option<(u64, u64)> {
 /// Calls `visit` for each loaded object, until it returns `false`. Meanwhile the loader adds and
 /// removes none.
 pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Visit) {
-    unsafe extern "C" fn call<Visit: FnMut(&dl_phdr_info) -> bool>(
+    unsafe extern "C" fn trampoline<Visit: FnMut(&dl_phdr_info) -> bool>(
         info: *mut dl_phdr_info,
         _: usize,
         visit: *mut c_void,
@@ -126,10 +126,10 @@ pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Vi
         (!visit(info)).into()
     }
     // SAFETY: `call` treats its last argument as this closure.
-    unsafe { libc::dl_iterate_phdr(Some(call::<Visit>), (&raw mut visit).cast()) };
+    unsafe { libc::dl_iterate_phdr(Some(trampoline::<Visit>), (&raw mut visit).cast()) };
 }
 
-impl Object<'_> {
+impl LoadedObject<'_> {
     fn segments(&self, kind: u32) -> impl Iterator<Item = Range<usize>> {
         self.headers.iter().filter(move |header| header.p_type == kind).map(|header| {
             let start = self.base.wrapping_add(header.p_vaddr as usize);
@@ -142,29 +142,29 @@ impl Object<'_> {
     }
 
     /// The value of an entry of the dynamic section.
-    fn entry(&self, tag: usize) -> Option<usize> {
+    fn dynamic_value(&self, tag: usize) -> Option<usize> {
         let section = self.segments(PT_DYNAMIC).next()?;
         // SAFETY: the section consists of pairs of words.
-        let entries: &[[usize; 2]] = unsafe { table(section.start, section.len()) };
+        let entries: &[[usize; 2]] = unsafe { slice_at(section.start, section.len()) };
         let mut entries = entries.iter().take_while(|[tag, _]| *tag != 0);
         entries.find_map(|[its, value]| (*its == tag).then_some(*value))
     }
 
     /// The address in an entry of the dynamic section. glibc has added the base to it, unless the
     /// section is read-only.
-    fn address(&self, tag: usize) -> Option<usize> {
-        let value = self.entry(tag)?;
+    fn dynamic_address(&self, tag: usize) -> Option<usize> {
+        let value = self.dynamic_value(tag)?;
         [value, self.base.wrapping_add(value)].into_iter().find(|address| self.contains(*address))
     }
 
     /// Returns how many slots it has written.
     fn redirect(&self, replacements: &[Replacement]) -> Option<usize> {
-        let symbols = with_exposed_provenance::<Elf64_Sym>(self.address(DT_SYMTAB)?);
-        let names = with_exposed_provenance::<c_char>(self.address(DT_STRTAB)?);
+        let symbols = with_exposed_provenance::<Elf64_Sym>(self.dynamic_address(DT_SYMTAB)?);
+        let names = with_exposed_provenance::<c_char>(self.dynamic_address(DT_STRTAB)?);
         let tables = [(DT_RELA, DT_RELASZ), (DT_JMPREL, DT_PLTRELSZ)].map(|(start, bytes)| {
-            let (start, bytes) = self.address(start).zip(self.entry(bytes))?;
+            let (start, bytes) = self.dynamic_address(start).zip(self.dynamic_value(bytes))?;
             // SAFETY: the loader has read these relocations too.
-            Some(unsafe { table::<Relocation>(start, bytes) })
+            Some(unsafe { slice_at::<Relocation>(start, bytes) })
         });
         let redirect = |relocation: &&Relocation| {
             // SAFETY: the loader has used this symbol.
@@ -176,13 +176,13 @@ impl Object<'_> {
             // SAFETY: the loader has also used the symbol's name, which ends with a zero byte.
             let name = unsafe { CStr::from_ptr(names.wrapping_add(symbol.st_name as usize)) };
             let replacement = replacements.iter().find(|replacement| replacement.name == name);
-            replacement.is_some_and(|it| self.write(self.base.wrapping_add(relocation.offset), it))
+            replacement.is_some_and(|it| self.patch_slot(self.base.wrapping_add(relocation.offset), it))
         };
         let relocations = tables.into_iter().flatten().flatten();
         Some(relocations.filter(|it| SLOT_RELOCATIONS.contains(&it.kind)).filter(redirect).count())
     }
 
-    fn write(&self, slot: usize, replacement: &Replacement) -> bool {
+    fn patch_slot(&self, slot: usize, replacement: &Replacement) -> bool {
         let original = replacement.original.load(Ordering::Relaxed);
         // SAFETY: a slot is an aligned word, which others read and write as a whole.
         let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
@@ -218,7 +218,7 @@ impl Object<'_> {
 
 /// # Safety
 /// There must be a table of `T` at `start`, and it must stay for `'a`.
-const unsafe fn table<'a, T>(start: usize, bytes: usize) -> &'a [T] {
+const unsafe fn slice_at<'a, T>(start: usize, bytes: usize) -> &'a [T] {
     // SAFETY: as the caller has promised.
     unsafe { std::slice::from_raw_parts(with_exposed_provenance(start), bytes / size_of::<T>()) }
 }

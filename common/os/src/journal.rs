@@ -10,26 +10,26 @@ use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 
 /// The maximum number of records that are remembered to detect duplicates. Beyond that, a record
 /// may be queued twice.
-const RECORDS_MAX: usize = 10_000;
+const SEEN_RECORDS_MAX: usize = 10_000;
 
 /// The capacity of the queue in bytes. Only the part that was used takes memory.
-const BYTES_MAX: usize = 2 << 20;
+const RING_BYTES: usize = 2 << 20;
 
 #[derive(Debug)]
 pub struct Journal {
     /// The hash of the current period. Duplicates are dropped only within one period.
-    period: AtomicU64,
+    dedup_period: AtomicU64,
     seen_count: AtomicUsize,
-    has_dropped: AtomicBool,
+    has_overflowed: AtomicBool,
     /// A hash table, which stays less than half full: the hash of each known record with its
     /// period.
-    seen: [AtomicU64; (2 * RECORDS_MAX).next_power_of_two()],
+    seen_hashes: [AtomicU64; (2 * SEEN_RECORDS_MAX).next_power_of_two()],
     /// Where the next record is read, and where the next is written.
-    start: AtomicUsize,
-    end: AtomicUsize,
+    read_position: AtomicUsize,
+    write_position: AtomicUsize,
     /// A ring buffer. Each record is a non-zero tag, which is written last, followed by
     /// zero-terminated bytes.
-    bytes: [AtomicU8; BYTES_MAX],
+    ring: [AtomicU8; RING_BYTES],
 }
 
 impl Journal {
@@ -49,44 +49,44 @@ impl Journal {
 
     /// Sets the period. If it differs from the last one, each record can be added again.
     pub fn set_period(&self, period: impl Hash) {
-        self.period.store(hash(period), Relaxed);
+        self.dedup_period.store(hash(period), Relaxed);
     }
 
     /// A number that changes with the period.
-    pub fn period(&self) -> u64 {
-        self.period.load(Relaxed)
+    pub fn dedup_period(&self) -> u64 {
+        self.dedup_period.load(Relaxed)
     }
 
     /// Adds a record that consists of `parts`, unless it was already added in this period. No byte
     /// may be zero.
     pub fn add(&self, tag: u8, parts: &[&[u8]]) {
         if self.try_add(tag, parts).is_none() {
-            self.has_dropped.store(true, Relaxed);
+            self.has_overflowed.store(true, Relaxed);
         }
     }
 
     fn try_add(&self, tag: u8, parts: &[&[u8]]) -> Option<()> {
-        if self.check_and_mark_seen(hash((self.period(), tag, parts)).max(1)) {
+        if self.check_and_mark_seen(hash((self.dedup_period(), tag, parts)).max(1)) {
             return Some(());
         }
         let bytes = || parts.iter().copied().flatten();
         let length = 2 + bytes().count();
         let reserve =
-            |end| Some(end + length).filter(|end| *end <= self.start.load(Acquire) + BYTES_MAX);
-        let start = self.end.fetch_update(Relaxed, Relaxed, reserve).ok()?;
+            |end| Some(end + length).filter(|end| *end <= self.read_position.load(Acquire) + RING_BYTES);
+        let start = self.write_position.fetch_update(Relaxed, Relaxed, reserve).ok()?;
         for (at, byte) in (start + 1..).zip(bytes()) {
-            self.byte(at).store(*byte, Relaxed);
+            self.ring_byte(at).store(*byte, Relaxed);
         }
-        self.byte(start).store(tag, Release);
+        self.ring_byte(start).store(tag, Release);
         Some(())
     }
 
     /// Returns whether the record with this hash was seen before, and remembers it if there is
     /// room.
     fn check_and_mark_seen(&self, hash: u64) -> bool {
-        let (before, after) = self.seen.split_at(hash as usize % self.seen.len());
+        let (before, after) = self.seen_hashes.split_at(hash as usize % self.seen_hashes.len());
         for slot in after.iter().chain(before) {
-            if slot.load(Relaxed) == 0 && self.seen_count.load(Relaxed) >= RECORDS_MAX {
+            if slot.load(Relaxed) == 0 && self.seen_count.load(Relaxed) >= SEEN_RECORDS_MAX {
                 break;
             } else if slot.compare_exchange(0, hash, Relaxed, Relaxed).is_ok() {
                 self.seen_count.fetch_add(1, Relaxed);
@@ -98,34 +98,34 @@ impl Journal {
         false
     }
 
-    const fn byte(&self, at: usize) -> &AtomicU8 {
-        &self.bytes[at % BYTES_MAX]
+    const fn ring_byte(&self, at: usize) -> &AtomicU8 {
+        &self.ring[at % RING_BYTES]
     }
 
     /// Whether any record was dropped for lack of space since the last call.
-    pub fn take_dropped(&self) -> bool {
-        self.has_dropped.swap(false, Relaxed)
+    pub fn take_overflow_flag(&self) -> bool {
+        self.has_overflowed.swap(false, Relaxed)
     }
 
     /// Whether records have been added that were not taken.
     #[inline]
     pub fn has_pending(&self) -> bool {
-        self.start.load(Relaxed) != self.end.load(Relaxed)
+        self.read_position.load(Relaxed) != self.write_position.load(Relaxed)
     }
 
     /// Takes the oldest record, if it is complete. Only one thread at a time may call it.
     pub fn take(&self) -> Option<(u8, Vec<u8>)> {
-        if self.seen_count.load(Relaxed) >= RECORDS_MAX {
-            for hash in &self.seen {
+        if self.seen_count.load(Relaxed) >= SEEN_RECORDS_MAX {
+            for hash in &self.seen_hashes {
                 hash.store(0, Relaxed);
             }
             self.seen_count.store(0, Relaxed);
         }
-        let start = Some(self.start.load(Relaxed)).filter(|_| self.has_pending())?;
-        let tag = Some(self.byte(start).swap(0, Acquire)).filter(|tag| *tag != 0)?;
-        let bytes = (start + 1..).map(|at| self.byte(at).swap(0, Relaxed));
+        let start = Some(self.read_position.load(Relaxed)).filter(|_| self.has_pending())?;
+        let tag = Some(self.ring_byte(start).swap(0, Acquire)).filter(|tag| *tag != 0)?;
+        let bytes = (start + 1..).map(|at| self.ring_byte(at).swap(0, Relaxed));
         let bytes: Vec<u8> = bytes.take_while(|byte| *byte != 0).collect();
-        self.start.store(start + 2 + bytes.len(), Release);
+        self.read_position.store(start + 2 + bytes.len(), Release);
         Some((tag, bytes))
     }
 }
@@ -161,17 +161,17 @@ mod tests {
             let taken = take();
             assert_eq!((taken.len(), BTreeSet::from_iter(&taken).len()), (1000, 1000));
             assert!(taken.iter().all(|(tag, bytes)| *tag == 1 && bytes.ends_with(&long)));
-            assert!(!journal.has_pending() && !journal.take_dropped());
+            assert!(!journal.has_pending() && !journal.take_overflow_flag());
         }
-        for n in 0..RECORDS_MAX {
+        for n in 0..SEEN_RECORDS_MAX {
             journal.add(2, &[n.to_string().as_bytes()]);
         }
-        assert_eq!((take().len(), journal.take_dropped()), (RECORDS_MAX, false));
+        assert_eq!((take().len(), journal.take_overflow_flag()), (SEEN_RECORDS_MAX, false));
         for _ in 0..2 {
             journal.add(3, &[b"after the table was full"]);
         }
         assert_eq!(take().len(), 1);
         add(3000);
-        assert!(take().len() < 3000 && journal.take_dropped());
+        assert!(take().len() < 3000 && journal.take_overflow_flag());
     }
 }

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 /// How long a lock may outlast its holder. A killed process keeps its files open until its memory
 /// is freed, and a child that is being started has a copy of them until `exec`.
-const RELEASE_WAIT: Duration = Duration::from_secs(2);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Locks `file` until it is closed. Fails if another holder still has the lock after a short wait.
 #[expect(clippy::disallowed_methods, reason = "nobody tells when a lock is free")]
-pub fn exclusive(file: &File) -> Result<(), TryLockError> {
+pub fn acquire_exclusive(file: &File) -> Result<(), TryLockError> {
     let start = Instant::now();
     loop {
         match file.try_lock() {
-            Err(TryLockError::WouldBlock) if start.elapsed() < RELEASE_WAIT => {
+            Err(TryLockError::WouldBlock) if start.elapsed() < LOCK_TIMEOUT => {
                 thread::sleep(Duration::from_millis(5));
             }
             end => return end,
@@ -31,11 +31,11 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let open = || File::create(temporary.path().join("lock")).unwrap();
         let held = open();
-        exclusive(&held).unwrap();
-        assert!(matches!(exclusive(&open()), Err(TryLockError::WouldBlock)));
+        acquire_exclusive(&held).unwrap();
+        assert!(matches!(acquire_exclusive(&open()), Err(TryLockError::WouldBlock)));
         let file = open();
         thread::scope(|scope| {
-            let waits = scope.spawn(|| exclusive(&file));
+            let waits = scope.spawn(|| acquire_exclusive(&file));
             drop(held);
             waits.join().unwrap().unwrap();
         });

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use rustix::system::sysinfo;
 
 /// The statistics of ZFS's cache, if the machine has one.
-const ZFS_CACHE: &str = "/proc/spl/kstat/zfs/arcstats";
+const ZFS_ARC_STATS_PATH: &str = "/proc/spl/kstat/zfs/arcstats";
 
 /// How many cores this process may use.
 pub fn cores() -> u32 {
@@ -23,7 +23,7 @@ pub fn memory_bytes() -> u64 {
     let machine = sysinfo();
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
     // A group without a limit has `max`, or a number larger than any machine's memory.
-    let limits = own_limit_files().into_iter().filter_map(|file| limit(&file, read_text));
+    let limits = own_cgroup_limit_files().into_iter().filter_map(|file| cgroup_memory_limit(&file, read_text));
     limits.chain(SlurmAllocation::from_variables(numeric_variable).memory_bytes).fold(all, u64::min)
 }
 
@@ -41,13 +41,13 @@ pub struct MemoryStatus {
 /// Reads how much memory is left.
 #[derive(Debug)]
 pub struct MemoryGauge {
-    limit_files: Vec<PathBuf>,
+    cgroup_limit_files: Vec<PathBuf>,
 }
 
 impl MemoryGauge {
     #[expect(clippy::new_without_default, reason = "it reads files")]
     pub fn new() -> Self {
-        Self { limit_files: own_limit_files() }
+        Self { cgroup_limit_files: own_cgroup_limit_files() }
     }
 
     pub fn read(&self) -> MemoryStatus {
@@ -56,15 +56,15 @@ impl MemoryGauge {
 
     fn read_with(&self, text: impl Fn(&Path) -> String) -> MemoryStatus {
         let machine = text("/proc/meminfo".as_ref());
-        let bytes = |name| field(&machine, name).unwrap_or(0) << 10;
+        let bytes = |name| parse_field(&machine, name).unwrap_or(0) << 10;
         let total_bytes = bytes("MemTotal:");
         let free_bytes = bytes("MemAvailable:");
-        let free_bytes = free_bytes + spare_zfs_bytes(&text(ZFS_CACHE.as_ref()));
+        let free_bytes = free_bytes + reclaimable_zfs_bytes(&text(ZFS_ARC_STATS_PATH.as_ref()));
         let mut status = MemoryStatus { total_bytes, free_bytes, may_swap: bytes("SwapFree:") > 0 };
         let number = |file: &Path| text(file).trim().parse::<u64>().ok();
-        for file in &self.limit_files {
+        for file in &self.cgroup_limit_files {
             status.may_swap = status.may_swap && !is_swap_used_up(file, number);
-            let Some(limit) = limit(file, &text).filter(|limit| *limit < total_bytes) else {
+            let Some(limit) = cgroup_memory_limit(file, &text).filter(|limit| *limit < total_bytes) else {
                 continue;
             };
             let (used, caches): (_, &[&str]) = match file.ends_with("memory.max") {
@@ -72,7 +72,7 @@ impl MemoryGauge {
                 false => ("memory.usage_in_bytes", &["total_active_file", "total_inactive_file"]),
             };
             let stat = text(&file.with_file_name("memory.stat"));
-            let cached: u64 = caches.iter().filter_map(|name| field(&stat, name)).sum();
+            let cached: u64 = caches.iter().filter_map(|name| parse_field(&stat, name)).sum();
             let used = number(&file.with_file_name(used)).unwrap_or(0).saturating_sub(cached);
             status.total_bytes = status.total_bytes.min(limit);
             status.free_bytes = status.free_bytes.min(limit.saturating_sub(used));
@@ -83,7 +83,7 @@ impl MemoryGauge {
 
 /// The memory limit of the control group that has this limit `file`. `memory.high` counts too,
 /// because above it the kernel throttles all processes of the group.
-fn limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u64> {
+fn cgroup_memory_limit(file: &Path, text: impl Fn(&Path) -> String) -> Option<u64> {
     let high = file.ends_with("memory.max").then(|| file.with_file_name("memory.high"));
     [file]
         .into_iter()
@@ -111,7 +111,7 @@ fn is_swap_used_up(file: &Path, number: impl Fn(&Path) -> Option<u64>) -> bool {
 
 /// How much of its cache ZFS frees on demand, parsed from lines of `NAME TYPE VALUE`.
 /// `MemAvailable` does not include it.
-fn spare_zfs_bytes(statistics: &str) -> u64 {
+fn reclaimable_zfs_bytes(statistics: &str) -> u64 {
     let value = |name| {
         let line = statistics.lines().find(|line| line.split(' ').next() == Some(name))?;
         line.split_whitespace().nth(2)?.parse::<u64>().ok()
@@ -122,17 +122,17 @@ fn spare_zfs_bytes(statistics: &str) -> u64 {
 /// How many processes the kernel has killed for lack of memory: in this process's control group, or
 /// else on the machine.
 pub fn out_of_memory_kills() -> u64 {
-    static FILE: LazyLock<PathBuf> = LazyLock::new(|| {
+    static OOM_COUNTER_FILE: LazyLock<PathBuf> = LazyLock::new(|| {
         let names = ["memory.events", "memory.oom_control"];
-        let groups = own_limit_files().into_iter();
+        let groups = own_cgroup_limit_files().into_iter();
         let mut files = groups.flat_map(|limit| names.map(|name| limit.with_file_name(name)));
         files.find(|file| file.exists()).unwrap_or_else(|| "/proc/vmstat".into())
     });
-    field(&read_text(&FILE), "oom_kill").unwrap_or(0)
+    parse_field(&read_text(&OOM_COUNTER_FILE), "oom_kill").unwrap_or(0)
 }
 
 /// The number after `name`, in a kernel file with one name and number on each line.
-pub(crate) fn field(text: &str, name: &str) -> Option<u64> {
+pub(crate) fn parse_field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
         words.next().filter(|word| *word == name).and_then(|_| words.next()?.parse().ok())
@@ -143,8 +143,8 @@ fn read_text(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }
 
-fn own_limit_files() -> Vec<PathBuf> {
-    limit_files(
+fn own_cgroup_limit_files() -> Vec<PathBuf> {
+    parse_cgroup_limit_files(
         &read_text("/proc/self/cgroup".as_ref()),
         &read_text("/proc/self/mountinfo".as_ref()),
     )
@@ -178,7 +178,7 @@ fn numeric_variable(name: &str) -> Option<u64> {
 
 /// The memory limit files of a process's control groups and their ancestors, from its `cgroup` and
 /// `mountinfo` in `/proc`.
-fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
+fn parse_cgroup_limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for group in groups.lines() {
         let mut parts = group.splitn(3, ':').skip(1);
@@ -237,7 +237,7 @@ mod tests {
                          41 36 0:37 / /sys/fs/cgroup/devices rw - cgroup cgroup rw,devices\n";
 
     fn files(groups: &str, mounts: &str) -> Vec<String> {
-        limit_files(groups, mounts).iter().map(|file| file.display().to_string()).collect()
+        parse_cgroup_limit_files(groups, mounts).iter().map(|file| file.display().to_string()).collect()
     }
 
     #[test]
@@ -274,7 +274,7 @@ mod tests {
         };
         let read = |files: &[&str]| {
             let status =
-                MemoryGauge { limit_files: files.iter().map(Into::into).collect() }.read_with(text);
+                MemoryGauge { cgroup_limit_files: files.iter().map(Into::into).collect() }.read_with(text);
             (status.total_bytes, status.free_bytes)
         };
         assert_eq!(read(&["/2/a/memory.max"]), (8192, 6144));
@@ -286,7 +286,7 @@ mod tests {
     /// and with swap.
     fn room(limit: &str, files: &[(&str, &str)]) -> MemoryStatus {
         let machine = [("/proc/meminfo", "MemTotal: 8 kB\nMemAvailable: 6 kB\nSwapFree: 1 kB\n")];
-        MemoryGauge { limit_files: vec![limit.into()] }.read_with(|file| {
+        MemoryGauge { cgroup_limit_files: vec![limit.into()] }.read_with(|file| {
             let found = files.iter().chain(&machine).find(|one| file == Path::new(one.0));
             found.map_or("", |one| one.1).into()
         })
@@ -303,7 +303,7 @@ mod tests {
             assert_eq!((status.total_bytes, status.free_bytes), (2000, 400));
         }
         let zfs = "name  type data\nc_min    4    100\nsize     4    1100\nl2_size  4    9\n";
-        assert_eq!(room("memory.max", &[(ZFS_CACHE, zfs)]).free_bytes, 7144);
+        assert_eq!(room("memory.max", &[(ZFS_ARC_STATS_PATH, zfs)]).free_bytes, 7144);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::interpose::{self, RedirectState, Replacement};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call<'a> {
     /// The call depends on whether this file exists.
-    Checks(&'a [u8]),
+    ChecksExistence(&'a [u8]),
     /// The call depends on this file's contents.
     Reads(&'a [u8]),
     Writes(&'a [u8]),
@@ -81,22 +81,22 @@ type Arguments = [usize; 6];
 type Function = unsafe extern "C-unwind" fn(usize, usize, usize, usize, usize, usize) -> usize;
 
 /// The maximum number of a command's arguments that are reported.
-const ARGUMENTS_MAX: usize = 100;
+const REPORTED_ARGUMENTS_MAX: usize = 100;
 
 /// Longest path that is observed. Its buffer is on the caller's stack, and in hexadecimal it must
 /// fit into a log line.
 pub const PATH_BYTES_MAX: usize = 1536;
 
-static OBSERVATION: OnceLock<Observation> = OnceLock::new();
+static OBSERVER_STATE: OnceLock<ObserverState> = OnceLock::new();
 
-struct Observation {
+struct ObserverState {
     observer: Observer,
     replacements: Vec<Replacement>,
-    redirected: Mutex<RedirectState>,
+    redirect_state: Mutex<RedirectState>,
 }
 
 thread_local! {
-    static IS_UNOBSERVED: Cell<bool> = const { Cell::new(false) };
+    static IS_OBSERVATION_PAUSED: Cell<bool> = const { Cell::new(false) };
 }
 
 macro_rules! replacements {
@@ -144,24 +144,24 @@ pub fn start(observer: Observer, with_files: bool) -> bool {
         c"popen" c"system" => Shape::Shell,
     ];
     replacements.retain(|replacement| with_files || replacement.is_for_own_object);
-    let observation = OBSERVATION.get_or_init(|| Observation {
+    let observation = OBSERVER_STATE.get_or_init(|| ObserverState {
         observer,
         replacements,
-        redirected: Mutex::default(),
+        redirect_state: Mutex::default(),
     });
     observe_new_libraries();
-    observation.redirected.lock().is_ok_and(|redirected| redirected.slots_written > 0)
+    observation.redirect_state.lock().is_ok_and(|redirected| redirected.patched_slot_count > 0)
 }
 
 /// Extends the observation to libraries that were loaded since the last call. This is cheap if
 /// there are none.
 pub fn observe_new_libraries() {
-    let Some(observation) = OBSERVATION.get().filter(|_| !cfg!(target_feature = "crt-static"))
+    let Some(observation) = OBSERVER_STATE.get().filter(|_| !cfg!(target_feature = "crt-static"))
     else {
         return;
     };
     // A process may fork while another thread has the lock.
-    if let Ok(mut redirected) = observation.redirected.try_lock() {
+    if let Ok(mut redirected) = observation.redirect_state.try_lock() {
         // SAFETY: each replacement passes its arguments on to the original, and returns its result.
         unsafe { interpose::redirect(&observation.replacements, &mut redirected) };
     }
@@ -169,9 +169,9 @@ pub fn observe_new_libraries() {
 
 /// Runs `work` without telling the observer of its calls.
 pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
-    let before = IS_UNOBSERVED.replace(true);
+    let before = IS_OBSERVATION_PAUSED.replace(true);
     let result = work();
-    IS_UNOBSERVED.set(before);
+    IS_OBSERVATION_PAUSED.set(before);
     result
 }
 
@@ -179,10 +179,10 @@ pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
 /// The arguments must be valid for the original, which must have this shape.
 unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
     let observer =
-        OBSERVATION.get().filter(|_| !IS_UNOBSERVED.get()).map(|observation| observation.observer);
+        OBSERVER_STATE.get().filter(|_| !IS_OBSERVATION_PAUSED.get()).map(|observation| observation.observer);
     if let Some(observer) = observer {
         // SAFETY: as the caller has promised.
-        unobserved(|| unsafe { report(shape, arguments, observer) });
+        unobserved(|| unsafe { report_call(shape, arguments, observer) });
     }
     let original = with_exposed_provenance::<()>(original.load(Ordering::Acquire));
     // SAFETY: it was stored before the call was redirected.
@@ -206,14 +206,14 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
 /// # Safety
 /// As [`call`].
 #[inline(never)]
-unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
+unsafe fn report_call(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
     // SAFETY: the shape says which arguments are strings.
     let string = |at: usize| unsafe { c_string(arguments[at]) };
     let path_at =
-        |at: usize, note: &dyn Fn(&[u8])| resolve(arguments[at - 1] as c_int, string(at)?, note);
+        |at: usize, note: &dyn Fn(&[u8])| resolve_path_at(arguments[at - 1] as c_int, string(at)?, note);
     let open = |path: &[u8], flags: c_int| {
         if flags & O_EXCL != 0 {
-            observer(Call::Checks(path));
+            observer(Call::ChecksExistence(path));
         } else if flags & O_TRUNC == 0 {
             // Appending counts as reading too, since the result depends on the file's earlier
             // contents.
@@ -225,8 +225,8 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         }
     };
     match shape {
-        Shape::Check { path } => observer(Call::Checks(string(path)?)),
-        Shape::CheckAt { path } => path_at(path, &|path| observer(Call::Checks(path)))?,
+        Shape::Check { path } => observer(Call::ChecksExistence(string(path)?)),
+        Shape::CheckAt { path } => path_at(path, &|path| observer(Call::ChecksExistence(path)))?,
         Shape::Open => open(string(0)?, arguments[1] as c_int),
         Shape::OpenAt => path_at(1, &|path| open(path, arguments[2] as c_int))?,
         Shape::Fopen => match string(1)? {
@@ -239,23 +239,23 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         },
         Shape::Create => observer(Call::Writes(string(0)?)),
         Shape::Link => {
-            for call in [Call::Checks(string(0)?), Call::Writes(string(1)?)] {
+            for call in [Call::ChecksExistence(string(0)?), Call::Writes(string(1)?)] {
                 observer(call);
             }
         }
         Shape::LinkAt => {
-            path_at(1, &|path| observer(Call::Checks(path)));
+            path_at(1, &|path| observer(Call::ChecksExistence(path)));
             path_at(3, &|path| observer(Call::Writes(path)));
         }
         Shape::List => observer(Call::Lists(string(0)?)),
-        Shape::ListAt => resolve(arguments[0] as c_int, b".", &|path| observer(Call::Lists(path)))?,
+        Shape::ListAt => resolve_path_at(arguments[0] as c_int, b".", &|path| observer(Call::Lists(path)))?,
         Shape::Search => observer(Call::Searches(string(0)?)),
         Shape::Execute { arguments: at } => {
             observer(Call::StartsCommand);
             let list = Some(with_exposed_provenance::<usize>(arguments[at]));
             let list = list.filter(|list| !list.is_null())?;
             // SAFETY: the list ends with a null pointer, and nothing after that is read.
-            let all = (0..ARGUMENTS_MAX).map(|at| unsafe { *list.wrapping_add(at) });
+            let all = (0..REPORTED_ARGUMENTS_MAX).map(|at| unsafe { *list.wrapping_add(at) });
             // SAFETY: the pointers before the null one are strings.
             let all = all.take_while(|it| *it != 0).filter_map(|it| unsafe { c_string(it) });
             let mut is_code = false;
@@ -282,7 +282,7 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
 /// Resolves `path` against the open `directory`, and calls `note` with a path that is absolute, or
 /// relative to the working directory.
 #[inline(never)]
-fn resolve(directory: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
+fn resolve_path_at(directory: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
     if directory == AT_FDCWD || path.starts_with(b"/") {
         note(path);
         return Some(());
@@ -310,7 +310,7 @@ unsafe fn c_string<'a>(address: usize) -> Option<&'a [u8]> {
 
 /// Makes `path` absolute, and resolves `.` and `..` by their names. `None` if it does not fit into
 /// `buffer`. An observer may call it.
-pub fn absolute<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
+pub fn absolute_path<'a>(path: &[u8], buffer: &'a mut [u8]) -> Option<&'a CStr> {
     let mut end = 0;
     if !path.starts_with(b"/") {
         // SAFETY: the buffer is valid for writing so many bytes.
@@ -356,7 +356,7 @@ mod tests {
     fn path_is_made_absolute_by_its_names() {
         let made = |path: &str, bytes| {
             let mut buffer = vec![b'x'; bytes];
-            absolute(path.as_bytes(), &mut buffer).map(|it| it.to_str().unwrap().to_owned())
+            absolute_path(path.as_bytes(), &mut buffer).map(|it| it.to_str().unwrap().to_owned())
         };
         let here = std::env::current_dir().unwrap();
         assert_eq!(made("./a//b/../c/", 4096).unwrap(), here.join("a/c").to_str().unwrap());
@@ -368,7 +368,7 @@ mod tests {
     fn observer_sees_the_calls_of_other_threads_and_changes_no_result() {
         static SEEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
         fn observer(call: Call<'_>) {
-            let (Call::Checks(what)
+            let (Call::ChecksExistence(what)
             | Call::Reads(what)
             | Call::Writes(what)
             | Call::Lists(what)

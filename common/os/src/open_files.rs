@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Tells an executor the limit that its worker was started with.
-const VARIABLE: &str = "ALLHANDS_OPEN_FILES";
+const ORIGINAL_LIMIT_VARIABLE: &str = "ALLHANDS_OPEN_FILES";
 
 /// The limit for a program that shares arrays, each of which is a file. A higher one would slow
 /// down code that closes every possible descriptor.
@@ -24,7 +24,7 @@ static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();
 
 /// Raises the limit to `wanted`, or as far as allowed. Returns the resulting limit.
 pub fn raise_limit(wanted: u64) -> u64 {
-    let (now, limit) = limits();
+    let (now, limit) = current_limits();
     let more = wanted.min(limit.maximum.unwrap_or(u64::MAX));
     if now >= more || setrlimit(Resource::Nofile, Rlimit { current: Some(more), ..limit }).is_err()
     {
@@ -37,29 +37,29 @@ pub fn raise_limit(wanted: u64) -> u64 {
 /// Passes the original limit to an executor, for [`restore_limit`].
 pub fn pass_original_limit(command: &mut Command) {
     match ORIGINAL_LIMIT.get() {
-        Some(limit) => command.env(VARIABLE, limit.to_string()),
-        None => command.env_remove(VARIABLE),
+        Some(limit) => command.env(ORIGINAL_LIMIT_VARIABLE, limit.to_string()),
+        None => command.env_remove(ORIGINAL_LIMIT_VARIABLE),
     };
 }
 
 /// In an executor: restores the limit that its worker was started with.
 pub fn restore_limit() {
-    let limit = std::env::var(VARIABLE).ok().and_then(|limit| limit.parse().ok());
+    let limit = std::env::var(ORIGINAL_LIMIT_VARIABLE).ok().and_then(|limit| limit.parse().ok());
     if let Some(limit) = limit {
         // Lowering the limit never fails.
-        _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..limits().1 });
+        _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..current_limits().1 });
     }
 }
 
 /// What to add to the text of an error: advice if too many files are open, or else nothing.
-pub fn advice(error: &(dyn Error + 'static)) -> String {
+pub fn advice_for_error(error: &(dyn Error + 'static)) -> String {
     let mut causes = successors(Some(error), |error| (**error).source());
     let is_limit = causes.any(|cause| {
         let cause = cause.downcast_ref().and_then(io::Error::raw_os_error);
         cause == Some(Errno::MFILE.raw_os_error())
     });
     match is_limit {
-        true => format!("; the limit for this process is {}: {RAISE_ADVICE}", limits().0),
+        true => format!("; the limit for this process is {}: {RAISE_ADVICE}", current_limits().0),
         false => String::new(),
     }
 }
@@ -69,7 +69,7 @@ pub const RAISE_ADVICE: &str = "raise the open-file limit with `ulimit -Hn NUMBE
      LimitNOFILE= in a systemd service";
 
 /// The soft limit, and the pair of soft and hard limit.
-fn limits() -> (u64, Rlimit) {
+fn current_limits() -> (u64, Rlimit) {
     let limit = getrlimit(Resource::Nofile);
     (limit.current.unwrap_or(u64::MAX), limit)
 }
@@ -81,25 +81,25 @@ mod tests {
     #[test]
     fn child_process_gets_the_original_open_file_limit() {
         // The limit may be at its maximum already, so lower it first.
-        let (current, limit) = limits();
+        let (current, limit) = current_limits();
         let before = current - 1;
         setrlimit(Resource::Nofile, Rlimit { current: Some(before), ..limit }).unwrap();
         assert_eq!(raise_limit(before + 1), before + 1);
-        assert_eq!(limits().0, before + 1);
+        assert_eq!(current_limits().0, before + 1);
         let mut command = Command::new("sh");
         pass_original_limit(&mut command);
         let mut variables = command.get_envs();
         let value = before.to_string();
         assert!(
             variables
-                .any(|(name, variables)| name == VARIABLE && variables == Some(value.as_ref()))
+                .any(|(name, variables)| name == ORIGINAL_LIMIT_VARIABLE && variables == Some(value.as_ref()))
         );
     }
 
     #[test]
     fn error_for_too_many_open_files_mentions_ulimit() {
         let error = io::Error::from(Errno::MFILE);
-        assert!(advice(&error).contains("ulimit -Hn"));
-        assert_eq!(advice(&io::Error::from(Errno::NOENT)), "");
+        assert!(advice_for_error(&error).contains("ulimit -Hn"));
+        assert_eq!(advice_for_error(&io::Error::from(Errno::NOENT)), "");
     }
 }

@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
 /// A write of up to this length is not interleaved with others, even into a pipe.
-const ATOMIC_BYTES: usize = 4096;
+const ATOMIC_WRITE_BYTES: usize = 4096;
 
 /// An unfinished line of this size is printed without waiting for its end. It is probably not text.
 const LINE_BYTES_MAX: usize = 1 << 30;
@@ -22,32 +22,32 @@ const LINE_BYTES_MAX: usize = 1 << 30;
 /// The next bytes of a stream.
 #[derive(Debug)]
 pub struct Piece {
-    pub stream: u64,
-    pub is_error: bool,
+    pub stream_id: u64,
+    pub is_stderr: bool,
     /// Whether an unfinished line is to be printed too.
-    pub is_last: bool,
+    pub flushes_partial_line: bool,
     pub bytes: Vec<u8>,
 }
 
-type Queued = (Piece, Box<dyn FnOnce() + Send>);
+type PrintJob = (Piece, Box<dyn FnOnce() + Send>);
 
 /// A thread that prints, because the reader may be slow. Dropping it waits until all is printed.
 #[derive(Debug)]
-pub struct Printer(Option<(Sender<Queued>, JoinHandle<()>)>);
+pub struct Printer(Option<(Sender<PrintJob>, JoinHandle<()>)>);
 
 impl Printer {
     /// # Errors
     /// The thread cannot be started.
     pub fn start() -> io::Result<Self> {
-        let (queue, queued) = channel::<Queued>();
+        let (queue, queued) = channel::<PrintJob>();
         let print = move || {
             let mut lines = PartialLines::default();
             for (piece, done) in queued {
-                print(piece.is_error, &lines.add(piece));
+                print(piece.is_stderr, &lines.add(piece));
                 done();
             }
-            for ((_, is_error), rest) in lines.0 {
-                print(is_error, &rest);
+            for ((_, is_stderr), rest) in lines.0 {
+                print(is_stderr, &rest);
             }
         };
         Ok(Self(Some((queue, thread::Builder::new().name("allhands-print".into()).spawn(print)?))))
@@ -77,13 +77,13 @@ struct PartialLines(BTreeMap<(u64, bool), Vec<u8>>);
 
 impl PartialLines {
     /// Returns what can be printed now.
-    fn add(&mut self, Piece { stream, is_error, is_last, bytes }: Piece) -> Vec<u8> {
-        let mut all = self.0.remove(&(stream, is_error)).unwrap_or_default();
+    fn add(&mut self, Piece { stream_id, is_stderr, flushes_partial_line, bytes }: Piece) -> Vec<u8> {
+        let mut all = self.0.remove(&(stream_id, is_stderr)).unwrap_or_default();
         // A progress bar never ends its line.
-        let end = bytes.iter().rposition(|byte| *byte == b'\n' || is_error && *byte == b'\r');
+        let end = bytes.iter().rposition(|byte| *byte == b'\n' || is_stderr && *byte == b'\r');
         let whole = end.map_or(0, |at| all.len() + at + 1);
         all.extend(bytes);
-        if is_last || whole == all.len() || all.len() > LINE_BYTES_MAX {
+        if flushes_partial_line || whole == all.len() || all.len() > LINE_BYTES_MAX {
             return all;
         }
         let (whole, rest) = match whole {
@@ -93,35 +93,35 @@ impl PartialLines {
                 (all, rest)
             }
         };
-        self.0.insert((stream, is_error), rest);
+        self.0.insert((stream_id, is_stderr), rest);
         whole
     }
 }
 
-fn print(is_error: bool, mut bytes: &[u8]) {
+fn print(is_stderr: bool, mut bytes: &[u8]) {
     let out = io::stdout();
     let error = io::stderr();
-    let file = if is_error { error.as_fd() } else { out.as_fd() };
+    let file = if is_stderr { error.as_fd() } else { out.as_fd() };
     while !bytes.is_empty() {
         // The program's own output can come between these writes, so each write ends at a newline.
         let is_end = |byte: &u8| *byte == b'\n';
-        let end = bytes[..bytes.len().min(ATOMIC_BYTES)].iter().rposition(is_end);
+        let end = bytes[..bytes.len().min(ATOMIC_WRITE_BYTES)].iter().rposition(is_end);
         let end = end.or_else(|| bytes.iter().position(is_end)).map_or(bytes.len(), |at| at + 1);
-        match write(file, &bytes[..end]) {
+        match write_all(file, &bytes[..end]) {
             Ok(()) => {}
             // The reader has closed the pipe, so the rest is dropped.
             Err(Errno::PIPE) => return,
             Err(cause) => {
                 static WARNED: Once = Once::new();
                 let text = format!("allhands: lines that tasks have printed are lost: {cause}\n");
-                return WARNED.call_once(|| _ = write(error.as_fd(), text.as_bytes()));
+                return WARNED.call_once(|| _ = write_all(error.as_fd(), text.as_bytes()));
             }
         }
         bytes = &bytes[end..];
     }
 }
 
-fn write(file: BorrowedFd<'_>, mut bytes: &[u8]) -> Result<(), Errno> {
+fn write_all(file: BorrowedFd<'_>, mut bytes: &[u8]) -> Result<(), Errno> {
     while !bytes.is_empty() {
         match rustix::io::write(file, bytes) {
             Ok(written) => bytes = &bytes[written..],
@@ -140,8 +140,8 @@ mod tests {
     #[test]
     fn unfinished_line_waits_for_its_end_while_other_streams_go_on() {
         let mut lines = PartialLines::default();
-        let mut add = |stream, text: &str, is_last| {
-            let piece = Piece { stream, is_error: stream == 3, is_last, bytes: text.into() };
+        let mut add = |stream_id, text: &str, flushes_partial_line| {
+            let piece = Piece { stream_id, is_stderr: stream_id == 3, flushes_partial_line, bytes: text.into() };
             String::from_utf8(lines.add(piece)).unwrap()
         };
         assert_eq!(add(1, "one\ntw", false), "one\n");

@@ -11,7 +11,7 @@ use rustix::thread::{CapabilitySet, capabilities, gettid};
 
 /// The default increment of `nice`, which gives a ninth of the scheduling weight. With 5, the
 /// leader loses its election when 128 workers on the coordinators' machine fetch a program.
-const NICENESS: i32 = 10;
+const NICE_INCREMENT: i32 = 10;
 
 /// Lowers the calling thread's priority below that of the main thread. Threads and processes that
 /// it starts inherit that.
@@ -40,7 +40,7 @@ pub fn can_lower_other_users() -> bool {
 }
 
 fn target_niceness() -> Option<i32> {
-    Some((getpriority_process(Some(getpid())).ok()? + NICENESS).min(19))
+    Some((getpriority_process(Some(getpid())).ok()? + NICE_INCREMENT).min(19))
 }
 
 #[cfg(test)]
@@ -58,7 +58,7 @@ mod tests {
             lower();
             niceness()
         });
-        assert_eq!(lowered.join().unwrap(), (before + NICENESS).min(19));
+        assert_eq!(lowered.join().unwrap(), (before + NICE_INCREMENT).min(19));
         assert_eq!(niceness(), before);
     }
 }

@@ -45,7 +45,7 @@ pub fn first_ephemeral_port() -> Option<u16> {
 
 /// The user ids and the group ids that exist in this process's user namespace. `None` if the kernel
 /// has no such namespaces.
-pub fn mapped_ids() -> Option<[Vec<Range<u64>>; 2]> {
+pub fn mapped_uids_and_gids() -> Option<[Vec<Range<u64>>; 2]> {
     let range = |line: &str| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().ok());
         let first = numbers.next()??;
@@ -66,13 +66,13 @@ pub fn executable(process: i32) -> Option<PathBuf> {
 }
 
 /// The variables with which a process was started, each ended by a zero byte.
-pub fn variables(process: i32) -> Vec<u8> {
+pub fn initial_environment(process: i32) -> Vec<u8> {
     fs::read(format!("/proc/{process}/environ")).unwrap_or_default()
 }
 
 /// Opens `/proc/PID/status`. The open file can be read repeatedly, and never describes a later
 /// process with the same id.
-pub fn status(process: i32) -> Option<File> {
+pub fn open_status_file(process: i32) -> Option<File> {
     File::open(format!("/proc/{process}/status")).ok()
 }
 
@@ -84,27 +84,27 @@ pub fn raise_oom_score(by: i32) {
 }
 
 /// The fields of a `stat` file, starting at field `number` as proc(5) counts them.
-fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> {
+fn stat_fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> {
     // The second field is the process's name, which may contain spaces and parentheses.
     Some(stat.rsplit_once(") ")?.1.split(' ').skip(number - 3))
 }
 
 /// The addresses from the start of this executable's data to the start of the heap.
-pub(crate) fn statics_range() -> Option<Range<u64>> {
+pub(crate) fn static_data_range() -> Option<Range<u64>> {
     let stat = read_text("self/stat")?;
-    let mut fields = fields_from(&stat, 45)?;
+    let mut fields = stat_fields_from(&stat, 45)?;
     Some(fields.next()?.parse().ok()?..fields.nth(1)?.parse().ok()?)
 }
 
 /// The addresses of the variables with which this process was started.
 pub(crate) fn environment_range() -> Option<Range<usize>> {
     let stat = read_text("self/stat")?;
-    let mut fields = fields_from(&stat, 50)?;
+    let mut fields = stat_fields_from(&stat, 50)?;
     Some(fields.next()?.parse().ok()?..fields.next()?.parse().ok()?)
 }
 
 /// The devices and inodes of the files that this process has open for writing.
-pub fn open_for_writing() -> Vec<(u64, u64)> {
+pub fn files_open_for_writing() -> Vec<(u64, u64)> {
     let links = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     // The mode of the link tells how its file was opened.
     let links = links.filter(|link| link.metadata().is_ok_and(|stat| stat.mode() & 0o200 != 0));
@@ -115,8 +115,8 @@ pub fn open_for_writing() -> Vec<(u64, u64)> {
 /// Some fields of `/proc/PID/stat`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Stat {
-    pub parent: i32,
-    pub group: i32,
+    pub parent_pid: i32,
+    pub process_group: i32,
     /// The process's CPU time, including that of its reaped children.
     pub cpu_us: u64,
 }
@@ -127,11 +127,11 @@ impl Stat {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let mut fields = fields_from(text, 4)?;
-        let parent = fields.next()?.parse().ok()?;
-        let group = fields.next()?.parse().ok()?;
+        let mut fields = stat_fields_from(text, 4)?;
+        let parent_pid = fields.next()?.parse().ok()?;
+        let process_group = fields.next()?.parse().ok()?;
         let ticks: u64 = fields.skip(8).take(4).filter_map(|field| field.parse::<u64>().ok()).sum();
-        Some(Self { parent, group, cpu_us: ticks * 1_000_000 / clock_ticks_per_second() })
+        Some(Self { parent_pid, process_group, cpu_us: ticks * 1_000_000 / clock_ticks_per_second() })
     }
 }
 
@@ -146,7 +146,7 @@ pub fn private_bytes(process: i32) -> Option<u64> {
 /// pages for it.
 pub fn proportional_bytes(process: i32) -> Option<u64> {
     let text = read_text(&format!("{process}/smaps_rollup"))?;
-    Some(crate::machine::field(&text, "Pss_Anon:")? << 10)
+    Some(crate::machine::parse_field(&text, "Pss_Anon:")? << 10)
 }
 
 #[cfg(test)]
@@ -157,6 +157,6 @@ mod tests {
     fn proc_stat_is_parsed_correctly_when_the_process_name_has_parentheses() {
         let stat = Stat::parse("7 (a) b) S 5 6 6 0 -1 0 1 2 3 4 100 50 30 20 20 0 1").unwrap();
         let cpu_us = 200 * 1_000_000 / clock_ticks_per_second();
-        assert_eq!(stat, Stat { parent: 5, group: 6, cpu_us });
+        assert_eq!(stat, Stat { parent_pid: 5, process_group: 6, cpu_us });
     }
 }

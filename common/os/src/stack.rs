@@ -37,20 +37,20 @@ const FORK_TIMEOUT_SECONDS: u32 = 5;
 /// Returns the stack of the calling thread.
 pub type FormatStack = fn() -> String;
 
-static OUTPUT: OnceLock<(File, Option<FormatStack>)> = OnceLock::new();
+static DUMP_FILE_AND_FORMATTER: OnceLock<(File, Option<FormatStack>)> = OnceLock::new();
 
 /// The process id of the latest forked child. It is reaped before the next fork.
-static LAST_FORK: AtomicI32 = AtomicI32::new(0);
+static LAST_CHILD_PID: AtomicI32 = AtomicI32::new(0);
 
 /// The path of the stack file that the worker has created for the executor at `socket`.
-pub fn path(socket: &Path) -> PathBuf {
+pub fn dump_path(socket: &Path) -> PathBuf {
     socket.with_file_name("stack")
 }
 
 /// Installs the signal handlers, which write into `file`. Only the first call counts. Returns the
 /// descriptor that is written to.
 pub fn install_handlers(file: File, describe: Option<FormatStack>) -> RawFd {
-    let (file, _) = OUTPUT.get_or_init(|| {
+    let (file, _) = DUMP_FILE_AND_FORMATTER.get_or_init(|| {
         for signal in [DUMP_SIGNAL, FINAL_DUMP_SIGNAL] {
             // SAFETY: the handler has the right signature, and in this process makes only system
             // calls. `signal` restarts the calls that it interrupts.
@@ -63,7 +63,7 @@ pub fn install_handlers(file: File, describe: Option<FormatStack>) -> RawFd {
 
 /// Whether this process has installed the signal handlers.
 pub fn has_handlers() -> bool {
-    OUTPUT.get().is_some()
+    DUMP_FILE_AND_FORMATTER.get().is_some()
 }
 
 /// Sends `signal` to a thread, if that belongs to `process`. Returns whether it does.
@@ -79,7 +79,7 @@ extern "C" fn handle(signal: c_int) {
     let errno = unsafe { libc::__errno_location() };
     // SAFETY: the pointer is to this thread's own variable.
     let before = unsafe { *errno };
-    match OUTPUT.get() {
+    match DUMP_FILE_AND_FORMATTER.get() {
         Some((file, Some(describe))) => dump_in_fork(file, *describe),
         Some((file, None)) => _ = rustix::io::write(file, &[END_MARK]),
         None => {}
@@ -94,20 +94,20 @@ extern "C" fn handle(signal: c_int) {
 }
 
 fn dump_in_fork(mut file: &File, describe: FormatStack) {
-    let earlier = LAST_FORK.swap(0, Ordering::Relaxed);
+    let earlier = LAST_CHILD_PID.swap(0, Ordering::Relaxed);
     if earlier > 0 {
         // SAFETY: it is a child that nobody else waits for, so the id is still its own.
         unsafe { libc::kill(earlier, libc::SIGKILL) };
         // SAFETY: the status may be null.
         unsafe { libc::waitpid(earlier, null_mut(), libc::__WALL) };
     }
-    const NONE: c_long = 0;
+    const UNUSED_ARGUMENT: c_long = 0;
     // SAFETY: without flags this is a fork that takes none of libc's locks, and that neither
     // `SIGCHLD` nor `wait` shows to the task. The copy shares no private memory, and never returns
     // from here.
-    let copy = unsafe { libc::syscall(libc::SYS_clone, NONE, NONE, NONE, NONE, NONE) };
-    if copy != 0 {
-        return LAST_FORK.store(copy as i32, Ordering::Relaxed);
+    let child_pid = unsafe { libc::syscall(libc::SYS_clone, UNUSED_ARGUMENT, UNUSED_ARGUMENT, UNUSED_ARGUMENT, UNUSED_ARGUMENT, UNUSED_ARGUMENT) };
+    if child_pid != 0 {
+        return LAST_CHILD_PID.store(child_pid as i32, Ordering::Relaxed);
     }
     // SAFETY: the default action needs no handler.
     unsafe { libc::signal(libc::SIGALRM, libc::SIG_DFL) };

@@ -15,7 +15,7 @@ static INHERITED_ADDRESSES: LazyLock<Range<usize>> =
 
 /// Whether a worker keeps its own value of this variable, whatever the program does with it.
 pub fn is_machine_specific(name: &[u8]) -> bool {
-    const NAMES: [&str; 9] = [
+    const MACHINE_SPECIFIC_NAMES: [&str; 9] = [
         "GLIBC_TUNABLES",
         "HOME",
         "HOSTNAME",
@@ -26,14 +26,14 @@ pub fn is_machine_specific(name: &[u8]) -> bool {
         "TMPDIR",
         "USER",
     ];
-    NAMES.iter().any(|one| one.as_bytes() == name)
+    MACHINE_SPECIFIC_NAMES.iter().any(|one| one.as_bytes() == name)
         || ["ALLHANDS_", "LD_", "XDG_"].iter().any(|start| name.starts_with(start.as_bytes()))
         || name.ends_with(b"_VISIBLE_DEVICES")
 }
 
 /// The variables' strings, each `NAME=VALUE`.
 #[expect(unsafe_code, reason = "std can only copy the variables")]
-fn strings() -> Option<impl Iterator<Item = *const libc::c_char>> {
+fn environ_entries() -> Option<impl Iterator<Item = *const libc::c_char>> {
     unsafe extern "C" {
         static mut environ: *const *const libc::c_char;
     }
@@ -56,14 +56,14 @@ fn strings() -> Option<impl Iterator<Item = *const libc::c_char>> {
 ///
 /// glibc never changes or frees a string that `set_var` has made, so equal addresses mean equal
 /// variables.
-pub(crate) fn addresses() -> Option<impl Iterator<Item = usize>> {
-    Some(strings().filter(|_| cfg!(target_env = "gnu"))?.map(<*const libc::c_char>::addr))
+pub(crate) fn environ_addresses() -> Option<impl Iterator<Item = usize>> {
+    Some(environ_entries().filter(|_| cfg!(target_env = "gnu"))?.map(<*const libc::c_char>::addr))
 }
 
 /// How many variables were assigned since the process started. This is cheap, and the count changes
 /// when an inherited variable is overwritten.
 pub fn assigned_count() -> usize {
-    strings()
+    environ_entries()
         .into_iter()
         .flatten()
         .filter(|string| !INHERITED_ADDRESSES.contains(&string.addr()))
@@ -74,12 +74,12 @@ pub fn assigned_count() -> usize {
 /// [Machine-specific](is_machine_specific) ones are left out.
 #[expect(unsafe_code, reason = "std does not tell where a variable is")]
 pub fn assigned() -> Vec<(OsString, OsString)> {
-    let all: Vec<_> = strings().into_iter().flatten().collect();
+    let all: Vec<_> = environ_entries().into_iter().flatten().collect();
     let mut new: Vec<_> =
         all.iter().filter(|one| !INHERITED_ADDRESSES.contains(&one.addr())).collect();
     // Setting the process title moves all variables, and so does restoring a saved environment. In
     // that case only changed values count.
-    let first = (new.len() == all.len()).then(inherited);
+    let first = (new.len() == all.len()).then(read_inherited_environment);
     let first: Option<BTreeSet<&[u8]>> =
         first.as_ref().map(|bytes| bytes.split(|byte| *byte == 0).collect());
     // If a process title has overwritten the initial values, no variable is known to be the
@@ -100,7 +100,7 @@ pub fn assigned() -> Vec<(OsString, OsString)> {
 
 /// The variables with which this process was started, each ended by a zero byte. If they are
 /// unknown or were erased, this returns a string without `=`.
-fn inherited() -> Vec<u8> {
+fn read_inherited_environment() -> Vec<u8> {
     match std::fs::read("/proc/self/environ") {
         Ok(bytes) if bytes.is_empty() || bytes.contains(&b'=') => bytes,
         _ => b"unknown".into(),
@@ -109,7 +109,7 @@ fn inherited() -> Vec<u8> {
 
 /// The value that a variable had when this process was started.
 pub fn at_start(name: &str) -> Option<OsString> {
-    let all = inherited();
+    let all = read_inherited_environment();
     let start = format!("{name}=");
     let value = all.split(|byte| *byte == 0).find_map(|one| one.strip_prefix(start.as_bytes()))?;
     Some(OsStr::from_bytes(value).into())

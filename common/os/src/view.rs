@@ -46,7 +46,7 @@ pub enum Kind {
 ///
 /// # Errors
 /// The directory cannot be written.
-pub fn describe(directory: &Path, binds: &[Bind]) -> io::Result<()> {
+pub fn write_mount_list(directory: &Path, binds: &[Bind]) -> io::Result<()> {
     let mut bytes = Vec::new();
     for Bind { kind, from, to } in binds {
         for field in [&[*kind as u8], from.as_os_str().as_bytes(), to.as_os_str().as_bytes()] {

@@ -35,7 +35,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use allhands_common::blob::{BlobId, ChunkId, Manifest};
 use allhands_common::id::ClusterId;
 
-use allhands_os::disk::{Disk, DiskFile, RealDisk, is_shortage};
+use allhands_os::disk::{Disk, DiskFile, RealDisk, is_resource_shortage};
 
 mod blob;
 mod body;
@@ -290,7 +290,7 @@ impl Store {
             .and_then(|()| sync_directory(&layout.blobs))
             .and_then(|()| sync_directory(&layout.pins));
         let Err((path, source)) = synced else { return Ok(()) };
-        if is_shortage(&source) {
+        if is_resource_shortage(&source) {
             return Err(SyncError::Transient { id: *id, path, source });
         }
         // The kernel may have dropped pages that it could not write, and reports that only once.

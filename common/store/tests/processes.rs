@@ -31,19 +31,19 @@ fn is_child() -> bool {
 fn child_process_claims_tasks_through_memory_shared_with_its_parent() {
     if is_child() {
         let cell = Cell::open(io::stdin().as_fd().try_clone_to_owned().unwrap()).unwrap();
-        while cell.take(1, 0, false).is_some_and(|index| index < 4) {}
+        while cell.take_next_task(1, 0, false).is_some_and(|index| index < 4) {}
         return;
     }
     let cell = Cell::create().unwrap();
-    cell.arm(1, 1000);
+    cell.init_load(1, 1000);
     let status = again("child_process_claims_tasks_through_memory_shared_with_its_parent")
         .stdin(cell.as_fd().try_clone_to_owned().unwrap())
         .stdout(Stdio::null())
         .status()
         .unwrap();
     assert!(status.success());
-    assert_eq!(cell.taken(1), (5, 1000));
-    assert_eq!(cell.running(1).next(), Some(Running { sequence: 1, index: 4, started_us: 0 }));
+    assert_eq!(cell.taken_and_limit(1), (5, 1000));
+    assert_eq!(cell.running_tasks(1).next(), Some(Running { sequence: 1, index: 4, started_us: 0 }));
     assert_eq!(cell.lower_limit(1, |_, _| 0), (5, 1000));
 }
 

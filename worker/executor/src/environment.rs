@@ -113,9 +113,9 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
             all.extend(TIME_ZONE.clone().map(|zone| ("TZ", zone)));
         }
         all.push((STACK_VARIABLE, MAIN_STACK_BYTES.to_string()));
-        all.extend(command_line::variable());
+        all.extend(command_line::environment_variable());
     } else {
-        all.extend(SnapshotId::now().map(|now| (env_snapshot::VARIABLE, now.value())));
+        all.extend(SnapshotId::capture().map(|now| (env_snapshot::SNAPSHOT_ID_VARIABLE, now.to_env_value())));
     }
     let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
     // An interpreter sends its changed variables with each call instead.

@@ -111,7 +111,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     raise_oom_score();
     open_files::restore_limit();
     environment::install();
-    allhands_os::c_output::buffer_lines();
+    allhands_os::c_output::set_line_buffered();
     program::set(program);
     stacks::serve_requests(&socket, Some(stacks::describe));
     if let Err(error) = workspace::open(program) {

@@ -14,7 +14,7 @@ use crate::panics;
 /// Answers the worker that has `socket`. Returns `None` if its file for stacks cannot be opened.
 pub(crate) fn serve_requests(socket: &Path, describe: Option<FormatStack>) -> Option<RawFd> {
     Some(stack::install_handlers(
-        File::options().append(true).open(stack::path(socket)).ok()?,
+        File::options().append(true).open(stack::dump_path(socket)).ok()?,
         describe,
     ))
 }

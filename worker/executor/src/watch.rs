@@ -32,7 +32,7 @@ static STATUS: OnceLock<Option<File>> = OnceLock::new();
 /// A large process takes long enough to die that tasks see its children die and its sockets close
 /// before it is gone.
 pub(super) fn is_worker_alive() -> bool {
-    let open = || proc::status(WORKER.get()?.as_raw_pid());
+    let open = || proc::open_status_file(WORKER.get()?.as_raw_pid());
     let mut status = [0; 8 << 10];
     let read = STATUS.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
     let status = String::from_utf8_lossy(&status[..read.and_then(Result::ok).unwrap_or(0)]);

@@ -146,7 +146,7 @@ impl PoolConfig {
                 }
                 match &own.environment {
                     Environment::Inherited => {
-                        is_restored = env_snapshot::restore(&spawn.options.env, &mut command);
+                        is_restored = env_snapshot::apply_to_command(&spawn.options.env, &mut command);
                     }
                     Environment::Cleared(variables) => {
                         command.env_clear().envs(variables.iter().cloned());

@@ -161,7 +161,7 @@ impl Echo {
     }
 
     fn is_executor_idle(&self) -> bool {
-        self.handle.cell.running(self.handle.lanes).next().is_none()
+        self.handle.cell.running_tasks(self.handle.lanes).next().is_none()
     }
 
     /// Takes all that the pipe has. Also returns whether the stream has ended.

@@ -22,7 +22,7 @@ pub(super) fn kill_descendants(socket: &Path) {
     for process in proc::processes().into_iter().flatten().filter_map(Pid::from_raw) {
         // Open the pidfd first: the process id may be reused a moment later.
         let Ok(held) = pidfd_open(process, PidfdFlags::empty()) else { continue };
-        let variables = proc::variables(process.as_raw_pid());
+        let variables = proc::initial_environment(process.as_raw_pid());
         if variables.split(|byte| *byte == 0).any(is_mark) {
             _ = pidfd_send_signal(held, Signal::KILL);
         }

@@ -145,7 +145,7 @@ impl ExecutorHandle {
         }
         let sequence = self.free_sequence();
         self.sequence.set(sequence);
-        self.cell.arm(sequence, range.len());
+        self.cell.init_load(sequence, range.len());
         let ended = RangeSet::new();
         let task_limit = Cell::new(range.len());
         let outstanding =
@@ -174,8 +174,8 @@ impl ExecutorHandle {
     /// out of order.
     fn free_sequence(&self) -> u32 {
         let loads = self.loads.borrow();
-        debug_assert!(loads.len() < self.cell.slots(), "too many loads for {}", self.executor);
-        let slot = |sequence: u32| sequence as usize % self.cell.slots();
+        debug_assert!(loads.len() < self.cell.slot_count(), "too many loads for {}", self.executor);
+        let slot = |sequence: u32| sequence as usize % self.cell.slot_count();
         let begun = self.once_blocked.borrow();
         let taken = |load_sequence: u32| {
             let tasks = StartedTaskRef { load_sequence, position: 0 }..=StartedTaskRef {
@@ -290,12 +290,12 @@ impl ExecutorHandle {
 
     /// The task that output is attributed to: a running one, or else the last one started.
     pub(super) fn current_task(&self) -> Option<StartedTask> {
-        let running = self.cell.running(self.lanes);
+        let running = self.cell.running_tasks(self.lanes);
         let running =
             running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index });
         let loads = self.loads.borrow();
         let last = loads.iter().filter_map(|load| {
-            let (taken, _) = self.cell.taken(load.sequence);
+            let (taken, _) = self.cell.taken_and_limit(load.sequence);
             Some(StartedTaskRef { load_sequence: load.sequence, position: taken.checked_sub(1)? })
         });
         running.chain(last).find_map(|task| self.find(task))
@@ -305,7 +305,7 @@ impl ExecutorHandle {
     pub(super) fn started_tasks(&self, attempt: AttemptId) -> Vec<StartedTaskRef> {
         let running = self
             .cell
-            .running(self.lanes)
+            .running_tasks(self.lanes)
             .map(|running| StartedTaskRef { load_sequence: running.sequence, position: running.index });
         let mut all: Vec<StartedTaskRef> = self.once_blocked.borrow().keys().copied().collect();
         all.extend(running);

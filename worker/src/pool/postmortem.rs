@@ -22,7 +22,7 @@ pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     let kill_reason = handle.kill_reason.borrow();
     let mut running = Vec::new();
     let mut culprit = None;
-    for task in handle.cell.running(handle.lanes) {
+    for task in handle.cell.running_tasks(handle.lanes) {
         let begun = StartedTaskRef { load_sequence: task.sequence, position: task.index };
         let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) = handle.find(begun)
         else {

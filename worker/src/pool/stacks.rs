@@ -33,14 +33,14 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// Creates the stack file of the executor that will connect to `socket`. As with the socket, the
 /// directory's permissions restrict who can open it.
 pub(super) fn create(socket: &Path) -> io::Result<File> {
-    let file = File::create_new(stack::path(socket))?;
+    let file = File::create_new(stack::dump_path(socket))?;
     file.set_permissions(Permissions::from_mode(0o622))?;
     Ok(file)
 }
 
 /// The tasks that run now.
 pub(super) fn running(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
-    let running = handle.cell.running(handle.lanes).take(THREADS_MAX);
+    let running = handle.cell.running_tasks(handle.lanes).take(THREADS_MAX);
     running.map(|task| StartedTaskRef { load_sequence: task.sequence, position: task.index }).collect()
 }
 

@@ -192,7 +192,7 @@ impl Supervisor {
         if let Some(mut stream) = self.handshake(&listener, &process, start_timeout(spawn)).await {
             drop(listener);
             _ = std::fs::remove_file(socket);
-            _ = std::fs::remove_file(stack::path(socket));
+            _ = std::fs::remove_file(stack::dump_path(socket));
             was_ready = self.serve(&mut stream, &process.exit).await;
         }
         self.handle.kill_group();
@@ -564,5 +564,5 @@ async fn send_notes(
 
 /// An error with its causes, and with advice if too many files are open.
 pub(super) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
-    chain(error) + &open_files::advice(error)
+    chain(error) + &open_files::advice_for_error(error)
 }

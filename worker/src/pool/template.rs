@@ -225,5 +225,5 @@ impl Drop for Server {
 }
 
 fn parent_of(process: Pid) -> Option<u32> {
-    Stat::read(process.as_raw_pid())?.parent.try_into().ok()
+    Stat::read(process.as_raw_pid())?.parent_pid.try_into().ok()
 }

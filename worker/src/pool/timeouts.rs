@@ -26,7 +26,7 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its
     // `Resumed` triggers a check.
     let begun = handle.once_blocked.borrow();
-    let begun = handle.cell.running(handle.lanes).filter_map(|task| {
+    let begun = handle.cell.running_tasks(handle.lanes).filter_map(|task| {
         let running =
             begun.get(&StartedTaskRef { load_sequence: task.sequence, position: task.index })?;
         Some((task.sequence, running.timeout_ms?))
@@ -36,7 +36,7 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
         // A task that starts after this check is overdue one whole limit later at the earliest.
         let mut soonest = limit;
         let mut culprits = Vec::new();
-        let lanes = handle.cell.running(handle.lanes);
+        let lanes = handle.cell.running_tasks(handle.lanes);
         for task in lanes.filter(|task| task.sequence == sequence) {
             let runs = Duration::from_micros(now_us.saturating_sub(task.started_us));
             match limit.checked_sub(runs) {

@@ -30,6 +30,6 @@ pub(super) fn kill_all() {
 
 fn children() -> impl Iterator<Item = Pid> {
     let own = getpid().as_raw_pid();
-    let is_child = move |id: &i32| Stat::read(*id).is_some_and(|stat| stat.parent == own);
+    let is_child = move |id: &i32| Stat::read(*id).is_some_and(|stat| stat.parent_pid == own);
     proc::processes().into_iter().flatten().filter(is_child).filter_map(Pid::from_raw)
 }

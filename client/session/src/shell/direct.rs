@@ -55,12 +55,12 @@ impl Shell {
 
     /// Prints what an executor has printed, and then tells its worker to send more.
     fn print_task_output(&mut self, link: WorkerLinkId, piece: PrintedOutput) {
-        let PrintedOutput { stream, sequence, is_stderr, is_last, bytes } = piece;
+        let PrintedOutput { stream: stream_id, sequence, is_stderr, is_last: flushes_partial_line, bytes } = piece;
         let Some(out) = self.direct_links.senders.get(&link).cloned() else { return };
-        let is_repeated = self.direct_links.last_printed_piece.insert(stream, sequence) == Some(sequence);
+        let is_repeated = self.direct_links.last_printed_piece.insert(stream_id, sequence) == Some(sequence);
         let bytes = if is_repeated { Vec::new() } else { bytes.bytes.into() };
-        let done = move || _ = out.send(ClientToWorker::Printed { stream });
-        self.session.listeners.print(Piece { stream, is_error: is_stderr, is_last, bytes }, done);
+        let done = move || _ = out.send(ClientToWorker::Printed { stream: stream_id });
+        self.session.listeners.print(Piece { stream_id, is_stderr: is_stderr, flushes_partial_line, bytes }, done);
     }
 
     /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the

@@ -16,41 +16,41 @@ pub(super) struct Line {
     thread: AtomicU64,
 }
 
-const fn join(high: u32, low: u32) -> u64 {
+const fn pack_word(high: u32, low: u32) -> u64 {
     (high as u64) << 32 | low as u64
 }
 
-const fn split(word: u64) -> (u32, u32) {
+const fn unpack_word(word: u64) -> (u32, u32) {
     ((word >> 32) as u32, word as u32)
 }
 
 /// The operations on a line that is a slot.
 impl Line {
-    pub(super) fn arm(&self, tasks: u32) {
-        self.word.store(join(tasks, 0), Release);
+    pub(super) fn init_load(&self, tasks: u32) {
+        self.word.store(pack_word(tasks, 0), Release);
     }
 
     #[inline]
     pub(super) fn take(&self) -> Option<u32> {
         let raise = |seen| {
-            let (limit, next) = split(seen);
+            let (limit, next) = unpack_word(seen);
             (next < limit).then(|| seen + 1)
         };
-        self.word.fetch_update(AcqRel, Acquire, raise).ok().map(|seen| split(seen).1)
+        self.word.fetch_update(AcqRel, Acquire, raise).ok().map(|seen| unpack_word(seen).1)
     }
 
-    pub(super) fn lower(&self, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
+    pub(super) fn lower_limit(&self, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
         let mut back = (0, 0);
         _ = self.word.fetch_update(AcqRel, Acquire, |seen| {
-            let (limit, next) = split(seen);
+            let (limit, next) = unpack_word(seen);
             back = (keep(next, limit).max(next).min(limit), limit);
-            Some(join(back.0, next))
+            Some(pack_word(back.0, next))
         });
         back
     }
 
-    pub(super) fn taken(&self) -> (u32, u32) {
-        let (limit, next) = split(self.word.load(Acquire));
+    pub(super) fn taken_and_limit(&self) -> (u32, u32) {
+        let (limit, next) = unpack_word(self.word.load(Acquire));
         (next, limit)
     }
 }
@@ -58,17 +58,17 @@ impl Line {
 /// The operations on a line that is a lane.
 impl Line {
     #[inline]
-    pub(super) fn go_on(&self, Running { sequence, index, started_us }: Running) {
+    pub(super) fn set_running(&self, Running { sequence, index, started_us }: Running) {
         self.started_us.store(started_us, Release);
-        self.word.store(join(sequence, index + 1), Release);
+        self.word.store(pack_word(sequence, index + 1), Release);
     }
 
-    pub(super) fn returned(&self) {
+    pub(super) fn stop_timeout_clock(&self) {
         // A start in the future makes the elapsed time zero.
         self.started_us.store(u64::MAX, Release);
     }
 
-    pub(super) fn rest(&self) {
+    pub(super) fn set_idle(&self) {
         // Keep the start time: the worker may be reading it.
         self.word.store(0, Release);
     }
@@ -79,7 +79,7 @@ impl Line {
         // If the word has changed meanwhile, `started_us` may belong to another task, and this one
         // could seem overdue.
         let is_same_task = self.word.load(Relaxed) == current;
-        let (sequence, number) = split(current);
+        let (sequence, number) = unpack_word(current);
         let index = number.checked_sub(1).filter(|_| is_same_task)?;
         Some(Running { sequence, index, started_us })
     }
@@ -90,6 +90,6 @@ impl Line {
 
     /// The lane's thread, if the lane runs this task.
     pub(super) fn thread_of(&self, sequence: u32, index: u32) -> Option<u64> {
-        (self.word.load(Acquire) == join(sequence, index + 1)).then(|| self.thread.load(Acquire))
+        (self.word.load(Acquire) == pack_word(sequence, index + 1)).then(|| self.thread.load(Acquire))
     }
 }

@@ -22,31 +22,31 @@ fn spawn_with<T: 'static>(line: &Arc<Line>, work: fn(&Line) -> T) -> JoinHandle<
 fn each_task_is_either_taken_once_or_given_back() {
     loom::model(|| {
         let slot = Arc::new(Line::default());
-        slot.arm(3);
+        slot.init_load(3);
         let lanes = [spawn_with(&slot, Line::take), spawn_with(&slot, Line::take)];
-        let (start, end) = slot.lower(|_, _| 1);
+        let (start, end) = slot.lower_limit(|_, _| 1);
         let taken = lanes.into_iter().filter_map(|lane| lane.join().unwrap());
         let mut all: Vec<u32> = taken.chain(start..end).collect();
         all.sort_unstable();
-        assert_eq!((all, slot.taken()), (vec![0, 1, 2], (start, start)));
+        assert_eq!((all, slot.taken_and_limit()), (vec![0, 1, 2], (start, start)));
     });
 }
 
 #[test]
 fn no_task_seems_to_have_started_earlier_than_it_has() {
     /// The last task resumes after a wait, so its start is the earliest.
-    const STARTS: [u64; 3] = [20, 30, 10];
+    const START_TIMES: [u64; 3] = [20, 30, 10];
     const fn task(index: u32) -> Running {
-        Running { sequence: 1, index, started_us: STARTS[index as usize] }
+        Running { sequence: 1, index, started_us: START_TIMES[index as usize] }
     }
     loom::model(|| {
         let lane = Arc::new(Line::default());
         let worker = spawn_with(&lane, Line::running);
-        lane.go_on(task(0));
-        lane.returned();
-        lane.go_on(task(1));
-        lane.rest();
-        lane.go_on(task(2));
+        lane.set_running(task(0));
+        lane.stop_timeout_clock();
+        lane.set_running(task(1));
+        lane.set_idle();
+        lane.set_running(task(2));
         if let Some(seen) = worker.join().unwrap() {
             assert!(seen.started_us >= task(seen.index).started_us, "{seen:?}");
         }
@@ -59,7 +59,7 @@ fn whoever_sees_a_task_sees_its_thread() {
         let lane = Arc::new(Line::default());
         let worker = spawn_with(&lane, |lane| lane.thread_of(1, 0));
         lane.set_thread(7);
-        lane.go_on(Running { sequence: 1, index: 0, started_us: 0 });
+        lane.set_running(Running { sequence: 1, index: 0, started_us: 0 });
         assert!(worker.join().unwrap().is_none_or(|thread| thread == 7));
     });
 }

@@ -16,8 +16,8 @@ fn twice() -> (Cell, Cell) {
 fn shared_memory_layout_matches_golden_bytes() {
     assert_eq!((CELL_BYTES, size_of::<Line>()), (64 + 32 * 64 + (256 + 16) * 64, 64));
     let (cell, other) = twice();
-    cell.arm(7, 3);
-    assert_eq!(other.take(7, 2, false), Some(0));
+    cell.init_load(7, 3);
+    assert_eq!(other.take_next_task(7, 2, false), Some(0));
     let mut bytes = vec![0; 2304];
     rustix::io::pread(&cell, &mut bytes, 0).unwrap();
     assert_eq!(bytes[..8], *b"AH cell3");
@@ -28,47 +28,47 @@ fn shared_memory_layout_matches_golden_bytes() {
 #[test]
 fn executor_takes_tasks_in_order_and_no_more_than_the_worker_assigned() {
     let (worker, executor) = twice();
-    assert_eq!(executor.take(1, 0, false), None, "nothing is armed");
-    worker.arm(1, 3);
-    assert_eq!([0; 4].map(|_| executor.take(1, 0, false)), [Some(0), Some(1), Some(2), None]);
-    assert_eq!(worker.taken(1), (3, 3));
+    assert_eq!(executor.take_next_task(1, 0, false), None, "nothing is armed");
+    worker.init_load(1, 3);
+    assert_eq!([0; 4].map(|_| executor.take_next_task(1, 0, false)), [Some(0), Some(1), Some(2), None]);
+    assert_eq!(worker.taken_and_limit(1), (3, 3));
 }
 
 #[test]
 fn withdrawal_of_tasks_from_an_executor_affects_only_the_given_group_of_tasks() {
     let (worker, executor) = twice();
-    worker.arm(1, 1);
-    worker.arm(2, 2);
-    assert_eq!(executor.take(2, 0, false), Some(0));
+    worker.init_load(1, 1);
+    worker.init_load(2, 2);
+    assert_eq!(executor.take_next_task(2, 0, false), Some(0));
     assert_eq!(worker.lower_limit(2, |_, _| 0), (1, 2));
-    assert_eq!((executor.take(1, 0, false), executor.take(2, 0, false)), (Some(0), None));
+    assert_eq!((executor.take_next_task(1, 0, false), executor.take_next_task(2, 0, false)), (Some(0), None));
 }
 
 #[test]
 fn worker_can_withdraw_a_task_only_before_the_executor_starts_it() {
     let (worker, executor) = twice();
-    worker.arm(1, 10);
-    executor.take(1, 0, false);
-    executor.take(1, 0, false);
+    worker.init_load(1, 10);
+    executor.take_next_task(1, 0, false);
+    executor.take_next_task(1, 0, false);
     assert_eq!(worker.lower_limit(1, |_, _| 8), (8, 10));
     assert_eq!(worker.lower_limit(1, |_, _| 0), (2, 8));
     assert_eq!(worker.lower_limit(1, |_, _| 5), (2, 2), "a limit never rises");
-    assert_eq!(executor.take(1, 0, false), None);
+    assert_eq!(executor.take_next_task(1, 0, false), None);
 }
 
 #[test]
 fn worker_sees_in_shared_memory_which_task_each_executor_thread_runs_and_since_when() {
     let (worker, executor) = twice();
-    worker.arm(5, 9);
-    executor.take(5, 0, false);
+    worker.init_load(5, 9);
+    executor.take_next_task(5, 0, false);
     let before = monotonic_us();
-    executor.take(5, 3, true);
-    let running: Vec<_> = worker.running(4).collect();
+    executor.take_next_task(5, 3, true);
+    let running: Vec<_> = worker.running_tasks(4).collect();
     assert_eq!(running[0], Running { sequence: 5, index: 0, started_us: 0 });
     assert_eq!((running[1].sequence, running[1].index), (5, 1));
     assert!(running[1].started_us >= before);
     executor.set_idle(3);
-    assert_eq!(worker.running(4).count(), 1);
+    assert_eq!(worker.running_tasks(4).count(), 1);
 }
 
 /// A lane that goes from one task to the next is never seen with the time of another: that would be
@@ -77,10 +77,10 @@ fn worker_sees_in_shared_memory_which_task_each_executor_thread_runs_and_since_w
 fn concurrent_reader_never_sees_a_task_with_the_start_time_of_another() {
     const TASKS: u32 = 1_000_000;
     let (worker, executor) = twice();
-    worker.arm(1, TASKS);
+    worker.init_load(1, TASKS);
     std::thread::scope(|scope| {
         let taking = scope.spawn(|| {
-            while let Some(index) = executor.take(1, 0, true) {
+            while let Some(index) = executor.take_next_task(1, 0, true) {
                 executor.set_idle(0);
                 // An older one, that had waited.
                 executor.set_running(0, Running { sequence: 2, index, started_us: 1 });
@@ -88,7 +88,7 @@ fn concurrent_reader_never_sees_a_task_with_the_start_time_of_another() {
             }
         });
         while !taking.is_finished() {
-            for task in worker.running(1) {
+            for task in worker.running_tasks(1) {
                 assert_eq!(task.started_us == 1, task.sequence == 2, "{task:?}");
                 assert_ne!(task.started_us, 0);
             }
@@ -101,13 +101,13 @@ fn each_task_is_either_run_or_withdrawn_exactly_once_under_contention() {
     const TASKS: u32 = 200_000;
     let (worker, executor) = twice();
     let seen: Vec<AtomicU32> = (0..TASKS).map(|_| AtomicU32::new(0)).collect();
-    worker.arm(1, TASKS);
+    worker.init_load(1, TASKS);
     std::thread::scope(|scope| {
         for lane in 0..4 {
             let executor = &executor;
             let seen = &seen;
             scope.spawn(move || {
-                while let Some(index) = executor.take(1, lane, false) {
+                while let Some(index) = executor.take_next_task(1, lane, false) {
                     seen[index as usize].fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -144,9 +144,9 @@ fn benchmark_prints_figures_for_taking_a_task_from_shared_memory() {
     let (worker, executor) = twice();
     const TASKS: u32 = 20_000_000;
     for timed in [false, true] {
-        worker.arm(1, TASKS);
+        worker.init_load(1, TASKS);
         let start = std::time::Instant::now();
-        while executor.take(1, 0, timed).is_some() {}
+        while executor.take_next_task(1, 0, timed).is_some() {}
         eprintln!(
             "timed {timed}: {:.2} ns a take",
             start.elapsed().as_nanos() as f64 / f64::from(TASKS)

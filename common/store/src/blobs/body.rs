@@ -21,7 +21,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
-use allhands_os::disk::{Access, Disk, DiskFile, is_shortage};
+use allhands_os::disk::{Access, Disk, DiskFile, is_resource_shortage};
 
 use super::checksums::{Checksums, HashedChunk};
 use super::entry;
@@ -293,7 +293,7 @@ impl Body {
         let offset = u64::from(first) * u64::from(CHUNK_BYTES);
         let turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let written = match chunks {
-            [one, two] => file.write_both_at([one.bytes, two.bytes], offset),
+            [one, two] => file.write_pair_at([one.bytes, two.bytes], offset),
             chunks => chunks.iter().try_for_each(|one| file.write_at(one.bytes, offset)),
         };
         drop(turn);
@@ -340,7 +340,7 @@ impl Body {
             drop(state);
             let read = match file.read_at(bytes.resize(range.end - range.start), range.start) {
                 // A shortage of resources is no sign of damage.
-                Err(source) if is_shortage(&source) => return Err(self.read_error(source)),
+                Err(source) if is_resource_shortage(&source) => return Err(self.read_error(source)),
                 read => read,
             };
             let whole = read.is_ok() && self.checksums.are_intact(index, bytes, &chunk);
@@ -484,7 +484,7 @@ impl Body {
 
     /// Makes the complete file read-only.
     fn seal(&self, file: &dyn DiskFile) {
-        if let Err(error) = file.seal() {
+        if let Err(error) = file.make_read_only() {
             tracing::warn!(blob = %self.id, %error, "cannot make a complete blob's file read-only");
         }
     }

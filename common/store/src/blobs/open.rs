@@ -73,7 +73,7 @@ fn lock_directory(layout: &Layout) -> Result<File, OpenStoreError> {
     let io = |what| move |source| OpenStoreError::Io { dir: dir(), what, source };
     let file = File::options().write(true).create(true).truncate(false).open(layout.lock());
     let file = file.map_err(io("creating the lock file"))?;
-    match lock::exclusive(&file) {
+    match lock::acquire_exclusive(&file) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(OpenStoreError::InUse { dir: dir() }),
         Err(TryLockError::Error(source)) => Err(io("locking it")(source)),

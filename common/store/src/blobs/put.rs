@@ -56,7 +56,7 @@ impl Store {
             let mut pair = [Buffer::take(), Buffer::take()];
             while let Some(first) = read_next_pair(&cursor, &incoming, &mut pair)? {
                 let offset = u64::from(first) * CHUNK;
-                let written = incoming.file.write_both_at([&pair[0], &pair[1]], offset);
+                let written = incoming.file.write_pair_at([&pair[0], &pair[1]], offset);
                 written.map_err(|source| {
                     // The other threads need not go on to the end.
                     cursor.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
@@ -349,7 +349,7 @@ impl<'s> IncomingFile<'s> {
         if self.file.length().map_err(|source| self.io_error(source))? > bytes {
             self.file.set_length(bytes).map_err(|source| self.io_error(source))?;
         }
-        self.file.seal().map_err(|source| self.io_error(source))?;
+        self.file.make_read_only().map_err(|source| self.io_error(source))?;
         match self.publish(id, manifest)? {
             (blob, true) => Ok(blob),
             (blob, false) => self.complete(blob),

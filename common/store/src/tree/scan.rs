@@ -121,7 +121,7 @@ pub fn of_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
     let selection = Selection { roots, library_path: None };
     let mut walk = Walk::run(&selection)?;
     for path in paths {
-        walk.require_glibc(path, libraries::needs_of(path).and_then(|needs| needs.glibc));
+        walk.require_glibc(path, libraries::needs_of(path).and_then(|needs| needs.required_glibc));
         walk.add_library_directory(&LibraryLocation { path: path.clone(), is_relative: false })?;
     }
     Ok(walk.finish(&selection))
@@ -329,7 +329,7 @@ impl Walk {
             if std::mem::take(&mut is_first) {
                 loader.set_interpreter(&path, &needs);
             }
-            self.require_glibc(&path, needs.glibc);
+            self.require_glibc(&path, needs.required_glibc);
             let rpath = libraries::rpath_for_dependencies(&path, &needs, &inherited);
             for found in loader.find(&path, &needs, &rpath) {
                 let Ok(library) = self.resolve(&found.path) else { continue };

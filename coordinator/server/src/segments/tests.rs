@@ -349,16 +349,16 @@ impl DiskFile for FailingFile {
         self.file.allocate(bytes)
     }
 
-    fn free(&self, bytes: Range<u64>) -> io::Result<()> {
-        self.file.free(bytes)
+    fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()> {
+        self.file.punch_hole(bytes)
     }
 
-    fn seal(&self) -> io::Result<()> {
-        self.file.seal()
+    fn make_read_only(&self) -> io::Result<()> {
+        self.file.make_read_only()
     }
 
-    fn unseal(&self) -> io::Result<()> {
-        self.file.unseal()
+    fn make_writable(&self) -> io::Result<()> {
+        self.file.make_writable()
     }
 
     fn length(&self) -> io::Result<u64> {

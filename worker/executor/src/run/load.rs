@@ -318,7 +318,7 @@ impl Load {
         let workspace = workspace::current();
         let mut is_prepared = executor.is_prepared.load(Ordering::Acquire);
         loop {
-            let Some(index) = executor.cell.take(self.sequence, lane, self.is_timed) else {
+            let Some(index) = executor.cell.take_next_task(self.sequence, lane, self.is_timed) else {
                 return LoadExit::Exhausted;
             };
             // Tasks are taken in ascending order, so this only ever goes forward.
@@ -361,7 +361,7 @@ impl Load {
             };
             let is_due = executor.subprocesses.is_due();
             if let Some(workspace) = workspace {
-                let (taken, limit) = executor.cell.taken(self.sequence);
+                let (taken, limit) = executor.cell.taken_and_limit(self.sequence);
                 if is_due || taken >= limit || workspace.is_due() {
                     let outcome = (&mut ended, &mut *out, &mut names);
                     self.end_task_in_workspace(

@@ -20,7 +20,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_OUTCOMES_MAX, WATCHED_OUTCOMES_MAX};
 use allhands_common::wire::executor::{FromExecutor, StartedTaskRef};
 use allhands_os::blocked::BlockedOn;
-use allhands_os::cell::{Running, SLOTS, monotonic_us};
+use allhands_os::cell::{Running, LOAD_SLOTS, monotonic_us};
 use allhands_os::own_threads;
 use rustix::process::Pid;
 use rustix::thread::gettid;
@@ -490,7 +490,7 @@ impl TaskGuard<'_> {
         if !is_native || self.state.is_ruled_out {
             return;
         }
-        let has_threads = own_threads::may_have_others();
+        let has_threads = own_threads::may_have_user_threads();
         let reserves_process = has_threads && *may_reserve && seats.running(2).len() == 1;
         self.set_reserves_process(reserves_process);
         if reserves_process {
@@ -507,7 +507,7 @@ impl TaskGuard<'_> {
     fn set_reserves_process(&mut self, reserves_process: bool) {
         if std::mem::replace(&mut self.state.reserves_process, reserves_process) || reserves_process
         {
-            let refusals = if reserves_process { SLOTS as u32 } else { 0 };
+            let refusals = if reserves_process { LOAD_SLOTS as u32 } else { 0 };
             self.executor.seats.loads_to_refuse.store(refusals, Ordering::SeqCst);
         }
     }
@@ -518,7 +518,7 @@ impl TaskGuard<'_> {
         let Executor { seats, may_reserve, .. } = &**self.executor;
         if self.state.is_ruled_out
             && *may_reserve
-            && (seats.has_helper_threads.load(Ordering::SeqCst) || own_threads::may_have_others())
+            && (seats.has_helper_threads.load(Ordering::SeqCst) || own_threads::may_have_user_threads())
         {
             seats.add_when_alone(self.seat);
             self.set_reserves_process(true);

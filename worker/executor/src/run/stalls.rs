@@ -131,7 +131,7 @@ fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>
         if held.lane().is_some()
             && executor.stalls.any_waits()
             && let Some(on) = BlockedOn::of_thread(held.state.thread)
-            && (on.is_on_static()
+            && (on.is_on_static_lock()
                 || *are_all_asleep
                     .get_or_insert_with(|| blocked::are_all_blocked(&INTERNAL_THREADS)))
         {

@@ -434,7 +434,7 @@ pub fn retire() {
 
 /// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
 pub(super) fn stop_timeout() {
-    _ = with_task(|held| held.lane().map(|lane| held.executor.cell.set_returned(lane)));
+    _ = with_task(|held| held.lane().map(|lane| held.executor.cell.stop_timeout_clock(lane)));
 }
 
 /// The task that runs on this thread, or whose context it has [entered](Token::enter).

@@ -90,7 +90,7 @@ struct WorkerInput {
 pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
     // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
-    own_threads::register_initial();
+    own_threads::register_initial_thread();
     let ended = spawn(move || run(link, None, true))?.join();
     ended.unwrap_or_else(|_| {
         Err(io::Error::other(

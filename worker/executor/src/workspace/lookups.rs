@@ -147,7 +147,7 @@ impl Lookups {
         note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool),
     ) {
         let mut buffer = [0; PATH_BYTES_MAX];
-        let Some(whole) = site.root.as_ref().and_then(|_| observe::absolute(path, &mut buffer))
+        let Some(whole) = site.root.as_ref().and_then(|_| observe::absolute_path(path, &mut buffer))
         else {
             return;
         };
@@ -178,10 +178,10 @@ impl Lookups {
         let is_data = |path| self.is_native || !is_code_file(Path::new(OsStr::from_bytes(path)));
         match call {
             // An interpreter reports the checks of the program's own code as reads.
-            Call::Checks(path) if !self.is_native && is_data(path) => {
+            Call::ChecksExistence(path) if !self.is_native && is_data(path) => {
                 check(path, EXISTENCE_CHECKED);
             }
-            Call::Checks(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
+            Call::ChecksExistence(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
             Call::Writes(path) if is_data(path) => self.with_user_path(site, path, |place, _| {
                 // Writes inside the workspace are found by `strays` and `outputs`.
                 (place.owner == Owner::Worker).then(|| add(FILE_WRITTEN, place));
@@ -297,9 +297,9 @@ impl Lookups {
             }
             Some(lookup)
         };
-        all.extend(self.journal.take_dropped().then(|| probed(&site.directory)).flatten());
+        all.extend(self.journal.take_overflow_flag().then(|| probed(&site.directory)).flatten());
         let mut budget = lock(&self.budget);
-        budget.enter(self.journal.period());
+        budget.enter(self.journal.dedup_period());
         all.into_iter().filter_map(|lookup| budget.admit(site, lookup, probed)).collect()
     }
 

@@ -118,7 +118,7 @@ impl Outputs {
             self.baseline.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
         let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
         let first = files.peek().map(|(path, _)| site.display_path(path).display());
-        let open = first.as_ref().map(|_| proc::open_for_writing()).unwrap_or_default();
+        let open = first.as_ref().map(|_| proc::files_open_for_writing()).unwrap_or_default();
         if let Some(path) = first.as_ref().filter(|_| end.forwards) {
             // Whoever follows a chain of executions gets only its last outcome.
             warn(

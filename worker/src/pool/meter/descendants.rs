@@ -63,9 +63,9 @@ impl Descendants {
             let ancestor = before.get(&process).copied().unwrap_or_else(|| {
                 // An orphan keeps its group, and a process with a group of its own keeps its
                 // parent.
-                let Stat { parent, group, .. } = Stat::read(process)?;
-                let of_parent = || self.ancestors.get(&parent).or_else(|| before.get(&parent));
-                let direct = [group, parent].into_iter().find(|id| executors.contains(id));
+                let Stat { parent_pid, process_group, .. } = Stat::read(process)?;
+                let of_parent = || self.ancestors.get(&parent_pid).or_else(|| before.get(&parent_pid));
+                let direct = [process_group, parent_pid].into_iter().find(|id| executors.contains(id));
                 direct.or_else(|| *of_parent()?)
             });
             self.ancestors.insert(process, ancestor);

@@ -210,7 +210,7 @@ impl Supervisor {
             let mut loads = self.handle.loads.borrow_mut();
             if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.load_sequence) {
                 load.ended.insert(TaskRange::new(index, index + 1));
-                let (_, limit) = self.handle.cell.taken(task.load_sequence);
+                let (_, limit) = self.handle.cell.taken_and_limit(task.load_sequence);
                 let start = load.range.start;
                 let window = load.task_limit.get();
                 returned = TaskRange::new(start + limit.min(window), start + window);
@@ -263,7 +263,7 @@ impl Supervisor {
         let attempt = load.attempt;
         let mut returned = TaskRange::default();
         if finished {
-            let (taken, limit) = self.handle.cell.taken(sequence);
+            let (taken, limit) = self.handle.cell.taken_and_limit(sequence);
             let whole = TaskRange::new(load.range.start, load.range.start.saturating_add(limit));
             if taken != limit || !load.ended.covers(whole) {
                 return Err(format!(

@@ -157,7 +157,7 @@ impl Body {
             return Ok(None);
         }
         if state.sealed {
-            self.disk.open(&self.paths.bytes, Access::Read)?.unseal()?;
+            self.disk.open(&self.paths.bytes, Access::Read)?.make_writable()?;
             state.sealed = false;
         }
         let file = self.disk.open(&self.paths.bytes, Access::Write)?;
@@ -181,7 +181,7 @@ impl Body {
     ) -> u64 {
         let mut free_bytes = 0;
         for run in chunks {
-            let freed = file.free(self.byte_range(&run)).inspect_err(|error| {
+            let freed = file.punch_hole(self.byte_range(&run)).inspect_err(|error| {
                 tracing::warn!(blob = %self.id, %error, "cannot free the disk space of evicted chunks");
             });
             let now = if freed.is_ok() { ChunkState::Unallocated } else { ChunkState::Absent };
@@ -213,7 +213,7 @@ impl Body {
             if fstat(file.as_fd())?.st_nlink > 1 {
                 return Ok(());
             }
-            unallocated.iter().try_for_each(|run| file.free(self.byte_range(run)))
+            unallocated.iter().try_for_each(|run| file.punch_hole(self.byte_range(run)))
         };
         if let Err(error) = free() {
             self.warn_cannot_free(&error);

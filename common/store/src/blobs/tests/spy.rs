@@ -166,9 +166,9 @@ impl DiskFile for SpyFile {
         self.up_to(step, bytes, |bytes| self.file.allocate(bytes))
     }
 
-    fn free(&self, bytes: Range<u64>) -> io::Result<()> {
+    fn punch_hole(&self, bytes: Range<u64>) -> io::Result<()> {
         let step = Step::Free { file: self.number, bytes: bytes.clone() };
-        self.up_to(step, bytes, |bytes| self.file.free(bytes))
+        self.up_to(step, bytes, |bytes| self.file.punch_hole(bytes))
     }
 
     fn set_length(&self, bytes: u64) -> io::Result<()> {
@@ -193,14 +193,14 @@ impl DiskFile for SpyFile {
         self.file.read_at(bytes, offset)
     }
 
-    fn seal(&self) -> io::Result<()> {
+    fn make_read_only(&self) -> io::Result<()> {
         ask(&*self.spy, Step::Seal { file: self.number })?;
-        self.file.seal()
+        self.file.make_read_only()
     }
 
-    fn unseal(&self) -> io::Result<()> {
+    fn make_writable(&self) -> io::Result<()> {
         ask(&*self.spy, Step::Seal { file: self.number })?;
-        self.file.unseal()
+        self.file.make_writable()
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -88,7 +88,7 @@ impl Table {
         let probe = self.logged.directory.join("probe");
         let file = File::create(&probe)?;
         fs::remove_file(probe)?;
-        file.free(0..PAGE_BYTES)
+        file.punch_hole(0..PAGE_BYTES)
     }
 
     /// Keeps a file of the log through a hard link. The results that use it must be written before
@@ -131,7 +131,7 @@ impl Table {
         // Only whole pages are freed, because the kernel would write zeros to a partial page.
         let free = |start: u64, end: u64| {
             let pages = start.next_multiple_of(PAGE_BYTES)..end - end % PAGE_BYTES;
-            if pages.is_empty() { Ok(()) } else { file.free(pages) }
+            if pages.is_empty() { Ok(()) } else { file.punch_hole(pages) }
         };
         for row in rows {
             let Some(place) = row?.0.get(..16).and_then(LogLocation::from_bytes) else { continue };
