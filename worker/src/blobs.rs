@@ -126,7 +126,7 @@ impl Blobs {
     /// be freed soon.
     fn install_hooks(&self, store: &Store) {
         let store_full = self.0.store_full.clone();
-        store.set_full_callback(move || store_full.send_replace(()));
+        store.set_unmap_callback(move || store_full.send_replace(()));
         let blobs = Arc::downgrade(&self.0);
         store.set_wait_callback(move || {
             blobs.upgrade().is_some_and(|blobs| Self(blobs).will_free_space())
@@ -232,7 +232,7 @@ impl Blobs {
             blob: None,
         };
         // Only the lent part is protected: unused chunks may be evicted meanwhile.
-        let blob = match store.get_part(&id) {
+        let blob = match store.get_partial(&id) {
             Some(blob) => blob,
             // A file in place that is also sent to other machines is requested by its blob id.
             None => match self.file_with_id(&id) {
@@ -284,7 +284,7 @@ impl Blobs {
 
     /// Whether the whole blob is here, in the store or as a file in place.
     pub(crate) fn has(&self, id: &BlobId) -> bool {
-        self.open_file(id).is_some() || self.store().is_ok_and(|store| store.has_all(id))
+        self.open_file(id).is_some() || self.store().is_ok_and(|store| store.has_complete(id))
     }
 
     fn lend_file(&self, file: FileRef, range: Range<u64>) -> Result<LentRange, Cause> {
@@ -312,7 +312,7 @@ impl Blobs {
     /// The path of a lent file in place, if it is still open and has been modified.
     pub(crate) fn path_if_changed(&self, file: &FileRef) -> Option<PathBuf> {
         let found = self.files().open.get(file).and_then(Weak::upgrade)?;
-        found.check().is_err().then(|| found.path().to_owned())
+        found.check_unchanged().is_err().then(|| found.path().to_owned())
     }
 
     fn files(&self) -> MutexGuard<'_, Files> {

@@ -199,10 +199,10 @@ impl Fetcher {
         let blob = fetch.blob;
         let chunks = chunks_covering(fetch.bytes.clone().unwrap_or(0..fetch.length));
         let here = tokio::task::spawn_blocking(move || {
-            let Some(blob) = store.get_part(&blob) else { return false };
+            let Some(blob) = store.get_partial(&blob) else { return false };
             chunks.is_empty()
                 || blob
-                    .present()
+                    .present_chunks()
                     .iter()
                     .any(|run| run.start <= chunks.start && run.end >= chunks.end)
         });
@@ -345,7 +345,7 @@ async fn handle_reports(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
 async fn repair(fetcher: Fetcher, blob: BlobId, chunk: u32) {
     let store = fetcher.store.clone();
     let manifest = tokio::task::spawn_blocking(move || {
-        store.get_part(&blob).map(|blob| Arc::clone(blob.manifest()))
+        store.get_partial(&blob).map(|blob| Arc::clone(blob.manifest()))
     });
     let Ok(Some(manifest)) = manifest.await else { return };
     let Some(range) = manifest.chunk_byte_range(chunk) else { return };

@@ -37,7 +37,7 @@ use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;
 use allhands_os::hex;
 use allhands_store::blobs::Store;
-use allhands_store::tree::shelf::{Item, Key, Shelf};
+use allhands_store::tree::shelf::{ShelfItem, Key, Shelf};
 use allhands_store::tree::stamp::{self, User};
 use allhands_store::tree::{Listing, PathStyle, digest, scan, under_root};
 use tokio::sync::{Mutex, broadcast};
@@ -80,7 +80,7 @@ type TreeLocation = Option<TreeCopy>;
 /// This worker's copy of a tree.
 #[derive(Debug, Clone)]
 pub(crate) struct TreeCopy {
-    pub(crate) item: Arc<Item>,
+    pub(crate) item: Arc<ShelfItem>,
     pub(crate) listing: Arc<Listing>,
     pub(crate) style: PathStyle,
 }
@@ -168,7 +168,7 @@ impl Trees {
         let user = self.users.least_privileged();
         tokio::spawn(async move {
             let Some(tree) = stamp::tree_id(&stamp) else { return };
-            let is_shared = blocking(move || stamp::is_shared(&stamp, user)).await;
+            let is_shared = blocking(move || stamp::is_tree_shared(&stamp, user)).await;
             let response = ToProgram::Probed { tree, is_shared, workers: 0 };
             fetcher.send(FromWorker::Tree(job, response)).await;
         });
@@ -277,7 +277,7 @@ impl Trees {
     ) -> Result<TreeLocation, TreeError> {
         let user = self.users.of(&spawn.owner)?;
         let tree = stamp::tree_id(&stamp).unwrap_or_default();
-        if blocking(move || stamp::is_shared(&stamp, user)).await {
+        if blocking(move || stamp::is_tree_shared(&stamp, user)).await {
             return Ok(None);
         }
         let mut download = Download::new(self, spawn, tree);
@@ -320,7 +320,7 @@ impl Trees {
     /// Checks that the tree could run here, and fits into an empty store.
     fn check(&self, listing: &Listing) -> Result<(), TreeError> {
         let number = |(major, minor): Version| format!("{major}.{minor}");
-        if let Some((needed, file)) = &listing.glibc
+        if let Some((needed, file)) = &listing.required_glibc
             && Some(*needed) > self.glibc
         {
             let file = file.display();
@@ -337,8 +337,8 @@ impl Trees {
             )));
         }
         // The largest pack takes its space twice while it is unpacked.
-        let largest = listing.packs.iter().map(|pack| pack.bytes).max().unwrap_or(0);
-        let needed = listing.bytes().saturating_add(largest);
+        let largest = listing.packs.iter().map(|pack| pack.disk_bytes).max().unwrap_or(0);
+        let needed = listing.disk_bytes().saturating_add(largest);
         let quota = self.store.quota_bytes();
         if needed > quota {
             let needed = needed.div_ceil(1_000_000);
@@ -361,7 +361,7 @@ fn variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(Strin
             let in_copy = |directory| under_root(&item.root(), directory).display().to_string();
             let copy = item.root().display().to_string();
             let root = if *style == PathStyle::Relocated { copy.clone() } else { String::new() };
-            (root, copy, listing.libraries.iter().map(in_copy).collect::<Vec<_>>().join(":"))
+            (root, copy, listing.library_directories.iter().map(in_copy).collect::<Vec<_>>().join(":"))
         }
     };
     [

@@ -117,7 +117,7 @@ impl Workspace {
     fn fill(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
         let Plan { private, outputs, copies, worker_directories, user, relocates } = plan;
         create_parent(&directory)?;
-        self.directory = Some(Directory::make(directory.clone())?);
+        self.directory = Some(Directory::create(directory.clone())?);
         let root = directory.join(WORKSPACE_ROOT);
         let mut requirements = Requirements::default();
         let laid_out = || copies.iter().filter(|copied| copied.style == PathStyle::Original);
@@ -159,7 +159,7 @@ impl Workspace {
             self.set(WORKSPACE, std::slice::from_ref(&directory));
             self.set(&tree_root_variable(FILES_TREE), relocates.then_some(root).as_slice());
         }
-        if copies.iter().any(|copied| !copied.listing.libraries.is_empty()) {
+        if copies.iter().any(|copied| !copied.listing.library_directories.is_empty()) {
             let libraries = command_libraries(copies, &directory.join("libraries"))?;
             self.set(SUBPROCESS_LIBRARY_PATH, &libraries);
         }
@@ -228,7 +228,7 @@ fn covered_packages(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
 fn command_libraries(copies: &[TreeCopy], links: &Path) -> io::Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     for TreeCopy { item, listing, .. } in copies {
-        for directory in listing.libraries.iter().map(Path::new) {
+        for directory in listing.library_directories.iter().map(Path::new) {
             let copy = under_root(&item.root(), directory);
             if !is_system_path(directory) {
                 directories.push(copy);

@@ -464,7 +464,7 @@ impl Holdings {
     /// All chunks of `blob`, if an unchanged file in place holds it.
     fn chunks_in_file(&self, blob: BlobId) -> Option<ChunkSet> {
         let files = self.files_with_content(blob);
-        let file = files.iter().find(|file| file.check().is_ok())?;
+        let file = files.iter().find(|file| file.check_unchanged().is_ok())?;
         Some(all_chunks(&*file.manifest().ok()?))
     }
 
@@ -474,9 +474,9 @@ impl Holdings {
     fn handle_read_error(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
         let mut inventory = shared.inventory();
-        let is_whole = |other: &Arc<FileInPlace>| other.check().is_ok();
+        let is_whole = |other: &Arc<FileInPlace>| other.check_unchanged().is_ok();
         let is_there = inventory.files_in_place.get(&blob).is_some_and(|files| files.iter().any(is_whole))
-            || shared.store.has_all(&blob);
+            || shared.store.has_complete(&blob);
         let is_changed = matches!(error, InPlaceError::Changed { .. });
         if !is_changed || is_there || !inventory.offer_counts.contains_key(&blob) {
             let error = chain(error);

@@ -114,7 +114,7 @@ impl Executable {
 
     /// Keeps a copy of the file, as the base of a later upload. Blocks.
     pub(crate) fn save_copy(&self, builds: &Builds) -> io::Result<()> {
-        builds.keep(self.program.id, &self.file)
+        builds.save_copy(self.program.id, &self.file)
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
         let read = |piece| executable.read_piece(piece, &builds);
         let manifest = read(Piece::Manifest).unwrap();
         let assembly = Assembly::begin(directory.path(), id, &manifest, bytes).unwrap();
-        for chunk in assembly.missing() {
+        for chunk in assembly.missing_chunks() {
             assembly.add_chunk(chunk, read(Piece::Chunk(chunk)).unwrap()).unwrap();
         }
         assert_eq!(assembly.finish().unwrap().bytes(), bytes);

@@ -17,7 +17,7 @@ pub struct Lookup {
     pub kind: Kind,
     /// The path as it is on the program's machine.
     pub path: PathBuf,
-    /// The [stamp](allhands_store::tree::stamp::of_path) of the worker's own file at that path, if
+    /// The [stamp](allhands_store::tree::stamp::for_path) of the worker's own file at that path, if
     /// it has one. For a search, this is the number of matches.
     pub found_on_worker: String,
     pub detail: String,

@@ -59,7 +59,7 @@ mod verified;
 
 pub use blob::Blob;
 pub use body::WriteOutcome;
-use body::{Body, ChunkState};
+use body::{BlobBody, ChunkState};
 pub use claim::Claim;
 pub use error::{
     OpenStoreError, PinError, PutError, ReadError, ReserveError, StoreFull, SyncError, WriteError,
@@ -78,7 +78,7 @@ pub use verified::VerifiedChunk;
 /// exists.
 #[derive(Debug, Clone)]
 pub struct Store {
-    shared: Arc<StoreInner>,
+    inner: Arc<StoreInner>,
 }
 
 #[derive(Debug)]
@@ -87,7 +87,7 @@ struct StoreInner {
     layout: Layout,
     index: Mutex<Index>,
     /// Numbers the files in `incoming/`.
-    next_incoming: AtomicU64,
+    next_incoming_number: AtomicU64,
     /// Whether an unpinned blob is removed with its last handle.
     removes_unreferenced: AtomicBool,
     full_callbacks: FullCallbacks,
@@ -103,7 +103,7 @@ struct FullCallbacks {
     /// Returns whether handles that prevent eviction will soon be dropped.
     may_wait: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Drops a claim that is not needed. Returns whether there was one.
-    release: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    release_claim: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl FullCallbacks {
@@ -112,8 +112,8 @@ impl FullCallbacks {
         self.drop_idle_maps.get().inspect(|tell| tell()).is_some()
     }
 
-    fn release(&self) -> bool {
-        self.release.get().is_some_and(|release| release())
+    fn release_claim(&self) -> bool {
+        self.release_claim.get().is_some_and(|release| release())
     }
 
     fn may_wait(&self) -> bool {
@@ -131,9 +131,9 @@ impl fmt::Debug for FullCallbacks {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlobInfo {
     pub id: BlobId,
-    pub bytes: u64,
+    pub size_bytes: u64,
     /// Its chunks that are here.
-    pub present: Vec<Range<u32>>,
+    pub present_chunks: Vec<Range<u32>>,
     /// Its disk usage, including its entry.
     pub disk_bytes: u64,
     /// The owners that pin it.
@@ -147,13 +147,13 @@ pub struct BlobInfo {
 pub struct RemovedBlob {
     store: Store,
     file: Option<Arc<dyn DiskFile>>,
-    bytes: u64,
+    disk_bytes: u64,
 }
 
 impl Drop for RemovedBlob {
     fn drop(&mut self) {
         drop(self.file.take());
-        self.store.lock().end_freeing(self.bytes);
+        self.store.lock_index().end_freeing(self.disk_bytes);
     }
 }
 
@@ -184,48 +184,48 @@ impl Store {
     /// From now on, removes an unpinned blob with its last handle instead of when room is needed.
     /// For a store whose blobs are useful only to the holders of handles.
     pub fn enable_eager_removal(&self) {
-        self.shared.removes_unreferenced.store(true, Ordering::Relaxed);
+        self.inner.removes_unreferenced.store(true, Ordering::Relaxed);
     }
 
     /// Sets a callback that is called repeatedly while a caller waits for room that maps occupy. It
     /// should drop maps that are only kept for later use. Only the first callback is kept.
-    pub fn set_full_callback(&self, drop_idle_maps: impl Fn() + Send + Sync + 'static) {
-        _ = self.shared.full_callbacks.drop_idle_maps.set(Box::new(drop_idle_maps));
+    pub fn set_unmap_callback(&self, drop_idle_maps: impl Fn() + Send + Sync + 'static) {
+        _ = self.inner.full_callbacks.drop_idle_maps.set(Box::new(drop_idle_maps));
     }
 
     /// Sets a callback that is asked when handles and pins leave no room. It returns whether some
     /// will soon be released, in which case the store waits as it does for maps. Only the first
     /// callback is kept.
     pub fn set_wait_callback(&self, may_wait: impl Fn() -> bool + Send + Sync + 'static) {
-        _ = self.shared.full_callbacks.may_wait.set(Box::new(may_wait));
+        _ = self.inner.full_callbacks.may_wait.set(Box::new(may_wait));
     }
 
     /// Returns a handle on a blob, complete or not. Counts as a use for the eviction order.
     pub fn get(&self, id: &BlobId) -> Option<Blob> {
-        self.find(id, false)
+        self.get_and_touch(id, false)
     }
 
     /// As [`Store::get`], but returns a partial handle, like [`Store::reserve_part`].
-    pub fn get_part(&self, id: &BlobId) -> Option<Blob> {
-        self.find(id, true)
+    pub fn get_partial(&self, id: &BlobId) -> Option<Blob> {
+        self.get_and_touch(id, true)
     }
 
     /// Whether a blob is complete. Does not count as a use, and does not prevent eviction.
-    pub fn has_all(&self, id: &BlobId) -> bool {
-        let body = self.lock().get(id).map(|held| Arc::clone(&held.body));
+    pub fn has_complete(&self, id: &BlobId) -> bool {
+        let body = self.lock_index().get(id).map(|held| Arc::clone(&held.body));
         body.is_some_and(|body| body.is_complete())
     }
 
     /// As [`Store::get`], but does not count as a use.
     pub fn peek(&self, id: &BlobId) -> Option<Blob> {
-        let body = self.lock().acquire_handle(id, false)?;
+        let body = self.lock_index().acquire_handle(id, false)?;
         Some(self.new_handle(body, None, false))
     }
 
     /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's
     /// index in each.
     fn blobs_with_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(Blob, u32)> {
-        let mut index = self.lock();
+        let mut index = self.lock_index();
         let places = index.locate_chunk(chunk, except);
         let held: Vec<_> = places
             .into_iter()
@@ -240,11 +240,11 @@ impl Store {
     /// # Errors
     /// The blob is not here, or the pin's file cannot be created.
     pub fn pin(&self, id: &BlobId, owner: Owner) -> Result<(), PinError> {
-        let mut index = self.lock();
-        let held = index.get(id).ok_or(PinError::Unknown { id: *id })?;
-        if owner.is_persistent() && !held.owners.contains(&owner) {
-            let path = self.shared.layout.pin(owner, id);
-            match self.shared.disk.create(&path) {
+        let mut index = self.lock_index();
+        let held = index.get(id).ok_or(PinError::UnknownBlob { id: *id })?;
+        if owner.is_persistent() && !held.pin_owners.contains(&owner) {
+            let path = self.inner.layout.pin_path(owner, id);
+            match self.inner.disk.create(&path) {
                 Ok(_) => {}
                 // Left by a release that failed to remove the file.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -260,10 +260,10 @@ impl Store {
         // With eager removal, dropping this temporary handle removes a blob that only the pin has
         // kept alive.
         let _last = self.peek(id);
-        let mut index = self.lock();
-        let released = index.release(id, owner);
+        let mut index = self.lock_index();
+        let released = index.unpin(id, owner);
         if released && owner.is_persistent() {
-            self.remove_pin(id, owner);
+            self.remove_pin_file(id, owner);
         }
         released
     }
@@ -281,9 +281,9 @@ impl Store {
         let blob = self.get(id).ok_or_else(|| incomplete(ReadError::Gone { id: *id }))?;
         blob.verify().map_err(incomplete)?;
         let sync_directory = |path: &Path| {
-            self.shared.disk.sync_directory(path).map_err(|error| (path.to_owned(), error))
+            self.inner.disk.sync_directory(path).map_err(|error| (path.to_owned(), error))
         };
-        let layout = &self.shared.layout;
+        let layout = &self.inner.layout;
         let synced = blob
             .body
             .sync()
@@ -294,8 +294,8 @@ impl Store {
             return Err(SyncError::Transient { id: *id, path, source });
         }
         // The kernel may have dropped pages that it could not write, and reports that only once.
-        let mut index = self.lock();
-        let lost = if index.has(&blob.body) { self.remove_locked(&mut index, id) } else { None };
+        let mut index = self.lock_index();
+        let lost = if index.contains_body(&blob.body) { self.remove_locked(&mut index, id) } else { None };
         drop(index);
         drop(lost);
         Err(SyncError::Lost { id: *id, path, source })
@@ -307,36 +307,36 @@ impl Store {
     /// # Errors
     /// The blob is pinned.
     pub fn remove(&self, id: &BlobId) -> Result<Option<RemovedBlob>, PinError> {
-        let mut index = self.lock();
+        let mut index = self.lock_index();
         let Some(held) = index.get(id) else { return Ok(None) };
-        if let Some(owner) = held.owners.first() {
-            let others = held.owners.len() - 1;
-            return Err(PinError::Pinned { id: *id, owner: *owner, others });
+        if let Some(owner) = held.pin_owners.first() {
+            let other_owners = held.pin_owners.len() - 1;
+            return Err(PinError::Pinned { id: *id, owner: *owner, other_owners });
         }
         Ok(self.remove_locked(&mut index, id))
     }
 
     /// As [`Store::remove`], but only if the blob has no handle either.
     pub fn remove_unused(&self, id: &BlobId) -> Option<RemovedBlob> {
-        let mut index = self.lock();
+        let mut index = self.lock_index();
         let body = Arc::clone(&index.get(id)?.body);
         if index.is_unreferenced(&body) { self.remove_locked(&mut index, id) } else { None }
     }
 
     /// All blobs, in the order of their ids.
     pub fn list(&self) -> Vec<BlobInfo> {
-        let index = self.lock();
+        let index = self.lock_index();
         let held = |held: &IndexedBlob| {
-            let owners = held.owners.iter().copied().collect();
+            let owners = held.pin_owners.iter().copied().collect();
             (held.body.clone(), held.disk_bytes, owners, held.last_use)
         };
         let all: Vec<_> = index.blobs().map(held).collect();
         drop(index);
         let info =
-            |(body, disk_bytes, owners, last_use): (Arc<Body>, u64, Vec<Owner>, u64)| BlobInfo {
+            |(body, disk_bytes, owners, last_use): (Arc<BlobBody>, u64, Vec<Owner>, u64)| BlobInfo {
                 id: body.id,
-                bytes: body.manifest.bytes(),
-                present: blob::runs(body.presence(), true),
+                size_bytes: body.manifest.bytes(),
+                present_chunks: blob::matching_ranges(body.chunk_presence(), true),
                 disk_bytes,
                 owners,
                 last_use,
@@ -346,16 +346,16 @@ impl Store {
 
     /// The most disk space that the store may use.
     pub fn quota_bytes(&self) -> u64 {
-        self.lock().quota_bytes()
+        self.lock_index().quota_bytes()
     }
 
     /// The disk space in use.
     pub fn usage(&self) -> Usage {
-        self.lock().usage()
+        self.lock_index().usage()
     }
 
-    fn find(&self, id: &BlobId, partial: bool) -> Option<Blob> {
-        let mut index = self.lock();
+    fn get_and_touch(&self, id: &BlobId, partial: bool) -> Option<Blob> {
+        let mut index = self.lock_index();
         let body = index.acquire_handle(id, partial)?;
         let used = index.touch(id);
         drop(index);
@@ -364,9 +364,9 @@ impl Store {
 
     /// Removes a pin's file. If that fails, the pin comes back at the next start, and stays unless
     /// its owner releases it again.
-    fn remove_pin(&self, id: &BlobId, owner: Owner) {
-        let path = self.shared.layout.pin(owner, id);
-        if let Err(error) = self.shared.disk.remove(&path) {
+    fn remove_pin_file(&self, id: &BlobId, owner: Owner) {
+        let path = self.inner.layout.pin_path(owner, id);
+        if let Err(error) = self.inner.disk.remove(&path) {
             tracing::warn!(
                 ?path,
                 %error,
@@ -377,40 +377,40 @@ impl Store {
 
     /// Records that a handle was dropped. With eager removal, also removes the blob if it has no
     /// handles or pins left.
-    fn release_handle(&self, body: &Arc<Body>, partial: bool) -> Option<RemovedBlob> {
-        let mut index = self.lock();
+    fn release_handle(&self, body: &Arc<BlobBody>, partial: bool) -> Option<RemovedBlob> {
+        let mut index = self.lock_index();
         let last = index.release_handle(body, partial);
-        let should_remove = last && self.shared.removes_unreferenced.load(Ordering::Relaxed);
+        let should_remove = last && self.inner.removes_unreferenced.load(Ordering::Relaxed);
         if should_remove { self.remove_locked(&mut index, &body.id) } else { None }
     }
 
     /// Removes a blob and its pins. Drop the result only after unlocking the index.
     fn remove_locked(&self, index: &mut Index, id: &BlobId) -> Option<RemovedBlob> {
         let held = index.remove(id)?;
-        for owner in held.owners.iter().filter(|owner| owner.is_persistent()) {
-            self.remove_pin(id, *owner);
+        for owner in held.pin_owners.iter().filter(|owner| owner.is_persistent()) {
+            self.remove_pin_file(id, *owner);
         }
         index.begin_freeing(held.disk_bytes);
-        Some(RemovedBlob { store: self.clone(), file: held.body.remove(), bytes: held.disk_bytes })
+        Some(RemovedBlob { store: self.clone(), file: held.body.remove(), disk_bytes: held.disk_bytes })
     }
 
     /// Creates a handle, and records the use if `used` is set. In that case the index must be
     /// unlocked: recording locks the blob, which can take a long time during a renewal.
-    fn new_handle(&self, body: Arc<Body>, used: Option<u64>, partial: bool) -> Blob {
-        if let Some(used) = used {
+    fn new_handle(&self, body: Arc<BlobBody>, last_use: Option<u64>, partial: bool) -> Blob {
+        if let Some(used) = last_use {
             body.record_use(used);
         }
         Blob::new(self.clone(), body, partial)
     }
 
     /// Ignores poisoning: the index is consistent after each of its methods.
-    fn lock(&self) -> MutexGuard<'_, Index> {
-        self.shared.index.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_index(&self) -> MutexGuard<'_, Index> {
+        self.inner.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the `Body` of a blob in this store's directory.
-    fn new_body(&self, id: BlobId, manifest: Manifest, chunks: Vec<ChunkState>) -> Arc<Body> {
-        let StoreInner { disk, layout, .. } = &*self.shared;
-        Arc::new(Body::new(disk.clone(), layout.blob(&id), id, manifest, chunks))
+    /// Makes the `BlobBody` of a blob in this store's directory.
+    fn new_body(&self, id: BlobId, manifest: Manifest, chunks: Vec<ChunkState>) -> Arc<BlobBody> {
+        let StoreInner { disk, layout, .. } = &*self.inner;
+        Arc::new(BlobBody::new(disk.clone(), layout.blob_paths(&id), id, manifest, chunks))
     }
 }

@@ -27,23 +27,23 @@ static POOL: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 #[derive(Debug)]
 pub(crate) struct Buffer {
     memory: Vec<u8>,
-    start: usize,
-    bytes: usize,
+    aligned_start: usize,
+    len: usize,
 }
 
 impl Buffer {
     /// Takes an empty buffer from the pool, or allocates one.
-    pub(crate) fn take() -> Self {
+    pub(crate) fn from_pool() -> Self {
         let kept = POOL.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let memory = kept.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + PAGE_BYTES]);
         // If the offset cannot be computed, the buffer is merely slow.
-        let start = memory.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
-        Self { memory, start, bytes: 0 }
+        let aligned_start = memory.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
+        Self { memory, aligned_start, len: 0 }
     }
 
     /// Sets the length, at most a chunk, and returns the bytes. They are not cleared.
     pub(crate) fn resize(&mut self, bytes: u64) -> &mut [u8] {
-        self.bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(CHUNK_BYTES as usize);
+        self.len = usize::try_from(bytes).unwrap_or(usize::MAX).min(CHUNK_BYTES as usize);
         self
     }
 
@@ -59,7 +59,7 @@ impl Buffer {
                 Err(error) => return Err(error),
             }
         }
-        self.bytes = filled;
+        self.len = filled;
         Ok(())
     }
 
@@ -73,13 +73,13 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.memory[self.start..self.start + self.bytes]
+        &self.memory[self.aligned_start..self.aligned_start + self.len]
     }
 }
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.memory[self.start..self.start + self.bytes]
+        &mut self.memory[self.aligned_start..self.aligned_start + self.len]
     }
 }
 
@@ -106,13 +106,13 @@ mod tests {
     fn buffer_is_page_aligned_and_reads_at_most_one_chunk_at_a_time() {
         let source: Vec<u8> = (0..CHUNK_BYTES + 5).map(|at| (at / 7) as u8).collect();
         let mut rest = &source[..];
-        let mut buffer = Buffer::take();
+        let mut buffer = Buffer::from_pool();
         buffer.fill(&mut rest).unwrap();
         assert_eq!(buffer.as_ptr().align_offset(PAGE_BYTES), 0);
         assert!(*buffer == source[..CHUNK_BYTES as usize]);
         buffer.fill(&mut rest).unwrap();
         assert_eq!(*buffer.freeze(), source[CHUNK_BYTES as usize..]);
-        buffer = Buffer::take();
+        buffer = Buffer::from_pool();
         buffer.fill(&mut rest).unwrap();
         assert!(buffer.is_empty());
     }

@@ -38,7 +38,7 @@ const HEADER_BYTES: usize = 32;
 pub struct Frame<'a> {
     pub kind: u32,
     pub job: JobId,
-    pub at_ms: u64,
+    pub unix_ms: u64,
     pub payload: &'a [u8],
 }
 
@@ -53,19 +53,19 @@ impl<'a> Frame<'a> {
         let frame = Self {
             kind: u32::from_le_bytes(*kind),
             job: JobId(u64::from_le_bytes(*job)),
-            at_ms: u64::from_le_bytes(*at_ms),
+            unix_ms: u64::from_le_bytes(*at_ms),
             payload: rest.get(..u32::from_le_bytes(*length) as usize)?,
         };
-        let found = XxHash3_64::oneshot(&bytes[checksum.len()..frame.bytes()]);
+        let found = XxHash3_64::oneshot(&bytes[checksum.len()..frame.encoded_len()]);
         (found == u64::from_le_bytes(*checksum)).then_some(frame)
     }
 
     /// The frames of `bytes`, up to the first incomplete or damaged one.
     pub fn read_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
-        std::iter::from_fn(move || Self::read(bytes).inspect(|one| bytes = &bytes[one.bytes()..]))
+        std::iter::from_fn(move || Self::read(bytes).inspect(|one| bytes = &bytes[one.encoded_len()..]))
     }
 
-    pub const fn bytes(&self) -> usize {
+    pub const fn encoded_len(&self) -> usize {
         HEADER_BYTES + self.payload.len()
     }
 }

@@ -102,7 +102,7 @@ impl FileInPlace {
     ///
     /// # Errors
     /// The file has changed, or `statx` fails.
-    pub fn check(&self) -> Result<(), InPlaceError> {
+    pub fn check_unchanged(&self) -> Result<(), InPlaceError> {
         match identity_of(&stat(&self.file, &self.path)?) == self.identity {
             true => Ok(()),
             false => Err(self.changed_error()),
@@ -144,18 +144,18 @@ impl FileInPlace {
     /// # Errors
     /// It was changed, cannot be read, or is too long.
     pub fn manifest(&self) -> Result<Arc<Manifest>, InPlaceError> {
-        self.manifest_at(now())
+        self.manifest_as_of(file_system_now())
     }
 
-    fn manifest_at(&self, now: Timespec) -> Result<Arc<Manifest>, InPlaceError> {
+    fn manifest_as_of(&self, now: Timespec) -> Result<Arc<Manifest>, InPlaceError> {
         let cached = self.manifest.get().cloned();
         if let Some(manifest) = cached.or_else(|| manifest_cache().get(&self.identity).cloned()) {
-            self.check()?;
+            self.check_unchanged()?;
             return Ok(manifest);
         }
-        self.check()?;
-        let manifest = Arc::new(self.hash()?);
-        self.check()?;
+        self.check_unchanged()?;
+        let manifest = Arc::new(self.compute_manifest()?);
+        self.check_unchanged()?;
         // Uses ctime, because anybody can set mtime.
         let since_ns = nanoseconds(now.tv_sec, now.tv_nsec) - self.identity.changed_ns;
         if since_ns.abs() >= SETTLE_TIME_NS {
@@ -186,21 +186,21 @@ impl FileInPlace {
                 at,
             });
         };
-        let mut bytes = Buffer::take();
-        self.read(&range, &mut bytes)?;
+        let mut bytes = Buffer::from_pool();
+        self.read_range(&range, &mut bytes)?;
         match ChunkId::of(&bytes) == *id {
             true => Ok(bytes.freeze()),
             false => Err(self.changed_error()),
         }
     }
 
-    fn hash(&self) -> Result<Manifest, InPlaceError> {
+    fn compute_manifest(&self) -> Result<Manifest, InPlaceError> {
         let bytes = self.identity.bytes;
         let chunks = bytes.div_ceil(CHUNK_BYTES.into());
         let next = AtomicU32::new(0);
         let hashed = Mutex::new(Vec::new());
-        threads::run(usize::try_from(chunks).unwrap_or(usize::MAX), || {
-            let mut buffer = Buffer::take();
+        threads::run_in_parallel(usize::try_from(chunks).unwrap_or(usize::MAX), || {
+            let mut buffer = Buffer::from_pool();
             loop {
                 let index = next.fetch_add(1, Ordering::Relaxed);
                 let start = u64::from(index) * u64::from(CHUNK_BYTES);
@@ -208,7 +208,7 @@ impl FileInPlace {
                     return Ok(());
                 }
                 let end = bytes.min(start + u64::from(CHUNK_BYTES));
-                self.read(&(start..end), &mut buffer)?;
+                self.read_range(&(start..end), &mut buffer)?;
                 let id = ChunkId::of(&buffer);
                 hashed.lock().unwrap_or_else(PoisonError::into_inner).push((index, id));
             }
@@ -219,7 +219,7 @@ impl FileInPlace {
             .map_err(|source| InPlaceError::TooLarge { path: self.path.clone(), source })
     }
 
-    fn read(&self, range: &Range<u64>, buffer: &mut Buffer) -> Result<(), InPlaceError> {
+    fn read_range(&self, range: &Range<u64>, buffer: &mut Buffer) -> Result<(), InPlaceError> {
         match self.file.read_exact_at(buffer.resize(range.end - range.start), range.start) {
             Ok(()) => Ok(()),
             // It was longer when it was opened.
@@ -230,7 +230,7 @@ impl FileInPlace {
 
     /// Checks that the file is unchanged and contains `range`. Returns the range's length.
     fn check_range(&self, range: &Range<u64>) -> Result<u64, InPlaceError> {
-        self.check()?;
+        self.check_unchanged()?;
         let bytes = self.identity.bytes;
         let at = range.start.max(range.end);
         if at > bytes {
@@ -289,7 +289,7 @@ const fn nanoseconds(seconds: i64, nanoseconds: i64) -> i128 {
 }
 
 /// The clock that file systems stamp their files with.
-fn now() -> Timespec {
+fn file_system_now() -> Timespec {
     rustix::time::clock_gettime(ClockId::RealtimeCoarse)
 }
 

@@ -129,7 +129,7 @@ const SIGBUS_MESSAGE: &str = "allhands: SIGBUS: this program read past the end o
      while a shared array uses it.\n";
 
 /// The SIGBUS action before [`install_sigbus_handler`] replaced it.
-static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
+static PREVIOUS_SIGBUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Installs a SIGBUS handler that explains the crash if a mapped file was truncated. The process
 /// still dies, because the map has no bytes to show.
@@ -143,7 +143,7 @@ pub fn install_sigbus_handler() {
             return;
         }
         // SAFETY: `sigaction` returned 0, so it has initialised `before`.
-        let before = PREVIOUS_ACTION.get_or_init(|| unsafe { before.assume_init() });
+        let before = PREVIOUS_SIGBUS_ACTION.get_or_init(|| unsafe { before.assume_init() });
         let mut action = *before;
         action.sa_sigaction = on_sigbus as *const () as usize;
         action.sa_flags |= libc::SA_SIGINFO;
@@ -161,7 +161,7 @@ extern "C" fn on_sigbus(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c
     unsafe {
         libc::write(libc::STDERR_FILENO, SIGBUS_MESSAGE.as_ptr().cast(), SIGBUS_MESSAGE.len())
     };
-    if let Some(before) = PREVIOUS_ACTION.get() {
+    if let Some(before) = PREVIOUS_SIGBUS_ACTION.get() {
         // SAFETY: the action is the one that `sigaction` returned.
         unsafe { libc::sigaction(libc::SIGBUS, before, ptr::null_mut()) };
     }
@@ -170,7 +170,7 @@ extern "C" fn on_sigbus(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c
 /// Maps `bytes` bytes of `file` from `offset` on.
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub(crate) fn map(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Map, MapError> {
-    let Some(options) = options(file, offset, bytes)? else { return Ok(Map { pages: None }) };
+    let Some(options) = mmap_options(file, offset, bytes)? else { return Ok(Map { pages: None }) };
     // SAFETY: the map is read-only and lies within the file. Files of the store are never cut, and
     // a chunk is written before it is handed out, never after (`blobs/body.rs`), so the bytes stay
     // there and stay the same. Files in place belong to others: their users are told
@@ -181,7 +181,7 @@ pub(crate) fn map(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Map, 
 
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 fn map_private(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<PrivateMap, MapError> {
-    let Some(options) = options(file, offset, bytes)? else {
+    let Some(options) = mmap_options(file, offset, bytes)? else {
         return Ok(PrivateMap { pages: None });
     };
     // SAFETY: as in `map`; what is written goes to pages of this process alone.
@@ -192,7 +192,7 @@ fn map_private(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<PrivateM
 /// Copies `bytes` into a new file from `offset` on, through a map. Returns whether that worked.
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub(crate) fn write_through_map(file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> bool {
-    let Ok(Some(options)) = options(file, offset, bytes.len() as u64) else { return false };
+    let Ok(Some(options)) = mmap_options(file, offset, bytes.len() as u64) else { return false };
     // SAFETY: the map lies within the file, which nobody else has seen, and no other thread writes
     // this part of it.
     let Ok(mut pages) = (unsafe { options.map_mut(file.as_raw_fd()) }) else { return false };
@@ -203,7 +203,7 @@ pub(crate) fn write_through_map(file: BorrowedFd<'_>, offset: u64, bytes: &[u8])
 }
 
 /// Checks that the range is within the file. Returns `None` for an empty range.
-fn options(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Option<MmapOptions>, MapError> {
+fn mmap_options(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Option<MmapOptions>, MapError> {
     if bytes == 0 {
         return Ok(None);
     }

@@ -14,7 +14,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 ///
 /// # Errors
 /// The file system has no locks.
-pub(crate) fn mark(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
+pub(crate) fn mark_as_mapped(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
     if bytes.is_empty() {
         return Ok(());
     }
@@ -31,8 +31,8 @@ pub(crate) fn marked_ranges(
     bytes: Range<u64>,
 ) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
-    let mut open = vec![bytes];
-    while let Some(part) = open.pop() {
+    let mut unsearched = vec![bytes];
+    while let Some(part) = unsearched.pop() {
         if part.is_empty() {
             continue;
         }
@@ -46,7 +46,7 @@ pub(crate) fn marked_ranges(
         // A length of zero means to the end of the file.
         let end = if length == 0 { part.end } else { part.end.min(start + length) };
         let start = part.start.max(start);
-        open.extend([part.start..start, end..part.end]);
+        unsearched.extend([part.start..start, end..part.end]);
         found.push(start..end);
     }
     Ok(found)
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(sorted(&own, 0..5 * 4096), []);
         let lend = |bytes: Range<u64>| {
             let file = OwnedFd::from(File::open(&path).unwrap());
-            mark(file.as_fd(), &bytes).unwrap();
+            mark_as_mapped(file.as_fd(), &bytes).unwrap();
             FileRange { file, offset: bytes.start, bytes: bytes.end - bytes.start }
         };
         let one = lend(4096..8192);

@@ -20,11 +20,11 @@ pub struct PiecesWriter<W> {
     piece: Vec<u8>,
 }
 
-const LENGTH_BYTES: usize = 4;
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 impl<W: Write> PiecesWriter<W> {
     pub fn new(out: W) -> Self {
-        Self { out, piece: vec![0; LENGTH_BYTES] }
+        Self { out, piece: vec![0; LENGTH_PREFIX_BYTES] }
     }
 
     /// Appends bytes. They are buffered until a piece is full.
@@ -33,12 +33,12 @@ impl<W: Write> PiecesWriter<W> {
     /// The reader is gone, or the write fails.
     pub fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let room = LENGTH_BYTES + PIECE_BYTES - self.piece.len();
+            let room = LENGTH_PREFIX_BYTES + PIECE_BYTES - self.piece.len();
             let (now, rest) = bytes.split_at(bytes.len().min(room));
             self.piece.extend_from_slice(now);
             bytes = rest;
-            if self.piece.len() == LENGTH_BYTES + PIECE_BYTES {
-                self.send()?;
+            if self.piece.len() == LENGTH_PREFIX_BYTES + PIECE_BYTES {
+                self.write_piece()?;
             }
         }
         Ok(())
@@ -49,18 +49,18 @@ impl<W: Write> PiecesWriter<W> {
     /// # Errors
     /// As [`push`](Self::push).
     pub fn finish(mut self) -> io::Result<()> {
-        if self.piece.len() > LENGTH_BYTES {
-            self.send()?;
+        if self.piece.len() > LENGTH_PREFIX_BYTES {
+            self.write_piece()?;
         }
         // An empty piece is the end marker.
-        self.send()
+        self.write_piece()
     }
 
-    fn send(&mut self) -> io::Result<()> {
-        let length = u32::try_from(self.piece.len() - LENGTH_BYTES).unwrap_or(u32::MAX);
-        self.piece[..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
+    fn write_piece(&mut self) -> io::Result<()> {
+        let length = u32::try_from(self.piece.len() - LENGTH_PREFIX_BYTES).unwrap_or(u32::MAX);
+        self.piece[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
         let sent = self.out.write_all(&self.piece);
-        self.piece.truncate(LENGTH_BYTES);
+        self.piece.truncate(LENGTH_PREFIX_BYTES);
         sent
     }
 }
@@ -70,14 +70,14 @@ impl<W: Write> PiecesWriter<W> {
 pub struct PiecesReader<R> {
     source: R,
     /// The unread bytes of the current piece.
-    left: u32,
+    remaining_in_piece: u32,
     ended: bool,
 }
 
 impl<R: Read> PiecesReader<R> {
     /// `source` must be at the start of a stream.
     pub const fn new(source: R) -> Self {
-        Self { source, left: 0, ended: false }
+        Self { source, remaining_in_piece: 0, ended: false }
     }
 }
 
@@ -86,20 +86,20 @@ impl<R: Read> Read for PiecesReader<R> {
         if into.is_empty() {
             return Ok(0);
         }
-        if self.left == 0 && !self.ended {
-            let mut length = [0; LENGTH_BYTES];
+        if self.remaining_in_piece == 0 && !self.ended {
+            let mut length = [0; LENGTH_PREFIX_BYTES];
             self.source.read_exact(&mut length).map_err(explain_early_eof)?;
-            self.left = u32::from_le_bytes(length);
-            self.ended = self.left == 0;
+            self.remaining_in_piece = u32::from_le_bytes(length);
+            self.ended = self.remaining_in_piece == 0;
         }
         if self.ended {
             return Ok(0);
         }
-        let most = into.len().min(self.left as usize);
+        let most = into.len().min(self.remaining_in_piece as usize);
         match self.source.read(&mut into[..most])? {
             0 => Err(explain_early_eof(ErrorKind::UnexpectedEof.into())),
             read => {
-                self.left -= u32::try_from(read).unwrap_or(self.left);
+                self.remaining_in_piece -= u32::try_from(read).unwrap_or(self.remaining_in_piece);
                 Ok(read)
             }
         }

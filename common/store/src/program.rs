@@ -46,7 +46,7 @@ pub fn path(directory: &Path, program: ProgramId) -> PathBuf {
 /// It cannot be read.
 pub fn manifest_of(file: &File) -> io::Result<Manifest> {
     let mut chunks = Vec::new();
-    let bytes = each_chunk(file, |chunk| {
+    let bytes = for_each_chunk(file, |chunk| {
         chunks.push(ChunkId::of(chunk));
         Ok(true)
     })?;
@@ -68,7 +68,7 @@ pub fn encode_manifest(manifest: &Manifest) -> io::Result<Bytes> {
 /// # Errors
 /// It cannot be read, or there is none.
 pub fn read_chunk(file: &File, chunk: u32) -> io::Result<Bytes> {
-    let mut buffer = Buffer::take();
+    let mut buffer = Buffer::from_pool();
     let length = read_up_to(file, buffer.resize(CHUNK_BYTES.into()), offset_of(chunk))?;
     if length == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -84,10 +84,10 @@ pub fn read_chunk(file: &File, chunk: u32) -> io::Result<Bytes> {
 pub struct Assembly {
     part_path: PathBuf,
     manifest: Arc<Manifest>,
-    missing: Mutex<BTreeSet<u32>>,
+    missing_chunks: Mutex<BTreeSet<u32>>,
     /// Held during a write, so that no write is in progress once `missing` is empty. It is a
     /// separate lock so that readers do not wait for a write that hangs.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// Why assembling a program failed.
@@ -141,7 +141,7 @@ impl Assembly {
         }
         // First the chunks written before a crash, which are already in place.
         copy_matching_chunks(&file, &file, &mut wanted)?;
-        let newest = list(directory)?.into_iter();
+        let newest = list_programs(directory)?.into_iter();
         // One that cannot be opened may just have been removed.
         let earlier = newest.filter_map(|(id, _)| File::open(path(directory, id)).ok());
         for earlier in earlier.take(SEARCHED_PROGRAMS_MAX) {
@@ -150,8 +150,8 @@ impl Assembly {
             }
         }
         file.set_len(bytes)?;
-        let missing = Mutex::new(wanted.into_values().flatten().collect());
-        Ok(Self { part_path, manifest, missing, writing: Mutex::new(()) })
+        let missing_chunks = Mutex::new(wanted.into_values().flatten().collect());
+        Ok(Self { part_path, manifest, missing_chunks, write_lock: Mutex::new(()) })
     }
 
     pub const fn manifest(&self) -> &Arc<Manifest> {
@@ -159,12 +159,12 @@ impl Assembly {
     }
 
     /// The missing chunks, in ascending order.
-    pub fn missing(&self) -> Vec<u32> {
-        self.lock().iter().copied().collect()
+    pub fn missing_chunks(&self) -> Vec<u32> {
+        self.lock_missing().iter().copied().collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_missing(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.missing_chunks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Verifies a chunk, and writes it if it is missing. Blocks.
@@ -174,7 +174,7 @@ impl Assembly {
     pub fn add_chunk(&self, chunk: u32, bytes: Bytes) -> Result<(), AssemblyError> {
         let id = self.manifest.chunks().get(chunk as usize);
         let verified = id.and_then(|id| VerifiedChunk::check(bytes, id));
-        self.write(chunk, &verified.ok_or(AssemblyError::Damaged { chunk })?)
+        self.add_verified_chunk(chunk, &verified.ok_or(AssemblyError::Damaged { chunk })?)
     }
 
     /// As [`Self::add_chunk`], for a chunk that was compressed, perhaps against the program `base`
@@ -200,16 +200,16 @@ impl Assembly {
     ///
     /// # Errors
     /// The bytes are another chunk, or cannot be written.
-    pub fn write(&self, chunk: u32, bytes: &VerifiedChunk) -> Result<(), AssemblyError> {
+    pub fn add_verified_chunk(&self, chunk: u32, bytes: &VerifiedChunk) -> Result<(), AssemblyError> {
         if self.manifest.chunks().get(chunk as usize) != Some(&bytes.id()) {
             return Err(AssemblyError::Damaged { chunk });
         }
-        let _turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.lock().contains(&chunk) {
+        let _turn = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.lock_missing().contains(&chunk) {
             let file = OpenOptions::new().write(true).open(&self.part_path)?;
             file.write_all_at(bytes.bytes(), offset_of(chunk))?;
             drop(file);
-            self.lock().remove(&chunk);
+            self.lock_missing().remove(&chunk);
         }
         Ok(())
     }
@@ -218,8 +218,8 @@ impl Assembly {
     ///
     /// # Errors
     /// It cannot be read.
-    pub fn read(&self, chunk: u32) -> io::Result<Option<Bytes>> {
-        if chunk as usize >= self.manifest.chunks().len() || self.lock().contains(&chunk) {
+    pub fn read_chunk(&self, chunk: u32) -> io::Result<Option<Bytes>> {
+        if chunk as usize >= self.manifest.chunks().len() || self.lock_missing().contains(&chunk) {
             return Ok(None);
         }
         // `finish` may have renamed the file.
@@ -233,7 +233,7 @@ impl Assembly {
     /// # Errors
     /// It cannot be written.
     pub fn finish(&self) -> io::Result<Arc<Manifest>> {
-        debug_assert!(self.lock().is_empty(), "all of it is there");
+        debug_assert!(self.lock_missing().is_empty(), "all of it is there");
         let file = File::open(&self.part_path)?;
         file.set_permissions(Permissions::from_mode(0o555))?;
         file.sync_all()?;
@@ -250,7 +250,7 @@ fn offset_of(chunk: u32) -> u64 {
 }
 
 /// The programs of a directory with their lengths, newest first.
-fn list(directory: &Path) -> io::Result<Vec<(ProgramId, u64)>> {
+fn list_programs(directory: &Path) -> io::Result<Vec<(ProgramId, u64)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -272,7 +272,7 @@ fn copy_matching_chunks(
     to: &File,
     wanted: &mut BTreeMap<ChunkId, Vec<u32>>,
 ) -> io::Result<()> {
-    each_chunk(from, |chunk| {
+    for_each_chunk(from, |chunk| {
         for index in wanted.remove(&ChunkId::of(chunk)).unwrap_or_default() {
             to.write_all_at(chunk, offset_of(index))?;
         }
@@ -282,8 +282,8 @@ fn copy_matching_chunks(
 }
 
 /// Reads a file chunk by chunk, until `each` returns false. Returns the bytes read.
-fn each_chunk(file: &File, mut each: impl FnMut(&[u8]) -> io::Result<bool>) -> io::Result<u64> {
-    let mut buffer = Buffer::take();
+fn for_each_chunk(file: &File, mut each: impl FnMut(&[u8]) -> io::Result<bool>) -> io::Result<u64> {
+    let mut buffer = Buffer::from_pool();
     buffer.resize(CHUNK_BYTES.into());
     let mut at = 0;
     loop {

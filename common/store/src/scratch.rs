@@ -22,7 +22,7 @@ use rustix::process::geteuid;
 
 use self::remover::Remover;
 
-const PREFIX: &str = "allhands-";
+const NAME_PREFIX: &str = "allhands-";
 
 /// The first digits of the kernel's random boot id.
 static BOOT_ID: LazyLock<String> =
@@ -30,7 +30,7 @@ static BOOT_ID: LazyLock<String> =
 
 /// Longest path of a pool's directory. Leaves room for a socket's name, since a socket's path has
 /// at most 107 bytes.
-const PATH_BYTES_MAX: usize = 80;
+const SOCKET_DIRECTORY_BYTES_MAX: usize = 80;
 
 /// Modes: for this user only, and traversable by others who know a name inside.
 const PRIVATE_MODE: u32 = 0o700;
@@ -50,7 +50,7 @@ impl Directory {
     ///
     /// # Errors
     /// When it cannot be made, or exists already.
-    pub fn make(path: PathBuf) -> io::Result<Self> {
+    pub fn create(path: PathBuf) -> io::Result<Self> {
         std::fs::DirBuilder::new().mode(PRIVATE_MODE).create(&path)?;
         Ok(Self { path, _lock: None, remover: None })
     }
@@ -58,7 +58,7 @@ impl Directory {
     /// Locks the existing directory `path`, for this user alone. It stays if this process is
     /// killed. Returns `None` if another process has locked or removed it.
     pub(crate) fn take_over(path: PathBuf) -> io::Result<Option<Self>> {
-        let Some(lock) = lock(&path)? else { return Ok(None) };
+        let Some(lock) = try_lock_directory(&path)? else { return Ok(None) };
         lock.set_permissions(Permissions::from_mode(PRIVATE_MODE))?;
         Ok(Some(Self { path, _lock: Some(lock), remover: None }))
     }
@@ -83,7 +83,7 @@ impl Directory {
     }
 
     fn in_temp_dir(parent: &Path) -> io::Result<Self> {
-        Self::within(parent).map_err(|error| {
+        Self::temporary_in(parent).map_err(|error| {
             let text = format!(
                 "cannot create a directory in {}: {error}. Set TMPDIR to a writable directory",
                 parent.display()
@@ -96,22 +96,22 @@ impl Directory {
     ///
     /// # Errors
     /// When it cannot be made.
-    pub fn within(parent: &Path) -> io::Result<Self> {
-        sweep(parent);
+    pub fn temporary_in(parent: &Path) -> io::Result<Self> {
+        remove_stale_directories(parent);
         Self::create_locked(parent)
     }
 
     fn create_locked(parent: &Path) -> io::Result<Self> {
-        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
         loop {
-            let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-            let path = parent.join(format!("{PREFIX}{}-{number}-{}", std::process::id(), *BOOT_ID));
+            let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+            let path = parent.join(format!("{NAME_PREFIX}{}-{number}-{}", std::process::id(), *BOOT_ID));
             match std::fs::DirBuilder::new().mode(PRIVATE_MODE).create(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 result => result?,
             }
             // Another process's sweep may have taken it first. Then try the next number.
-            if let Some(lock) = lock(&path)? {
+            if let Some(lock) = try_lock_directory(&path)? {
                 let remover = Remover::start(&path);
                 return Ok(Self { path, _lock: Some(lock), remover });
             }
@@ -168,11 +168,11 @@ pub fn find_in_siblings(own: &Path, name: &str) -> Vec<PathBuf> {
 
 /// Whether `name` is that of a scratch directory made since this machine's last boot.
 pub(crate) fn is_scratch_name(name: &str) -> bool {
-    name.starts_with(PREFIX) && name.ends_with(&*BOOT_ID)
+    name.starts_with(NAME_PREFIX) && name.ends_with(&*BOOT_ID)
 }
 
 fn socket_parent(parent: PathBuf) -> PathBuf {
-    match parent.as_os_str().len() > PATH_BYTES_MAX - 32 {
+    match parent.as_os_str().len() > SOCKET_DIRECTORY_BYTES_MAX - 32 {
         true => "/tmp".into(),
         false => parent,
     }
@@ -187,7 +187,7 @@ impl Drop for Directory {
 }
 
 /// Locks the directory. Returns `None` if another process holds the lock or has removed it.
-fn lock(path: &Path) -> io::Result<Option<File>> {
+fn try_lock_directory(path: &Path) -> io::Result<Option<File>> {
     let directory = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         directory => directory?,
@@ -204,9 +204,9 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
 }
 
 /// Removes the directories of dead processes.
-fn sweep(parent: &Path) {
+fn remove_stale_directories(parent: &Path) {
     for path in own_directories(parent, file_system::is_shared(parent)) {
-        if let Ok(Some(_lock)) = lock(&path) {
+        if let Ok(Some(_lock)) = try_lock_directory(&path) {
             _ = std::fs::remove_dir_all(path);
         }
     }
@@ -216,11 +216,11 @@ fn sweep(parent: &Path) {
 /// machines may use `parent`.
 fn own_directories(parent: &Path, is_shared: bool) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
-    let ours = entries.filter(|entry| is_ours(entry, is_shared));
+    let ours = entries.filter(|entry| is_own_directory(entry, is_shared));
     ours.map(|entry| entry.path()).collect()
 }
 
-fn is_ours(entry: &DirEntry, is_shared: bool) -> bool {
+fn is_own_directory(entry: &DirEntry, is_shared: bool) -> bool {
     let is_own = |metadata: Metadata| metadata.is_dir() && metadata.uid() == geteuid().as_raw();
     let boot_id =
         boot_id_in(&entry.file_name().to_string_lossy()).map(|boot_id| boot_id == *BOOT_ID);
@@ -230,7 +230,7 @@ fn is_ours(entry: &DirEntry, is_shared: bool) -> bool {
 /// The boot id in a name made by [`Directory::temporary`]; empty for names of earlier releases.
 /// Returns `None` for other names, which may have the same prefix.
 fn boot_id_in(name: &str) -> Option<&str> {
-    let mut parts = name.strip_prefix(PREFIX)?.splitn(3, '-');
+    let mut parts = name.strip_prefix(NAME_PREFIX)?.splitn(3, '-');
     let mut number = || parts.next()?.parse::<u32>().ok();
     number().and_then(|_| number())?;
     Some(parts.next().unwrap_or(""))
@@ -248,16 +248,16 @@ mod tests {
     fn abandoned_temporary_directory_is_removed_even_if_its_pid_is_reused() {
         let parent = tempfile::tempdir().unwrap();
         // The number of a process that lives, but that did not make the directory.
-        let left = parent.path().join(format!("{PREFIX}{}-4000000", std::process::id()));
+        let left = parent.path().join(format!("{NAME_PREFIX}{}-4000000", std::process::id()));
         // The number of a process that cannot be seen from here: it may live in another namespace.
-        let held = parent.path().join(format!("{PREFIX}4194304-0"));
+        let held = parent.path().join(format!("{NAME_PREFIX}4194304-0"));
         let other = parent.path().join("allhands-notes");
         for path in [&left, &held, &other] {
             std::fs::create_dir(path).unwrap();
         }
-        let _held = lock(&held).unwrap().unwrap();
+        let _held = try_lock_directory(&held).unwrap().unwrap();
         let own = Directory::create_locked(parent.path()).unwrap();
-        sweep(parent.path());
+        remove_stale_directories(parent.path());
         let paths = [left.as_path(), &held, &other, own.path()];
         assert_eq!(paths.map(Path::exists), [false, true, true, true]);
     }
@@ -266,7 +266,7 @@ mod tests {
     fn cleanup_spares_temporary_directories_of_other_machines() {
         let parent = tempfile::tempdir().unwrap();
         let own = Directory::create_locked(parent.path()).unwrap();
-        let theirs = parent.path().join(format!("{PREFIX}7-0-00000000"));
+        let theirs = parent.path().join(format!("{NAME_PREFIX}7-0-00000000"));
         std::fs::create_dir(&theirs).unwrap();
         assert_eq!(own_directories(parent.path(), true), [own.path()]);
         assert_eq!(own_directories(parent.path(), false).len(), 2);
@@ -282,7 +282,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let long = parent.path().join(&long.to_str().unwrap()[1..]);
         std::fs::create_dir_all(&long).unwrap();
-        assert_eq!(Directory::within(&long).unwrap().path().parent(), Some(&*long));
+        assert_eq!(Directory::temporary_in(&long).unwrap().path().parent(), Some(&*long));
     }
 
     #[test]
@@ -302,7 +302,7 @@ mod tests {
         assert_eq!(mode(directory.path()), 0o700);
         directory.allow_traversal().unwrap();
         assert_eq!(mode(directory.path()), 0o711);
-        let named = Directory::make(parent.path().join("d")).unwrap();
+        let named = Directory::create(parent.path().join("d")).unwrap();
         assert_eq!(mode(named.path()), 0o700);
     }
 }

@@ -34,15 +34,15 @@ const FILE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
 const BATCH_FILE: &str = "batch";
 
-fn root(cache: &Path) -> PathBuf {
+fn spools_directory(cache: &Path) -> PathBuf {
     cache.join("spools")
 }
 
 fn directory_of(cache: &Path, batch: BatchId) -> PathBuf {
-    root(cache).join(format!("{:032x}", u128::from_le_bytes(batch.0)))
+    spools_directory(cache).join(format!("{:032x}", u128::from_le_bytes(batch.0)))
 }
 
-fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn child_paths(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
@@ -51,7 +51,7 @@ fn children(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 pub struct Spool {
     path: PathBuf,
     /// Set if no other process has the spool. Dropping it removes the files.
-    owned: Option<Directory>,
+    owned_directory: Option<Directory>,
 }
 
 /// A result that was read from a spool.
@@ -61,7 +61,7 @@ pub struct SpooledResult<'a> {
     pub codec: u8,
     pub value: &'a [u8],
     /// When its task ended, by the wall clock.
-    pub at_ms: u64,
+    pub ended_at_ms: u64,
 }
 
 impl Spool {
@@ -86,21 +86,21 @@ impl Spool {
         };
         let frame = frames::write(frames::SPOOLED_BATCH, JobId(0), 0, &(owner, caching));
         fs::write(path.join(BATCH_FILE), frame.map_err(io::Error::other)?)?;
-        Ok(Self { path, owned: Some(directory) })
+        Ok(Self { path, owned_directory: Some(directory) })
     }
 
     /// All spools of a cache, by batch. Those of killed programs are removed when they are dropped.
-    pub fn all(cache: &Path) -> impl Iterator<Item = (BatchId, Self)> + use<> {
-        children(&root(cache)).filter_map(|path| {
+    pub fn open_all(cache: &Path) -> impl Iterator<Item = (BatchId, Self)> + use<> {
+        child_paths(&spools_directory(cache)).filter_map(|path| {
             let name = path.file_name()?.to_str().filter(|name| name.len() == 32)?;
             let batch = BatchId(u128::from_str_radix(name, 16).ok()?.to_le_bytes());
-            Some((batch, Self { owned: Directory::take_over(path.clone()).ok()?, path }))
+            Some((batch, Self { owned_directory: Directory::take_over(path.clone()).ok()?, path }))
         })
     }
 
     /// Whether dropping it removes its files.
     pub const fn is_owned(&self) -> bool {
-        self.owned.is_some()
+        self.owned_directory.is_some()
     }
 
     /// Discards its results. Executors can still append new ones.
@@ -112,18 +112,18 @@ impl Spool {
     }
 
     fn result_files(&self) -> impl Iterator<Item = PathBuf> {
-        children(&self.path).filter(|path| !path.ends_with(BATCH_FILE))
+        child_paths(&self.path).filter(|path| !path.ends_with(BATCH_FILE))
     }
 
     /// The owner and the settings of its results. `None` if they are unreadable.
-    pub fn batch(&self) -> Option<(String, Caching)> {
+    pub fn read_batch_info(&self) -> Option<(String, Caching)> {
         let bytes = fs::read(self.path.join(BATCH_FILE)).ok()?;
         let frame = Frame::read(&bytes).filter(|frame| frame.kind == frames::SPOOLED_BATCH)?;
         codec::decode(frame.payload).ok()
     }
 
     /// Calls `visit` with each intact result.
-    pub fn read(&self, visit: &mut dyn FnMut(SpooledResult<'_>)) {
+    pub fn for_each_result(&self, visit: &mut dyn FnMut(SpooledResult<'_>)) {
         for bytes in self.result_files().filter_map(|path| fs::read(path).ok()) {
             for frame in
                 Frame::read_all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT)
@@ -133,7 +133,7 @@ impl Spool {
                         key: CacheKey(*key),
                         codec: *codec,
                         value,
-                        at_ms: frame.at_ms,
+                        ended_at_ms: frame.unix_ms,
                     });
                 }
             }
@@ -147,9 +147,9 @@ pub struct Writer {
     directory: PathBuf,
     file: Option<File>,
     /// The sequence number of the current file.
-    number: u64,
+    file_number: u64,
     opened_at: Instant,
-    bytes: usize,
+    file_bytes: usize,
 }
 
 impl Writer {
@@ -159,9 +159,9 @@ impl Writer {
         directory.is_dir().then(|| Self {
             directory,
             file: None,
-            number: 0,
+            file_number: 0,
             opened_at: Instant::now(),
-            bytes: 0,
+            file_bytes: 0,
         })
     }
 
@@ -174,22 +174,22 @@ impl Writer {
         let path = |number: u64| self.directory.join(format!("{}-{number}", std::process::id()));
         let file = match &mut self.file {
             Some(file)
-                if self.bytes < FILE_BYTES_MAX && self.opened_at.elapsed() < ROTATION_INTERVAL =>
+                if self.file_bytes < FILE_BYTES_MAX && self.opened_at.elapsed() < ROTATION_INTERVAL =>
             {
                 file
             }
             file => {
-                _ = fs::remove_file(path(self.number.saturating_sub(1)));
-                self.number += 1;
+                _ = fs::remove_file(path(self.file_number.saturating_sub(1)));
+                self.file_number += 1;
                 self.opened_at = Instant::now();
-                self.bytes = 0;
-                file.insert(File::options().create(true).append(true).open(path(self.number))?)
+                self.file_bytes = 0;
+                file.insert(File::options().create(true).append(true).open(path(self.file_number))?)
             }
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let payload = [&key.0[..], &[codec], value];
         let frame = frames::encode_pieces(frames::SPOOLED_RESULT, now.as_millis() as u64, payload);
-        self.bytes += frame.len();
+        self.file_bytes += frame.len();
         file.write_all(&frame)
     }
 }
@@ -204,13 +204,13 @@ mod tests {
         let (function, version, namespace) = Default::default();
         let caching = Caching { function, version, namespace, max_age_ms: None, refresh: false };
         let spool = Spool::create(cache, BATCH, "ann", &caching).unwrap();
-        assert_eq!(spool.batch(), Some(("ann".into(), caching)));
+        assert_eq!(spool.read_batch_info(), Some(("ann".into(), caching)));
         (spool, Writer::for_batch(cache, BATCH).unwrap())
     }
 
     fn keys(spool: &Spool) -> Vec<u8> {
         let mut keys = Vec::new();
-        spool.read(&mut |result| keys.push(result.key.0[0]));
+        spool.for_each_result(&mut |result| keys.push(result.key.0[0]));
         keys.sort_unstable();
         keys
     }
@@ -239,8 +239,8 @@ mod tests {
     fn result_recovery_files_of_a_running_program_do_not_count_as_abandoned() {
         let cache = tempfile::tempdir().unwrap();
         let (spool, _) = create(cache.path());
-        fs::create_dir(root(cache.path()).join("unrelated")).unwrap();
-        let all: Vec<_> = Spool::all(cache.path()).map(|(id, it)| (id, it.is_owned())).collect();
+        fs::create_dir(spools_directory(cache.path()).join("unrelated")).unwrap();
+        let all: Vec<_> = Spool::open_all(cache.path()).map(|(id, it)| (id, it.is_owned())).collect();
         assert_eq!(all, [(BATCH, false)]);
         drop(spool);
         assert!(Writer::for_batch(cache.path(), BATCH).is_none());

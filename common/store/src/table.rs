@@ -27,12 +27,12 @@ const READERS_MAX: u32 = 1024;
 
 /// The error for a shared file system. Processes of different machines do not see each other's
 /// locks there, and would corrupt the tables.
-const ON_SHARED_FILE_SYSTEM: &str = "the directory is on a network file system, which other \
+const SHARED_FILE_SYSTEM_MESSAGE: &str = "the directory is on a network file system, which other \
      machines may use at the same time: choose a directory on a local disk";
 
 /// The error for a process id collision. LMDB identifies readers by process id, and two containers
 /// can have the same one.
-const PROCESS_ID_TAKEN: &str = "the directory is in use by a process with the same pid in another \
+const PID_COLLISION_MESSAGE: &str = "the directory is in use by a process with the same pid in another \
      container: give each container a directory of its own (ALLHANDS_CACHE)";
 
 /// Tables that cannot be opened.
@@ -85,7 +85,7 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
     std::fs::create_dir_all(directory).map_err(|error| failed(heed::Error::Io(error)))?;
     let refusal = |why| failed(heed::Error::Io(io::Error::new(io::ErrorKind::Unsupported, why)));
     if file_system::is_shared(directory) {
-        return Err(refusal(ON_SHARED_FILE_SYSTEM));
+        return Err(refusal(SHARED_FILE_SYSTEM_MESSAGE));
     }
     let mut refused = heed::Error::Io(io::ErrorKind::OutOfMemory.into());
     let file_bytes = std::fs::metadata(directory.join("data.mdb")).map_or(0, |file| file.len());
@@ -99,7 +99,7 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
             Ok(env) => {
                 return match env.read_txn().map(drop) {
                     Err(heed::Error::Io(error)) if is_lock_conflict(&error) => {
-                        Err(refusal(PROCESS_ID_TAKEN))
+                        Err(refusal(PID_COLLISION_MESSAGE))
                     }
                     Ok(()) | Err(_) => Ok(env),
                 };
@@ -139,7 +139,7 @@ mod tests {
         // Imitate that process: LMDB locks the byte whose offset is the process id.
         let locks = File::open(dir.path().join("lock.mdb")).unwrap();
         let number = u64::from(std::process::id());
-        crate::mapped::mark(locks.as_fd(), &(number..number + 1)).unwrap();
+        crate::mapped::mark_as_mapped(locks.as_fd(), &(number..number + 1)).unwrap();
         let error = chain(&open(dir.path()).unwrap_err());
         assert!(error.contains("another container"), "{error}");
         drop(locks);

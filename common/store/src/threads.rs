@@ -9,7 +9,7 @@ pub(crate) const THREADS_MAX: usize = 4;
 
 /// Runs `work` on this thread and others: one per core, but at most `parts` and [`THREADS_MAX`].
 /// Waits for all of them, and returns the first error.
-pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync) -> Result<(), E> {
+pub(crate) fn run_in_parallel<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync) -> Result<(), E> {
     // The number of cores is cached, because finding it reads several files.
     static CORES: LazyLock<usize> =
         LazyLock::new(|| thread::available_parallelism().map_or(1, NonZero::get));
@@ -18,7 +18,7 @@ pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync
         return work();
     }
     let failed = Mutex::new(None);
-    let note = |result: Result<(), E>| {
+    let record_error = |result: Result<(), E>| {
         if let Err(error) = result
             && let Ok(mut failed) = failed.lock()
         {
@@ -28,9 +28,9 @@ pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync
     thread::scope(|scope| {
         for _ in 0..others {
             // If a thread cannot be spawned, the others do its share.
-            _ = thread::Builder::new().spawn_scoped(scope, || note(work()));
+            _ = thread::Builder::new().spawn_scoped(scope, || record_error(work()));
         }
-        note(work());
+        record_error(work());
     });
     match failed.into_inner() {
         Ok(None) => Ok(()),

@@ -64,31 +64,31 @@ pub struct Listing {
     /// Directories that must be created even if no file is in them.
     pub directories: Vec<OsString>,
     /// Symbolic links, and their targets.
-    pub links: Vec<(OsString, OsString)>,
+    pub symlinks: Vec<(OsString, OsString)>,
     /// The directories in which the dynamic loader has to look for libraries.
-    pub libraries: Vec<OsString>,
+    pub library_directories: Vec<OsString>,
     /// The newest glibc that a file needs, and that file.
-    pub glibc: Option<(Version, OsString)>,
+    pub required_glibc: Option<(Version, OsString)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedPack {
     pub id: PackId,
     /// The disk space that its files take.
-    pub bytes: u64,
+    pub disk_bytes: u64,
 }
 
 impl Listing {
     /// The disk space that the files take.
-    pub fn bytes(&self) -> u64 {
-        self.packs.iter().fold(0, |sum, pack| sum.saturating_add(pack.bytes))
+    pub fn disk_bytes(&self) -> u64 {
+        self.packs.iter().fold(0, |sum, pack| sum.saturating_add(pack.disk_bytes))
     }
 
     /// Whether a symbolic link must point into the worker's copy even when the tree is mounted at
     /// the program's paths. This holds for links to the program's [system](is_system_path)
     /// libraries, which must never replace the worker's own.
     pub fn must_link_into_copy(&self, link: &Path, target: &Path) -> bool {
-        let has_libraries = self.selection.library_path.is_some() || !self.libraries.is_empty();
+        let has_libraries = self.selection.library_path.is_some() || !self.library_directories.is_empty();
         has_libraries && (is_system_path(link) || is_system_path(target))
     }
 }

@@ -162,7 +162,7 @@ impl Neighbours {
         let id = lent.manifest.id();
         let _shared = match lent.stored {
             // If the whole file does not fit, the wanted part still may.
-            true => self.store.share(manifest, lent.file.as_fd()).ok().flatten(),
+            true => self.store.link_lent_file(manifest, lent.file.as_fd()).ok().flatten(),
             false => None,
         };
         let file = lent.file.try_clone().map(File::from).ok()?;
@@ -171,7 +171,7 @@ impl Neighbours {
         let in_use = gathered.inspect_err(|error| {
             tracing::debug!(blob = %id, error = chain(error), "cannot copy a blob from another allhands process on this machine");
         });
-        in_use.ok().filter(|in_use| in_use.blob().has(bytes))
+        in_use.ok().filter(|in_use| in_use.blob().has_range(bytes))
     }
 }
 

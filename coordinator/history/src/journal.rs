@@ -106,8 +106,8 @@ impl Job {
     fn apply_frame(&mut self, frame: &Frame<'_>) {
         match frame.kind {
             SUMMARY => self.brief = codec::decode(frame.payload).ok(),
-            REPORT if self.report.as_ref().is_none_or(|(at_ms, _)| *at_ms <= frame.at_ms) => {
-                self.report = codec::decode(frame.payload).ok().map(|report| (frame.at_ms, report));
+            REPORT if self.report.as_ref().is_none_or(|(at_ms, _)| *at_ms <= frame.unix_ms) => {
+                self.report = codec::decode(frame.payload).ok().map(|report| (frame.unix_ms, report));
             }
             _ => return,
         }
@@ -306,7 +306,7 @@ impl Journal {
     /// unless they are here already.
     pub(crate) fn extend(&mut self, theirs: FileInfo, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.copy_offset(theirs) == Some(offset) {
-            let whole = Frame::read_all(bytes).map(|frame| frame.bytes()).sum();
+            let whole = Frame::read_all(bytes).map(|frame| frame.encoded_len()).sum();
             let here = self.append(theirs.file, &bytes[..whole])?;
             here.written_ms = here.written_ms.max(theirs.written_ms);
         }
@@ -343,12 +343,12 @@ impl Journal {
         let listed = self.files.entry(file).or_insert(FileInfo { file, bytes: 0, written_ms: 0 });
         for frame in Frame::read_all(frames) {
             let job = self.jobs.entry(frame.job).or_default();
-            let bytes = frame.bytes() as u32;
+            let bytes = frame.encoded_len() as u32;
             job.frames.push(FrameLocation { file, offset: listed.bytes, bytes, kind: frame.kind });
             job.bytes += u64::from(bytes);
             job.apply_frame(&frame);
             listed.bytes += u64::from(bytes);
-            listed.written_ms = listed.written_ms.max(frame.at_ms);
+            listed.written_ms = listed.written_ms.max(frame.unix_ms);
             if self.jobs.len() > JOBS_MAX {
                 self.jobs.pop_first();
             }

@@ -102,7 +102,7 @@ pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
                 Some(text) => (WORKING_DIRECTORY, text.to_owned()),
                 None => (WORKING_DIRECTORY_HEX, hex::encode(path.as_os_str().as_bytes())),
             });
-            all.push((DIRECTORY_FINGERPRINT, stamp::of_path(&path)));
+            all.push((DIRECTORY_FINGERPRINT, stamp::for_path(&path)));
         }
         all.push((ECHO_VARIABLE, std::env::var(ECHO_VARIABLE).unwrap_or_else(|_| "1".into())));
         all.extend(LOADER_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));

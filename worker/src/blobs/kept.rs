@@ -183,7 +183,7 @@ impl Blobs {
         let mut kept = self.kept();
         let is_lost = |blob: &&BlobId| {
             let was_here = |entry: &Entry| matches!(entry.state, State::Pinned);
-            kept.blobs.get(*blob).is_some_and(was_here) && !store.has_all(blob)
+            kept.blobs.get(*blob).is_some_and(was_here) && !store.has_complete(blob)
         };
         let lost: Vec<BlobId> = blobs.iter().filter(is_lost).copied().collect();
         for blob in &lost {

@@ -81,7 +81,7 @@ impl BlobReporter {
 
     /// Records a scan, and returns the messages that report its changes.
     fn compare(&self, mut listed: Vec<BlobInfo>) -> Vec<FromWorker> {
-        listed.retain(|blob| blob.bytes == 0 || !blob.present.is_empty());
+        listed.retain(|blob| blob.size_bytes == 0 || !blob.present_chunks.is_empty());
         // Pinned blobs come first: their owners may ask for them much later.
         listed.sort_unstable_by_key(|blob| {
             (blob.owners.is_empty(), std::cmp::Reverse(blob.last_use))
@@ -120,12 +120,12 @@ fn changes(
 }
 
 const fn reference(blob: &BlobInfo) -> BlobRef {
-    BlobRef { id: blob.id, bytes: blob.bytes }
+    BlobRef { id: blob.id, bytes: blob.size_bytes }
 }
 
 fn is_whole(blob: &BlobInfo) -> bool {
-    let chunks = blob.bytes.div_ceil(CHUNK_BYTES.into());
-    let present: u64 = blob.present.iter().map(|run| u64::from(run.end - run.start)).sum();
+    let chunks = blob.size_bytes.div_ceil(CHUNK_BYTES.into());
+    let present: u64 = blob.present_chunks.iter().map(|run| u64::from(run.end - run.start)).sum();
     present == chunks
 }
 
@@ -137,9 +137,9 @@ mod tests {
 
     fn info(number: u8, present: u32, last_use: u64) -> BlobInfo {
         let id = BlobId([number; 32]);
-        let bytes = 2 * u64::from(CHUNK_BYTES);
-        let present = (present > 0).then_some(0..present).into_iter().collect();
-        BlobInfo { id, bytes, present, disk_bytes: 0, owners: Vec::new(), last_use }
+        let size_bytes = 2 * u64::from(CHUNK_BYTES);
+        let present_chunks = (present > 0).then_some(0..present).into_iter().collect();
+        BlobInfo { id, size_bytes, present_chunks, disk_bytes: 0, owners: Vec::new(), last_use }
     }
 
     const fn id(number: u8) -> BlobId {

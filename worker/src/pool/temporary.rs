@@ -70,7 +70,7 @@ pub(super) fn make(name: String, owner: &str, config: &PoolConfig) -> io::Result
     if matches!(config.launch, Launch::Embedded(_)) {
         restore(&config.directory)?;
     }
-    let directory = Directory::make(config.directory.join(name))?;
+    let directory = Directory::create(config.directory.join(name))?;
     if let Launch::Daemon(stored) = &config.launch
         && let Some((user, group)) = stored.users.of(owner)?
     {

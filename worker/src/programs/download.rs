@@ -71,7 +71,7 @@ impl Download {
         if let Some(fetch) = &fetch {
             self.fetch_from_holders(fetch, &assembly, holders).await?;
         }
-        let missing = assembly.missing();
+        let missing = assembly.missing_chunks();
         for chunk in missing.iter().copied() {
             let assembly = Arc::clone(&assembly);
             self.fetch_piece(Piece::Chunk(chunk), move |bytes| assembly.add_chunk(chunk, bytes))
@@ -89,7 +89,7 @@ impl Download {
         assembly: &Assembly,
         mut holders: Holders,
     ) -> Result<(), DownloadError> {
-        let mut missing = assembly.missing().len();
+        let mut missing = assembly.missing_chunks().len();
         let mut failures = 0;
         while missing > 0
             && failures < FAILURES_MAX
@@ -97,7 +97,7 @@ impl Download {
         {
             let node = holder.node.clone();
             let fetched = fetch.fetch_from(holder).await;
-            let came = missing - assembly.missing().len();
+            let came = missing - assembly.missing_chunks().len();
             missing -= came;
             self.log(&node.name, came);
             let Err(error) = fetched else { break };

@@ -12,7 +12,7 @@ use allhands_common::id::{JobId, PackId, TreeId};
 use allhands_common::wire::tree::{FromProgram, LISTING_PACK_ID, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::Claim;
-use allhands_store::tree::shelf::{Item, Key};
+use allhands_store::tree::shelf::{ShelfItem, Key};
 use allhands_store::tree::{ListedPack, Listing, digest, pack};
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
@@ -66,15 +66,15 @@ impl<'a> Download<'a> {
     }
 
     /// All packs of the listing, unpacked.
-    pub(super) async fn packs(&mut self, listing: &Listing) -> Result<Vec<Arc<Item>>, TreeError> {
+    pub(super) async fn packs(&mut self, listing: &Listing) -> Result<Vec<Arc<ShelfItem>>, TreeError> {
         let shelf = Arc::clone(&self.trees.shelf);
         let all: Vec<_> = listing.packs.iter().map(|pack| (*pack, self.key(pack))).collect();
         let find = move |(pack, key): (ListedPack, Key)| shelf.get(&key).ok_or(pack);
         let found: Vec<_> = blocking(move || all.into_iter().map(find).collect()).await;
         let mut unknown: Vec<ListedPack> =
             found.iter().filter_map(|one| one.clone().err()).collect();
-        let mut here: Vec<Arc<Item>> = found.into_iter().flatten().collect();
-        let mut missing_bytes: u64 = unknown.iter().map(|pack| pack.bytes).sum();
+        let mut here: Vec<Arc<ShelfItem>> = found.into_iter().flatten().collect();
+        let mut missing_bytes: u64 = unknown.iter().map(|pack| pack.disk_bytes).sum();
         let store = self.trees.store.clone();
         let room = blocking(move || store.claim(missing_bytes)).await;
         let mut room = room.map_err(|error| TreeError::Unusable(chain(&error)))?;
@@ -89,7 +89,7 @@ impl<'a> Download<'a> {
             while running.len() < PACKS_MAX
                 && let Some(pack) = known.pop_front()
             {
-                running.spawn_local(self.unpack(pack, room.split_off(pack.bytes)));
+                running.spawn_local(self.unpack(pack, room.split_off(pack.disk_bytes)));
             }
             if unknown.is_empty() && running.is_empty() {
                 self.send_request(Vec::new(), 0).await;
@@ -119,12 +119,12 @@ impl<'a> Download<'a> {
         &self,
         pack: ListedPack,
         room: Claim,
-    ) -> impl Future<Output = Result<(Arc<Item>, u64), TreeError>> + use<> {
+    ) -> impl Future<Output = Result<(Arc<ShelfItem>, u64), TreeError>> + use<> {
         let shelf = Arc::clone(&self.trees.shelf);
         let key = self.key(&pack);
         let store = self.trees.store.clone();
         let unpack =
-            move |blob: &[u8]| Ok((shelf.unpack(key, pack, blob, room, &store)?, pack.bytes));
+            move |blob: &[u8]| Ok((shelf.unpack(key, pack, blob, room, &store)?, pack.disk_bytes));
         read(self.trees.fetcher.clone(), self.blobs[&pack.id], unpack)
     }
 
@@ -177,7 +177,7 @@ async fn read<T: Send + 'static>(
     let hold = fetched.map_err(|error| TreeError::Failed(chain(&error)))?;
     let take = move || {
         let _hold = hold;
-        let stored = fetcher.store().get_part(&blob.id).ok_or(io::ErrorKind::NotFound)?;
+        let stored = fetcher.store().get_partial(&blob.id).ok_or(io::ErrorKind::NotFound)?;
         take(&stored.map(0..blob.bytes).map_err(|error| io::Error::other(chain(&error)))?)
     };
     Ok(blocking(take).await?)

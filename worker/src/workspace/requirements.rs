@@ -101,7 +101,7 @@ impl Requirements {
     pub(super) fn add_tree(&mut self, TreeCopy { item, listing, .. }: &TreeCopy) -> io::Result<()> {
         let root = item.root();
         let links: Links =
-            listing.links.iter().map(|(link, to)| (link.into(), to.into())).collect();
+            listing.symlinks.iter().map(|(link, to)| (link.into(), to.into())).collect();
         let mut copied_roots = BTreeSet::new();
         let mut passed_links = BTreeSet::new();
         let roots = listing.selection.roots.iter();

@@ -103,7 +103,7 @@ fn unused_data_is_removed_even_while_other_data_is_being_stored() {
     let blob = other.as_ref().unwrap().blob();
     let at_end = || {
         drop(other.take());
-        assert_eq!(holdings.store().usage().blobs, 0);
+        assert_eq!(holdings.store().usage().blob_count, 0);
         assert_eq!(read(&holdings, blob), None);
     };
     let put = holdings.put(|store| store.put(DropsAtEnd { bytes: &[6; 9], at_end })).unwrap();

@@ -43,7 +43,7 @@ impl Upload {
         // A closed link is reported by its own event.
         let send = |message| _ = out.send(message);
         if piece == Piece::Manifest {
-            let earlier = builds.similar_to(self.executable.program.bytes);
+            let earlier = builds.closest_in_size(self.executable.program.bytes);
             send(FromClient::OfferCompression { program, earlier });
         }
         match self.executable.read_piece(piece, &builds) {

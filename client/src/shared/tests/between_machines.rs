@@ -49,7 +49,7 @@ fn only_requested_parts_of_a_file_are_transferred() {
     let begun = std::time::Instant::now();
     worker.fetch_range(offered.blob(), content.len(), range.clone()).unwrap();
     let blob = worker.store.get(&offered.blob()).unwrap();
-    assert_eq!(blob.present().into_iter().flatten().collect::<Vec<_>>(), [3, 4]);
+    assert_eq!(blob.present_chunks().into_iter().flatten().collect::<Vec<_>>(), [3, 4]);
     let map = blob.map(range.clone()).unwrap();
     assert!(*map == content[range.start as usize..range.end as usize]);
     let traffic = worker.fetcher.traffic();

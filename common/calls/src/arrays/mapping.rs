@@ -170,7 +170,7 @@ impl Mapping {
             Origin::InPlace { file, .. } if handles_may_leave_machine() => {
                 if let Some(blob) = self.hashed_content.get() {
                     // If the file has changed, its remaining chunks can no longer be sent.
-                    file.check()?;
+                    file.check_unchanged()?;
                     return Ok(*blob);
                 }
                 let manifest = file.manifest()?;
@@ -345,7 +345,7 @@ impl Mapping {
         let changed = |path: PathBuf| Cause::SourceChanged { path: path.display().to_string() };
         match &self.origin {
             Origin::InPlace { file, .. } => {
-                file.check().map_err(|_| changed(file.path().to_owned()))
+                file.check_unchanged().map_err(|_| changed(file.path().to_owned()))
             }
             Origin::Lent(file, _, Some(expected)) => {
                 let now = file

@@ -8,7 +8,7 @@ use allhands_common::blob::{BlobId, Manifest};
 use bytes::Bytes;
 
 use super::Store;
-use super::body::{Body, WriteOutcome};
+use super::body::{BlobBody, WriteOutcome};
 use super::checksums::HashedChunk;
 use super::error::{ReadError, ReserveError, WriteError};
 use super::in_use::InUse;
@@ -21,7 +21,7 @@ use crate::map::{FileRange, Map, MapError};
 /// that are [in use](InUse).
 #[derive(Debug, Clone)]
 pub struct Blob {
-    pub(super) body: Arc<Body>,
+    pub(super) body: Arc<BlobBody>,
     guard: Arc<HandleGuard>,
 }
 
@@ -29,21 +29,21 @@ pub struct Blob {
 #[derive(Debug)]
 struct HandleGuard {
     store: Store,
-    body: Arc<Body>,
+    body: Arc<BlobBody>,
     /// Whether this is a partial handle.
-    partial: bool,
+    is_partial: bool,
 }
 
 impl Drop for HandleGuard {
     fn drop(&mut self) {
-        drop(self.store.release_handle(&self.body, self.partial));
+        drop(self.store.release_handle(&self.body, self.is_partial));
     }
 }
 
 impl Blob {
     /// The index must already count this handle.
-    pub(super) fn new(store: Store, body: Arc<Body>, partial: bool) -> Self {
-        Self { body: body.clone(), guard: Arc::new(HandleGuard { store, body, partial }) }
+    pub(super) fn new(store: Store, body: Arc<BlobBody>, is_partial: bool) -> Self {
+        Self { body: body.clone(), guard: Arc::new(HandleGuard { store, body, is_partial }) }
     }
 
     pub fn id(&self) -> BlobId {
@@ -61,13 +61,13 @@ impl Blob {
     }
 
     /// The chunks that are here, as far as is known.
-    pub fn present(&self) -> Vec<Range<u32>> {
-        runs(self.body.presence(), true)
+    pub fn present_chunks(&self) -> Vec<Range<u32>> {
+        matching_ranges(self.body.chunk_presence(), true)
     }
 
     /// The chunks that are not here.
-    pub fn missing(&self) -> Vec<Range<u32>> {
-        runs(self.body.presence(), false)
+    pub fn missing_chunks(&self) -> Vec<Range<u32>> {
+        matching_ranges(self.body.chunk_presence(), false)
     }
 
     /// Allocates space for the chunks that cover the bytes `range`, so they can be written however
@@ -120,7 +120,7 @@ impl Blob {
     /// # Errors
     /// The chunk is missing or damaged. A damaged chunk counts as missing from then on.
     pub fn read_chunk(&self, index: u32) -> Result<Bytes, ReadError> {
-        let mut bytes = Buffer::take();
+        let mut bytes = Buffer::from_pool();
         self.body.read_chunk(index, &mut bytes)?;
         Ok(bytes.freeze())
     }
@@ -134,8 +134,8 @@ impl Blob {
     }
 
     /// Whether the bytes `range` are here, as far as is known.
-    pub fn has(&self, range: Range<u64>) -> bool {
-        self.body.has(self.manifest().chunks_covering(range))
+    pub fn has_range(&self, range: Range<u64>) -> bool {
+        self.body.has_chunks(self.manifest().chunks_covering(range))
     }
 
     /// Whether the bytes `range` are here and need no check before they are handed out.
@@ -167,7 +167,7 @@ impl Blob {
         let bytes = self.check_range(&range)?;
         let file = self.body.open_verified(self.manifest().chunks_covering(range.clone()))?;
         let file = file.as_fd().try_clone_to_owned().map_err(|source| {
-            let path = self.body.paths.bytes.clone();
+            let path = self.body.paths.data.clone();
             ReadError::Io { id: self.id(), path, source }
         })?;
         Ok(FileRange { file, offset: range.start, bytes })
@@ -194,7 +194,7 @@ impl Blob {
 }
 
 /// The ranges of indices at which `flags` equals `wanted`.
-pub(super) fn runs(flags: impl IntoIterator<Item = bool>, wanted: bool) -> Vec<Range<u32>> {
+pub(super) fn matching_ranges(flags: impl IntoIterator<Item = bool>, wanted: bool) -> Vec<Range<u32>> {
     let mut runs: Vec<Range<u32>> = Vec::new();
     for (index, flag) in (0..).zip(flags) {
         match runs.last_mut() {

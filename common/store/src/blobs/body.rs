@@ -26,7 +26,7 @@ use allhands_os::disk::{Access, Disk, DiskFile, is_resource_shortage};
 use super::checksums::{Checksums, HashedChunk};
 use super::entry;
 use super::error::{ReadError, WriteError};
-use super::layout::Paths;
+use super::layout::BlobPaths;
 use super::verified::VerifiedChunk;
 use crate::buffer::Buffer;
 use crate::mapped;
@@ -46,26 +46,26 @@ pub(super) const RECHECK_AFTER: Duration = Duration::from_secs(600);
 
 /// A blob's files and chunk states, shared by the index and all handles.
 #[derive(Debug)]
-pub(super) struct Body {
+pub(super) struct BlobBody {
     pub(super) id: BlobId,
     pub(super) manifest: Arc<Manifest>,
-    pub(super) paths: Paths,
+    pub(super) paths: BlobPaths,
     /// Its file comes from elsewhere (`external.rs`), and there is no entry.
     pub(super) is_external: bool,
     disk: Arc<dyn Disk>,
     checksums: Checksums,
     /// Held while writing to the file. The kernel admits one writer at a time, and makes the others
     /// spin.
-    writing: Mutex<()>,
-    state: Mutex<State>,
+    write_lock: Mutex<()>,
+    state: Mutex<BodyState>,
     /// Signalled when writing or freeing a chunk, or renewing the file, has finished.
     io_finished: Condvar,
     /// Held while allocating space for chunks.
-    pub(super) allocating: Mutex<()>,
+    pub(super) allocation_lock: Mutex<()>,
 }
 
 #[derive(Debug)]
-struct State {
+struct BodyState {
     chunks: ChunkStates,
     /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation
     /// proves nothing.
@@ -76,7 +76,7 @@ struct State {
     renewing: bool,
     /// The file became complete and was made read-only.
     sealed: bool,
-    /// The files were unlinked. Their paths may now belong to another `Body`.
+    /// The files were unlinked. Their paths may now belong to another `BlobBody`.
     removed: bool,
     /// Chunks protected from eviction: one range per `InUse`.
     in_use: Vec<Range<u32>>,
@@ -91,18 +91,18 @@ pub enum WriteOutcome {
     AlreadyPresent,
 }
 
-impl Body {
+impl BlobBody {
     /// The blob's files must exist.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
-        paths: Paths,
+        paths: BlobPaths,
         id: BlobId,
         manifest: Manifest,
         chunks: Vec<ChunkState>,
     ) -> Self {
         let chunks = ChunkStates::new(chunks);
         let sealed = chunks.are_all_present();
-        let state = Mutex::new(State {
+        let state = Mutex::new(BodyState {
             chunks,
             generation: 0,
             renewing: false,
@@ -111,12 +111,12 @@ impl Body {
             removed: false,
             in_use: Vec::new(),
         });
-        let checksums = Checksums::unknown(manifest.chunks().len());
+        let checksums = Checksums::all_unknown(manifest.chunks().len());
         let manifest = Arc::new(manifest);
         let is_external = false;
         let io_finished = Condvar::new();
-        let writing = Mutex::new(());
-        let allocating = Mutex::new(());
+        let write_lock = Mutex::new(());
+        let allocation_lock = Mutex::new(());
         Self {
             id,
             manifest,
@@ -124,10 +124,10 @@ impl Body {
             is_external,
             disk,
             checksums,
-            writing,
+            write_lock,
             state,
             io_finished,
-            allocating,
+            allocation_lock,
         }
     }
 
@@ -137,7 +137,7 @@ impl Body {
     }
 
     /// Which chunks are here.
-    pub(super) fn presence(&self) -> Vec<bool> {
+    pub(super) fn chunk_presence(&self) -> Vec<bool> {
         self.lock().chunks.iter().map(|chunk| chunk.is_present()).collect()
     }
 
@@ -146,7 +146,7 @@ impl Body {
     }
 
     /// Whether all of these chunks are here.
-    pub(super) fn has(&self, chunks: Range<u32>) -> bool {
+    pub(super) fn has_chunks(&self, chunks: Range<u32>) -> bool {
         self.all_chunks_match(chunks, ChunkState::is_present)
     }
 
@@ -164,38 +164,38 @@ impl Body {
 
     /// Checks `bytes` against the length and hash of chunk `index`.
     pub(super) fn check_chunk(&self, index: u32, bytes: &[u8]) -> Result<(), WriteError> {
-        self.check(index, bytes, || ChunkId::of(bytes))
+        self.check_length_and_hash(index, bytes, || ChunkId::of(bytes))
     }
 
-    /// [`Body::check_chunk`] of a chunk that was hashed before.
+    /// [`BlobBody::check_chunk`] of a chunk that was hashed before.
     pub(super) fn check_verified(
         &self,
         index: u32,
         verified: &VerifiedChunk,
     ) -> Result<(), WriteError> {
-        self.check(index, verified.bytes(), || verified.id())
+        self.check_length_and_hash(index, verified.bytes(), || verified.id())
     }
 
-    fn check(
+    fn check_length_and_hash(
         &self,
         index: u32,
         bytes: &[u8],
         hash: impl FnOnce() -> ChunkId,
     ) -> Result<(), WriteError> {
         let id = self.id;
-        let Some(chunk) = self.chunk(index) else {
+        let Some(chunk) = self.chunk_id(index) else {
             let chunks = self.manifest.chunks().len() as u32;
             return Err(WriteError::OutOfRange { id, index, chunks });
         };
-        match self.has_length(index, bytes) && hash() == chunk {
+        match self.has_expected_length(index, bytes) && hash() == chunk {
             true => Ok(()),
-            false => Err(WriteError::Mismatch { id, index, bytes: bytes.len() }),
+            false => Err(WriteError::HashMismatch { id, index, bytes: bytes.len() }),
         }
     }
 
     /// The length needs its own check: the manifest's author may have hashed a chunk of another
     /// length.
-    pub(super) fn has_length(&self, index: u32, bytes: &[u8]) -> bool {
+    pub(super) fn has_expected_length(&self, index: u32, bytes: &[u8]) -> bool {
         let range = self.manifest.chunk_byte_range(index);
         range.is_some_and(|range| range.end - range.start == bytes.len() as u64)
     }
@@ -207,7 +207,7 @@ impl Body {
         chunk: HashedChunk<'_>,
     ) -> Result<WriteOutcome, WriteError> {
         let id = self.id;
-        let io = |source| WriteError::Io { id, index, path: self.paths.bytes.clone(), source };
+        let io = |source| WriteError::Io { id, index, path: self.paths.data.clone(), source };
         let mut denied = false;
         let mut state = self.lock();
         let file = loop {
@@ -216,26 +216,26 @@ impl Body {
             }
             match state.chunks[index as usize] {
                 ChunkState::Proven => return Ok(WriteOutcome::AlreadyPresent),
-                ChunkState::Writing | ChunkState::Freeing => state = self.wait(state),
+                ChunkState::Writing | ChunkState::Freeing => state = self.wait_for_io(state),
                 ChunkState::Damaged | ChunkState::Unallocated | ChunkState::Absent
                     if state.renewing =>
                 {
-                    state = self.wait(state);
+                    state = self.wait_for_io(state);
                 }
                 ChunkState::Claimed | ChunkState::Stale => {
                     drop(state);
-                    match self.read_chunk(index, &mut Buffer::take()) {
+                    match self.read_chunk(index, &mut Buffer::from_pool()) {
                         Ok(()) => return Ok(WriteOutcome::AlreadyPresent),
                         Err(ReadError::Io { source, .. }) => return Err(io(source)),
                         // The chunk or the blob is gone now.
                         Err(_) => state = self.lock(),
                     }
                 }
-                ChunkState::Damaged => state = self.renew(state).map_err(io)?,
+                ChunkState::Damaged => state = self.renew_file(state).map_err(io)?,
                 // If no space was allocated, the write allocates it or fails.
                 ChunkState::Unallocated | ChunkState::Absent => match self
                     .disk
-                    .open(&self.paths.bytes, Access::Write)
+                    .open(&self.paths.data, Access::Write)
                 {
                     Ok(file) => {
                         state.chunks.set(index, ChunkState::Writing);
@@ -251,7 +251,7 @@ impl Body {
             }
         };
         drop(state);
-        self.write(index, &[chunk], &*file).map(|()| WriteOutcome::Written)
+        self.write_chunks(index, &[chunk], &*file).map(|()| WriteOutcome::Written)
     }
 
     /// [`Self::write_hashed`] for two consecutive chunks, in one system call if neither is here.
@@ -267,20 +267,20 @@ impl Body {
         let are_free = is_free(first) && is_free(first + 1) && !state.renewing && !state.removed;
         // If the file cannot be opened, `write_hashed` below reports the error.
         let file =
-            are_free.then(|| self.disk.open(&self.paths.bytes, Access::Write).ok()).flatten();
+            are_free.then(|| self.disk.open(&self.paths.data, Access::Write).ok()).flatten();
         if let Some(file) = file {
             for index in first..first + 2 {
                 state.chunks.set(index, ChunkState::Writing);
             }
             drop(state);
-            return self.write(first, &pair, &*file);
+            return self.write_chunks(first, &pair, &*file);
         }
         drop(state);
         (first..).zip(pair).try_for_each(|(index, chunk)| self.write_hashed(index, chunk).map(drop))
     }
 
     /// Writes one or two chunks that this thread has marked `Writing`.
-    fn write(
+    fn write_chunks(
         &self,
         first: u32,
         chunks: &[HashedChunk<'_>],
@@ -291,7 +291,7 @@ impl Body {
             self.checksums.record(index, it.checksum);
         }
         let offset = u64::from(first) * u64::from(CHUNK_BYTES);
-        let turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let written = match chunks {
             [one, two] => file.write_pair_at([one.bytes, two.bytes], offset),
             chunks => chunks.iter().try_for_each(|one| file.write_at(one.bytes, offset)),
@@ -307,7 +307,7 @@ impl Body {
         written.map_err(|source| WriteError::Io {
             id,
             index: first,
-            path: self.paths.bytes.clone(),
+            path: self.paths.data.clone(),
             source,
         })?;
         if state.removed {
@@ -326,7 +326,7 @@ impl Body {
     /// Reads a chunk into `bytes` if it is here and intact.
     pub(super) fn read_chunk(&self, index: u32, bytes: &mut Buffer) -> Result<(), ReadError> {
         let id = self.id;
-        let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk(index)) else {
+        let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk_id(index)) else {
             let at = u64::from(index) * u64::from(CHUNK_BYTES);
             return Err(ReadError::OutOfRange { id, bytes: self.manifest.bytes(), at });
         };
@@ -336,18 +336,18 @@ impl Body {
             if !seen.0.is_present() {
                 return Err(ReadError::Missing { id, index });
             }
-            let file = self.open(&state)?;
+            let file = self.open_for_reading(&state)?;
             drop(state);
             let read = match file.read_at(bytes.resize(range.end - range.start), range.start) {
                 // A shortage of resources is no sign of damage.
                 Err(source) if is_resource_shortage(&source) => return Err(self.read_error(source)),
                 read => read,
             };
-            let whole = read.is_ok() && self.checksums.are_intact(index, bytes, &chunk);
+            let is_intact = read.is_ok() && self.checksums.is_chunk_intact(index, bytes, &chunk);
 
             let mut state = self.lock();
             let now = (state.chunks[index as usize], state.generation);
-            if whole {
+            if is_intact {
                 if now == seen {
                     state.chunks.set(index, ChunkState::Proven);
                 }
@@ -379,27 +379,27 @@ impl Body {
             if let Some(index) = chunks.clone().find(|index| !of(index).is_present()) {
                 return Err(ReadError::Missing { id: self.id, index });
             }
-            let open: Vec<u32> = chunks.clone().filter(|index| of(index).needs_check()).collect();
-            if open.is_empty() {
-                let file = self.open(&state)?;
-                let noted = mapped::mark(file.as_fd(), &self.byte_range(&chunks));
-                return noted.map(|()| file).map_err(|source| self.read_error(source));
+            let unverified: Vec<u32> = chunks.clone().filter(|index| of(index).needs_check()).collect();
+            if unverified.is_empty() {
+                let file = self.open_for_reading(&state)?;
+                let marked = mapped::mark_as_mapped(file.as_fd(), &self.byte_range(&chunks));
+                return marked.map(|()| file).map_err(|source| self.read_error(source));
             }
             drop(state);
-            self.verify_chunks(&open)?;
+            self.verify_chunks(&unverified)?;
         }
     }
 
     /// Opens the file for reading if all chunks are here, checked or not. They are protected while
     /// it is open.
-    pub(super) fn open_whole(&self) -> Result<Option<Arc<dyn DiskFile>>, ReadError> {
+    pub(super) fn open_if_complete(&self) -> Result<Option<Arc<dyn DiskFile>>, ReadError> {
         let state = self.lock();
         if !state.chunks.are_all_present() {
             return Ok(None);
         }
-        let file = self.open(&state)?;
-        let noted = mapped::mark(file.as_fd(), &(0..self.manifest.bytes()));
-        noted.map(|()| Some(file)).map_err(|source| self.read_error(source))
+        let file = self.open_for_reading(&state)?;
+        let marked = mapped::mark_as_mapped(file.as_fd(), &(0..self.manifest.bytes()));
+        marked.map(|()| Some(file)).map_err(|source| self.read_error(source))
     }
 
     /// Verifies each chunk in the range that needs a check. A damaged chunk becomes missing, which
@@ -407,13 +407,13 @@ impl Body {
     pub(super) fn scrub(&self, chunks: Range<u32>) -> Result<(), ReadError> {
         self.expire_verification(Instant::now());
         let state = self.lock();
-        let open: Vec<u32> =
+        let unverified: Vec<u32> =
             chunks.filter(|index| state.chunks[*index as usize].needs_check()).collect();
         drop(state);
         let next = AtomicU32::new(0);
-        threads::run(open.len(), || {
-            let mut bytes = Buffer::take();
-            while let Some(index) = open.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
+        threads::run_in_parallel(unverified.len(), || {
+            let mut bytes = Buffer::from_pool();
+            while let Some(index) = unverified.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                 match self.read_chunk(*index, &mut bytes) {
                     Ok(()) | Err(ReadError::Missing { .. } | ReadError::Damaged { .. }) => {}
                     Err(error) => return Err(error),
@@ -438,8 +438,8 @@ impl Body {
 
     fn verify_chunks(&self, claimed: &[u32]) -> Result<(), ReadError> {
         let next = AtomicU32::new(0);
-        threads::run(claimed.len(), || {
-            let mut bytes = Buffer::take();
+        threads::run_in_parallel(claimed.len(), || {
+            let mut bytes = Buffer::from_pool();
             while let Some(index) = claimed.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                 // Another thread may have checked it meanwhile.
                 if self.lock().chunks[*index as usize] != ChunkState::Proven {
@@ -452,7 +452,7 @@ impl Body {
 
     /// Writes the entry's claim bits for the group of eight chunks that contains `index`. If that
     /// fails, the chunk is only fetched again after a restart.
-    fn write_claim_bits(&self, state: &State, index: u32) {
+    fn write_claim_bits(&self, state: &BodyState, index: u32) {
         if state.removed {
             return;
         }
@@ -493,7 +493,7 @@ impl Body {
     pub(super) fn sync(&self) -> Result<(), (PathBuf, io::Error)> {
         let state = self.lock();
         if state.removed {
-            return Err((self.paths.bytes.clone(), io::ErrorKind::NotFound.into()));
+            return Err((self.paths.data.clone(), io::ErrorKind::NotFound.into()));
         }
         if self.is_external {
             // The caller of `adopt` is responsible for syncing an external blob.
@@ -502,10 +502,10 @@ impl Body {
         let open = |path: &Path| {
             self.disk.open(path, Access::Read).map_err(|error| (path.to_owned(), error))
         };
-        let bytes = open(&self.paths.bytes)?;
+        let bytes = open(&self.paths.data)?;
         let entry = open(&self.paths.entry)?;
         drop(state);
-        bytes.sync().map_err(|error| (self.paths.bytes.clone(), error))?;
+        bytes.sync().map_err(|error| (self.paths.data.clone(), error))?;
         entry.sync().map_err(|error| (self.paths.entry.clone(), error))
     }
 
@@ -514,10 +514,10 @@ impl Body {
     pub(super) fn remove(&self) -> Option<Arc<dyn DiskFile>> {
         let mut state = self.lock();
         state.removed = true;
-        let file = self.disk.open(&self.paths.bytes, Access::Read).ok();
+        let file = self.disk.open(&self.paths.data, Access::Read).ok();
         // The entry first: bytes without one are an orphan, which the next start collects.
         let entry = (!self.is_external).then_some(&self.paths.entry);
-        for path in entry.into_iter().chain([&self.paths.bytes]) {
+        for path in entry.into_iter().chain([&self.paths.data]) {
             if let Err(error) = self.disk.remove(path) {
                 tracing::warn!(?path, %error, "cannot remove a blob's file");
             }
@@ -525,28 +525,28 @@ impl Body {
         file
     }
 
-    fn open(&self, state: &State) -> Result<Arc<dyn DiskFile>, ReadError> {
+    fn open_for_reading(&self, state: &BodyState) -> Result<Arc<dyn DiskFile>, ReadError> {
         if state.removed {
             return Err(ReadError::Gone { id: self.id });
         }
-        self.disk.open(&self.paths.bytes, Access::Read).map_err(|source| self.read_error(source))
+        self.disk.open(&self.paths.data, Access::Read).map_err(|source| self.read_error(source))
     }
 
     fn read_error(&self, source: io::Error) -> ReadError {
-        ReadError::Io { id: self.id, path: self.paths.bytes.clone(), source }
+        ReadError::Io { id: self.id, path: self.paths.data.clone(), source }
     }
 
-    fn chunk(&self, index: u32) -> Option<ChunkId> {
+    fn chunk_id(&self, index: u32) -> Option<ChunkId> {
         self.manifest.chunks().get(index as usize).copied()
     }
 
     /// Waits until a chunk is written or freed, or the file is renewed.
-    fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+    fn wait_for_io<'a>(&self, state: MutexGuard<'a, BodyState>) -> MutexGuard<'a, BodyState> {
         self.io_finished.wait(state).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Ignores poisoning: the state is consistent after each statement.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, BodyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

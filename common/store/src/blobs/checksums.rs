@@ -37,11 +37,11 @@ impl<'b> HashedChunk<'b> {
 pub(super) struct Checksums(Box<[AtomicU64]>);
 
 /// Marks a chunk that was not checked yet. A chunk whose checksum really is 0 is hashed each time.
-const UNKNOWN: u64 = 0;
+const UNKNOWN_CHECKSUM: u64 = 0;
 
 impl Checksums {
-    pub(super) fn unknown(chunks: usize) -> Self {
-        Self((0..chunks).map(|_| AtomicU64::new(UNKNOWN)).collect())
+    pub(super) fn all_unknown(chunks: usize) -> Self {
+        Self((0..chunks).map(|_| AtomicU64::new(UNKNOWN_CHECKSUM)).collect())
     }
 
     /// Records the checksum of a verified chunk.
@@ -53,9 +53,9 @@ impl Checksums {
 
     /// Whether `bytes` are the chunk `id` at `index`. Uses the checksum if it is known, else the
     /// hash.
-    pub(super) fn are_intact(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
-        match self.0.get(index as usize).map_or(UNKNOWN, |stored| stored.load(Ordering::Relaxed)) {
-            UNKNOWN => {
+    pub(super) fn is_chunk_intact(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
+        match self.0.get(index as usize).map_or(UNKNOWN_CHECKSUM, |stored| stored.load(Ordering::Relaxed)) {
+            UNKNOWN_CHECKSUM => {
                 let whole = ChunkId::of(bytes) == *id;
                 if whole {
                     self.record(index, Checksum::of(bytes));
@@ -73,17 +73,17 @@ mod tests {
 
     #[test]
     fn chunk_is_verified_by_hash_the_first_time_and_by_a_cheaper_checksum_afterwards() {
-        let checksums = Checksums::unknown(2);
+        let checksums = Checksums::all_unknown(2);
         let bytes = vec![7; 5000];
         let mut spoilt = bytes.clone();
         spoilt[4321] ^= 1;
         let id = ChunkId::of(&bytes);
-        assert!(!checksums.are_intact(1, &spoilt, &id));
-        assert!(checksums.are_intact(1, &bytes, &id));
+        assert!(!checksums.is_chunk_intact(1, &spoilt, &id));
+        assert!(checksums.is_chunk_intact(1, &bytes, &id));
         // A wrong id shows that the chunk is not hashed again.
         let other = ChunkId::of(b"other");
-        assert!(checksums.are_intact(1, &bytes, &other));
-        assert!(!checksums.are_intact(1, &spoilt, &id));
-        assert!(!checksums.are_intact(0, &bytes, &other));
+        assert!(checksums.is_chunk_intact(1, &bytes, &other));
+        assert!(!checksums.is_chunk_intact(1, &spoilt, &id));
+        assert!(!checksums.is_chunk_intact(0, &bytes, &other));
     }
 }

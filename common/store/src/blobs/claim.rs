@@ -17,19 +17,19 @@ impl Store {
     /// # Errors
     /// There is no room, even after evicting everything possible.
     pub fn claim(&self, bytes: u64) -> Result<Claim, ReserveError> {
-        self.retry_while_full(bytes, || self.claim_now(bytes).map_err(ReserveError::Full))
+        self.retry_while_full(bytes, || self.try_claim(bytes).map_err(ReserveError::Full))
     }
 
     /// As [`Store::claim`], without waiting.
-    pub(crate) fn claim_now(&self, bytes: u64) -> Result<Claim, StoreFull> {
-        self.make_room_and_lock(bytes)?.charge(bytes);
+    pub(crate) fn try_claim(&self, bytes: u64) -> Result<Claim, StoreFull> {
+        self.make_room_and_lock(bytes)?.charge_quota(bytes);
         Ok(Claim { store: self.clone(), bytes })
     }
 
     /// Sets a callback that is asked when evicting blobs leaves no room. It drops a claim that is
     /// not needed, and returns whether it had one. Only the first callback is kept.
     pub fn set_release_callback(&self, release: impl Fn() -> bool + Send + Sync + 'static) {
-        _ = self.shared.full_callbacks.release.set(Box::new(release));
+        _ = self.inner.full_callbacks.release_claim.set(Box::new(release));
     }
 }
 
@@ -48,6 +48,6 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.store.lock().discharge(self.bytes);
+        self.store.lock_index().refund_quota(self.bytes);
     }
 }

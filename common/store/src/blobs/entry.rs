@@ -27,13 +27,13 @@ pub(super) const LAST_USE_OFFSET: u64 = 16;
 pub(super) struct Entry {
     pub(super) manifest: Manifest,
     pub(super) last_use: u64,
-    claims: Vec<u8>,
+    claim_bits: Vec<u8>,
 }
 
 impl Entry {
     /// Whether the entry says that chunk `index` is there.
-    pub(super) fn claims(&self, index: u32) -> bool {
-        self.claims.get(index as usize / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1)
+    pub(super) fn claims_chunk(&self, index: u32) -> bool {
+        self.claim_bits.get(index as usize / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1)
     }
 }
 
@@ -49,12 +49,12 @@ pub(super) const fn claim_offset(chunks: usize, index: u32) -> u64 {
 }
 
 /// The entry of a blob; all of its chunks are claimed, or none.
-pub(super) fn encode(manifest: &Manifest, used: u64, claimed: bool) -> Vec<u8> {
+pub(super) fn encode(manifest: &Manifest, last_use: u64, claimed: bool) -> Vec<u8> {
     let chunks = manifest.chunks();
     let mut bytes = Vec::with_capacity(HEADER_BYTES + chunks.len() * (CHUNK_ID_BYTES + 1));
     bytes.extend_from_slice(&MAGIC);
     bytes.extend_from_slice(&manifest.bytes().to_le_bytes());
-    bytes.extend_from_slice(&used.to_le_bytes());
+    bytes.extend_from_slice(&last_use.to_le_bytes());
     bytes.extend_from_slice(&[0; 8]);
     for chunk in chunks {
         bytes.extend_from_slice(&chunk.0);
@@ -100,7 +100,7 @@ fn parse(bytes: &[u8], id: &BlobId) -> Option<Entry> {
     (manifest.id() == *id).then(|| Entry {
         manifest,
         last_use: number(16),
-        claims: claims.to_vec(),
+        claim_bits: claims.to_vec(),
     })
 }
 
@@ -131,9 +131,9 @@ mod tests {
             let entry = parse(&bytes, &manifest.id()).unwrap();
             assert_eq!((&entry.manifest, entry.last_use), (&manifest, 9));
             for index in 0..chunks.into() {
-                assert_eq!(entry.claims(index), claimed);
+                assert_eq!(entry.claims_chunk(index), claimed);
             }
-            assert!(!entry.claims(chunks.into()), "beyond the end there is nothing");
+            assert!(!entry.claims_chunk(chunks.into()), "beyond the end there is nothing");
         }
     }
 

@@ -33,7 +33,7 @@ pub enum OpenStoreError {
         "the data store's marker file {path} is damaged, or was written by another release of \
          allhands: remove {dir}; its data will be fetched again"
     )]
-    BadStamp { dir: PathBuf, path: PathBuf },
+    BadMarkerFile { dir: PathBuf, path: PathBuf },
     /// An I/O error. Trying again may help.
     #[error("cannot open the store in {dir}: {what} failed")]
     Io {
@@ -97,7 +97,7 @@ pub enum WriteError {
     OutOfRange { id: BlobId, index: u32, chunks: u32 },
     /// The sender sent wrong bytes. Trying again with other bytes helps.
     #[error("chunk {index} arrived damaged (checksum mismatch)")]
-    Mismatch {
+    HashMismatch {
         id: BlobId,
         index: u32,
         /// How many bytes were given.
@@ -196,7 +196,7 @@ pub enum PutError {
     TooLarge,
     /// The source of the bytes failed.
     #[error("cannot read the data to be stored")]
-    Source(#[source] io::Error),
+    ReadSource(#[source] io::Error),
     /// An I/O error. Trying again may help.
     #[error("cannot write to {path}{}", file_system_hint(source))]
     Io {
@@ -217,7 +217,7 @@ pub enum PutError {
 pub enum PinError {
     /// It is not here. Trying again helps after it is reserved.
     #[error("blob {id} is not in the store")]
-    Unknown { id: BlobId },
+    UnknownBlob { id: BlobId },
     /// It is pinned and cannot be removed. Trying again helps after it is released.
     #[error("the blob is still in use")]
     Pinned {
@@ -225,7 +225,7 @@ pub enum PinError {
         /// One of its owners.
         owner: super::Owner,
         /// The number of other owners.
-        others: usize,
+        other_owners: usize,
     },
     /// An I/O error. Trying again may help.
     #[error("cannot update {path}, the file that protects a blob from eviction")]

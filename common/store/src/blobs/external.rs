@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, Manifest};
 
-use super::body::{Body, ChunkState};
+use super::body::{BlobBody, ChunkState};
 use super::error::ReadError;
 use super::in_use::InUse;
-use super::layout::Paths;
+use super::layout::BlobPaths;
 use super::put::hash_chunks;
 use super::{Blob, Store};
 
@@ -27,7 +27,7 @@ impl Blob {
     pub fn save(&self, path: &Path) -> Result<(), ReadError> {
         let _in_use = InUse::new(self, 0..self.manifest().chunks().len() as u32);
         self.verify()?;
-        let saved = link_or_copy(&self.body.paths.bytes, path);
+        let saved = link_or_copy(&self.body.paths.data, path);
         saved.and_then(|()| File::open(path)?.sync_all()).map_err(|source| ReadError::Io {
             id: self.id(),
             path: path.to_owned(),
@@ -41,10 +41,10 @@ impl Store {
     /// now on, and removes it with the blob. An external blob does not count towards the quota and
     /// is not hashed: the caller vouches for its bytes. Returns `None` if the file has the wrong
     /// length, or the store has an incomplete copy.
-    pub fn adopt(&self, manifest: Manifest, path: PathBuf) -> Option<Blob> {
+    pub fn add_external(&self, manifest: Manifest, path: PathBuf) -> Option<Blob> {
         let id = manifest.id();
         let is_whole = fs::metadata(&path).is_ok_and(|file| file.len() == manifest.bytes());
-        let mut index = self.lock();
+        let mut index = self.lock_index();
         if !is_whole || index.get(&id).is_some() {
             drop(index);
             // If this fails, the next cleanup of that directory removes it.
@@ -53,9 +53,9 @@ impl Store {
         }
         let renewed = path.with_extension("renewed");
         let entry = PathBuf::new();
-        let paths = Paths { bytes: path, entry, renewed };
+        let paths = BlobPaths { data: path, entry, renewed };
         let chunks = vec![ChunkState::Proven; manifest.chunks().len()];
-        let body = Body::new(Arc::clone(&self.shared.disk), paths, id, manifest, chunks);
+        let body = BlobBody::new(Arc::clone(&self.inner.disk), paths, id, manifest, chunks);
         let body = Arc::new(body.into_external());
         let used = index.tick();
         index.insert(Arc::clone(&body), used);
@@ -68,7 +68,7 @@ impl Store {
 impl Store {
     /// Called before a put. If the blob is here as an external blob, which was never hashed, hashes
     /// it and removes it if it is corrupt.
-    pub(super) fn check_external(&self, id: &BlobId) {
+    pub(super) fn remove_external_if_corrupt(&self, id: &BlobId) {
         let Some(blob) = self.peek(id).filter(|blob| blob.body.is_external) else { return };
         let found = blob
             .map(0..blob.manifest().bytes())
@@ -76,10 +76,10 @@ impl Store {
             .and_then(|map| hash_chunks(&map, |_| ()).ok());
         if found.is_none_or(|(found, _)| found.id() != *id) {
             tracing::warn!(blob = %id, "a stored blob is damaged on disk; replacing it with the new copy");
-            let mut index = self.lock();
+            let mut index = self.lock_index();
             // Another thread may already have replaced it.
             let damaged =
-                if index.has(&blob.body) { self.remove_locked(&mut index, id) } else { None };
+                if index.contains_body(&blob.body) { self.remove_locked(&mut index, id) } else { None };
             drop(index);
             drop(damaged);
         }

@@ -36,15 +36,15 @@ impl Blob {
     ///
     /// # Errors
     /// There is no room, or the disk refuses.
-    pub fn gather(&self, range: Range<u64>) -> Result<InUse, GatherError> {
+    pub fn gather_local(&self, range: Range<u64>) -> Result<InUse, GatherError> {
         self.gather_with_file(range, None)
     }
 
-    /// As [`Blob::gather`], but also copies from `file`, which should hold the same bytes as this
+    /// As [`Blob::gather_local`], but also copies from `file`, which should hold the same bytes as this
     /// blob. Only chunks with the right hash are copied.
     ///
     /// # Errors
-    /// As [`Blob::gather`].
+    /// As [`Blob::gather_local`].
     pub fn gather_with_file(
         &self,
         range: Range<u64>,
@@ -53,15 +53,15 @@ impl Blob {
         let chunks = self.manifest().chunks_covering(range.clone());
         let in_use = self.reserve(range).map_err(GatherError::NoSpace)?;
         self.body.scrub(chunks.clone()).map_err(GatherError::VerifyExisting)?;
-        let here = self.body.presence();
+        let here = self.body.chunk_presence();
         let missing: Vec<u32> = chunks.filter(|index| !here[*index as usize]).collect();
         let next = AtomicU32::new(0);
-        threads::run(missing.len(), || {
-            let mut bytes = Buffer::take();
+        threads::run_in_parallel(missing.len(), || {
+            let mut bytes = Buffer::from_pool();
             while let Some(index) = missing.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                let is_here = self.copy_from_others(*index, &mut bytes)?;
+                let is_here = self.copy_from_other_blobs(*index, &mut bytes)?;
                 if let Some(file) = file.filter(|_| !is_here) {
-                    self.copy_from(file, *index, &mut bytes)?;
+                    self.copy_from_file(file, *index, &mut bytes)?;
                 }
             }
             Ok(())
@@ -70,7 +70,7 @@ impl Blob {
     }
 
     /// Copies a chunk from `file`, if the file has the right bytes there.
-    fn copy_from(&self, file: &File, index: u32, bytes: &mut Buffer) -> Result<(), GatherError> {
+    fn copy_from_file(&self, file: &File, index: u32, bytes: &mut Buffer) -> Result<(), GatherError> {
         let Some(range) = self.manifest().chunk_byte_range(index) else { return Ok(()) };
         let is_read =
             file.read_exact_at(bytes.resize(range.end - range.start), range.start).is_ok();
@@ -81,12 +81,12 @@ impl Blob {
     }
 
     /// Copies a chunk from another blob. Returns whether one had it.
-    fn copy_from_others(&self, index: u32, bytes: &mut Buffer) -> Result<bool, GatherError> {
+    fn copy_from_other_blobs(&self, index: u32, bytes: &mut Buffer) -> Result<bool, GatherError> {
         let Some(chunk) = self.manifest().chunks().get(index as usize) else { return Ok(false) };
         for (other, at) in self.store().blobs_with_chunk(chunk, &self.id()) {
             // An unreadable chunk counts as absent. The length is checked because a manifest may
             // list a chunk at an index where it does not fit.
-            if other.body.read_chunk(at, bytes).is_ok() && self.body.has_length(index, bytes) {
+            if other.body.read_chunk(at, bytes).is_ok() && self.body.has_expected_length(index, bytes) {
                 self.body.write_hashed(index, HashedChunk::of(bytes)).map_err(GatherError::Copy)?;
                 return Ok(true);
             }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, ChunkId};
 
-use super::body::Body;
+use super::body::BlobBody;
 use super::entry::entry_bytes;
 use super::error::StoreFull;
 use super::owner::Owner;
@@ -34,7 +34,7 @@ pub(super) fn disk_bytes(blob_bytes: u64) -> u64 {
 pub(super) struct Index {
     quota_bytes: u64,
     /// The space that the blobs use.
-    held_bytes: u64,
+    blob_bytes: u64,
     /// The space used by claims, and by streams that are being stored and have no id yet.
     incoming_bytes: u64,
     /// The space of removed blobs that is still being freed.
@@ -43,29 +43,29 @@ pub(super) struct Index {
     clock: u64,
     blobs: BTreeMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
-    by_use: BTreeMap<u64, BlobId>,
+    by_last_use: BTreeMap<u64, BlobId>,
     /// The first index of each chunk in each manifest, whether the chunk is here or not. About 100
     /// bytes per mebibyte.
-    by_chunk: BTreeMap<(ChunkId, BlobId), u32>,
+    chunk_positions: BTreeMap<(ChunkId, BlobId), u32>,
 }
 
 /// A candidate for eviction.
 #[derive(Debug)]
 pub(super) enum Victim {
     /// The whole blob.
-    Whole(BlobId),
+    WholeBlob(BlobId),
     /// Only the blob's idle chunks.
-    Idle(Arc<Body>),
+    IdleChunks(Arc<BlobBody>),
 }
 
 /// The index's record of one blob.
 #[derive(Debug)]
 pub(super) struct IndexedBlob {
-    pub(super) body: Arc<Body>,
+    pub(super) body: Arc<BlobBody>,
     pub(super) last_use: u64,
-    pub(super) owners: BTreeSet<Owner>,
+    pub(super) pin_owners: BTreeSet<Owner>,
     /// Number of handles.
-    handles: usize,
+    handle_count: usize,
     /// How many of them are partial.
     partial_handles: usize,
     pub(super) disk_bytes: u64,
@@ -73,26 +73,26 @@ pub(super) struct IndexedBlob {
 
 impl IndexedBlob {
     fn is_unreferenced(&self) -> bool {
-        self.owners.is_empty() && self.handles == 0
+        self.pin_owners.is_empty() && self.handle_count == 0
     }
 
     /// Whether it has no handle, and only the result cache pins it.
     fn is_cached_only(&self) -> bool {
-        self.handles == 0 && self.owners.iter().eq([&Owner::Cache])
+        self.handle_count == 0 && self.pin_owners.iter().eq([&Owner::Cache])
     }
 
     /// Whether its idle chunks may be evicted: all handles are partial, and at most the cache pins
     /// it.
     fn may_evict_idle(&self) -> bool {
-        self.handles == self.partial_handles
-            && self.owners.iter().all(|owner| *owner == Owner::Cache)
+        self.handle_count == self.partial_handles
+            && self.pin_owners.iter().all(|owner| *owner == Owner::Cache)
     }
 
     /// The part that can be evicted now, and the bytes that this would free.
     fn as_victim(&self) -> (Victim, u64) {
-        match self.handles == 0 && !self.body.is_mapped() {
-            true => (Victim::Whole(self.body.id), self.disk_bytes),
-            false => (Victim::Idle(Arc::clone(&self.body)), self.body.idle_bytes()),
+        match self.handle_count == 0 && !self.body.is_mapped() {
+            true => (Victim::WholeBlob(self.body.id), self.disk_bytes),
+            false => (Victim::IdleChunks(Arc::clone(&self.body)), self.body.idle_bytes()),
         }
     }
 }
@@ -101,13 +101,13 @@ impl Index {
     pub(super) fn new(quota_bytes: u64) -> Self {
         Self {
             quota_bytes,
-            held_bytes: 0,
+            blob_bytes: 0,
             incoming_bytes: 0,
             freeing_bytes: 0,
             clock: 0,
             blobs: BTreeMap::new(),
-            by_use: BTreeMap::new(),
-            by_chunk: BTreeMap::new(),
+            by_last_use: BTreeMap::new(),
+            chunk_positions: BTreeMap::new(),
         }
     }
 
@@ -130,76 +130,76 @@ impl Index {
     }
 
     /// Adds a new blob. `last_use` comes from [`Index::tick`].
-    pub(super) fn insert(&mut self, body: Arc<Body>, last_use: u64) {
+    pub(super) fn insert(&mut self, body: Arc<BlobBody>, last_use: u64) {
         let disk_bytes = body.disk_bytes();
-        self.held_bytes += disk_bytes;
-        self.by_use.insert(last_use, body.id);
+        self.blob_bytes += disk_bytes;
+        self.by_last_use.insert(last_use, body.id);
         let id = body.id;
         for (at, chunk) in (0..).zip(body.manifest.chunks()) {
-            self.by_chunk.entry((*chunk, id)).or_insert(at);
+            self.chunk_positions.entry((*chunk, id)).or_insert(at);
         }
-        let held = IndexedBlob {
+        let blob = IndexedBlob {
             body,
             last_use,
-            owners: BTreeSet::new(),
-            handles: 0,
+            pin_owners: BTreeSet::new(),
+            handle_count: 0,
             partial_handles: 0,
             disk_bytes,
         };
-        self.blobs.insert(id, held);
+        self.blobs.insert(id, blob);
     }
 
     /// Adds to a blob's disk usage.
-    pub(super) fn grow(&mut self, id: &BlobId, disk_bytes: u64) {
-        if let Some(held) = self.blobs.get_mut(id) {
-            held.disk_bytes += disk_bytes;
-            self.held_bytes += disk_bytes;
+    pub(super) fn add_disk_usage(&mut self, id: &BlobId, disk_bytes: u64) {
+        if let Some(blob) = self.blobs.get_mut(id) {
+            blob.disk_bytes += disk_bytes;
+            self.blob_bytes += disk_bytes;
         }
     }
 
     /// Records a use. Returns the new number to write to the entry, or `None` if the blob is
     /// already the most recent.
     pub(super) fn touch(&mut self, id: &BlobId) -> Option<u64> {
-        let held = self.blobs.get_mut(id)?;
-        if held.last_use == self.clock {
+        let blob = self.blobs.get_mut(id)?;
+        if blob.last_use == self.clock {
             return None;
         }
-        self.by_use.remove(&held.last_use);
+        self.by_last_use.remove(&blob.last_use);
         self.clock += 1;
-        held.last_use = self.clock;
-        self.by_use.insert(self.clock, *id);
+        blob.last_use = self.clock;
+        self.by_last_use.insert(self.clock, *id);
         Some(self.clock)
     }
 
     /// Subtracts from a blob's disk usage.
-    pub(super) fn shrink(&mut self, id: &BlobId, disk_bytes: u64) {
-        if let Some(held) = self.blobs.get_mut(id) {
-            held.disk_bytes -= disk_bytes;
-            self.held_bytes -= disk_bytes;
+    pub(super) fn subtract_disk_usage(&mut self, id: &BlobId, disk_bytes: u64) {
+        if let Some(blob) = self.blobs.get_mut(id) {
+            blob.disk_bytes -= disk_bytes;
+            self.blob_bytes -= disk_bytes;
         }
     }
 
-    /// Whether the index holds this very `Body`, and not a later one with the same id.
-    pub(super) fn has(&self, body: &Arc<Body>) -> bool {
-        self.blobs.get(&body.id).is_some_and(|held| Arc::ptr_eq(&held.body, body))
+    /// Whether the index holds this very `BlobBody`, and not a later one with the same id.
+    pub(super) fn contains_body(&self, body: &Arc<BlobBody>) -> bool {
+        self.blobs.get(&body.id).is_some_and(|blob| Arc::ptr_eq(&blob.body, body))
     }
 
     /// Counts a new handle on a blob.
-    pub(super) fn acquire_handle(&mut self, id: &BlobId, partial: bool) -> Option<Arc<Body>> {
-        let held = self.blobs.get_mut(id)?;
-        held.handles += 1;
-        held.partial_handles += usize::from(partial);
-        Some(held.body.clone())
+    pub(super) fn acquire_handle(&mut self, id: &BlobId, partial: bool) -> Option<Arc<BlobBody>> {
+        let blob = self.blobs.get_mut(id)?;
+        blob.handle_count += 1;
+        blob.partial_handles += usize::from(partial);
+        Some(blob.body.clone())
     }
 
-    /// Counts a dropped handle, unless a later `Body` has replaced this one. Returns whether the
+    /// Counts a dropped handle, unless a later `BlobBody` has replaced this one. Returns whether the
     /// blob now has neither handles nor pins.
-    pub(super) fn release_handle(&mut self, body: &Arc<Body>, partial: bool) -> bool {
+    pub(super) fn release_handle(&mut self, body: &Arc<BlobBody>, partial: bool) -> bool {
         match self.blobs.get_mut(&body.id) {
-            Some(held) if Arc::ptr_eq(&held.body, body) => {
-                held.handles -= 1;
-                held.partial_handles -= usize::from(partial);
-                held.handles == 0 && held.owners.is_empty()
+            Some(blob) if Arc::ptr_eq(&blob.body, body) => {
+                blob.handle_count -= 1;
+                blob.partial_handles -= usize::from(partial);
+                blob.handle_count == 0 && blob.pin_owners.is_empty()
             }
             Some(_) | None => false,
         }
@@ -207,32 +207,32 @@ impl Index {
 
     /// Adds a pin. Returns whether it is new, or `None` if the blob is not in the store.
     pub(super) fn pin(&mut self, id: &BlobId, owner: Owner) -> Option<bool> {
-        let held = self.blobs.get_mut(id)?;
-        Some(held.owners.insert(owner))
+        let blob = self.blobs.get_mut(id)?;
+        Some(blob.pin_owners.insert(owner))
     }
 
     /// Removes a pin. Returns whether it existed.
-    pub(super) fn release(&mut self, id: &BlobId, owner: Owner) -> bool {
-        self.blobs.get_mut(id).is_some_and(|held| held.owners.remove(&owner))
+    pub(super) fn unpin(&mut self, id: &BlobId, owner: Owner) -> bool {
+        self.blobs.get_mut(id).is_some_and(|blob| blob.pin_owners.remove(&owner))
     }
 
     /// Returns a few blobs, other than `except`, whose manifests contain `chunk`, with the chunk's
     /// index in each.
     pub(super) fn locate_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(BlobId, u32)> {
-        let all = self.by_chunk.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
+        let all = self.chunk_positions.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
         let places = all.map(|((_, id), at)| (*id, *at)).filter(|(id, _)| id != except);
         places.take(CHUNK_SOURCES_MAX).collect()
     }
 
     /// Removes a blob, even if it is pinned.
     pub(super) fn remove(&mut self, id: &BlobId) -> Option<IndexedBlob> {
-        let held = self.blobs.remove(id)?;
-        self.by_use.remove(&held.last_use);
-        self.held_bytes -= held.disk_bytes;
-        for chunk in held.body.manifest.chunks() {
-            self.by_chunk.remove(&(*chunk, *id));
+        let blob = self.blobs.remove(id)?;
+        self.by_last_use.remove(&blob.last_use);
+        self.blob_bytes -= blob.disk_bytes;
+        for chunk in blob.body.manifest.chunks() {
+            self.chunk_positions.remove(&(*chunk, *id));
         }
-        Some(held)
+        Some(blob)
     }
 
     /// Chooses the victims to evict so that `needed_bytes` fit, the least valuable first.
@@ -241,7 +241,7 @@ impl Index {
     /// Evicting everything possible would not be enough, or the space that is already being freed
     /// will suffice. In both cases nothing should be evicted.
     pub(super) fn choose_victims(&self, needed_bytes: u64) -> Result<Vec<Victim>, StoreFull> {
-        let taken = self.held_bytes + self.incoming_bytes + self.freeing_bytes;
+        let taken = self.blob_bytes + self.incoming_bytes + self.freeing_bytes;
         let mut excess = taken.saturating_add(needed_bytes).saturating_sub(self.quota_bytes);
         if (1..=self.freeing_bytes).contains(&excess) {
             // There will be room in a moment, without evicting anything.
@@ -259,9 +259,9 @@ impl Index {
         Ok(victims)
     }
 
-    /// Whether this very `Body` is in the index, without handles or pins.
-    pub(super) fn is_unreferenced(&self, body: &Arc<Body>) -> bool {
-        self.has(body) && self.blobs.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
+    /// Whether this very `BlobBody` is in the index, without handles or pins.
+    pub(super) fn is_unreferenced(&self, body: &Arc<BlobBody>) -> bool {
+        self.contains_body(body) && self.blobs.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
     }
 
     /// The next victim in eviction order, after skipping `skipped` of them.
@@ -273,34 +273,34 @@ impl Index {
     /// Within each group, the least recently used come first.
     fn victims(&self) -> impl Iterator<Item = (Victim, u64)> + '_ {
         let may_evict_idle = || {
-            let by_use = self.by_use.values().filter_map(|id| self.blobs.get(id));
-            by_use.filter(|held| held.may_evict_idle())
+            let by_use = self.by_last_use.values().filter_map(|id| self.blobs.get(id));
+            by_use.filter(|blob| blob.may_evict_idle())
         };
-        let free = may_evict_idle().filter(|held| held.owners.is_empty());
-        let cached = may_evict_idle().filter(|held| !held.owners.is_empty());
+        let free = may_evict_idle().filter(|blob| blob.pin_owners.is_empty());
+        let cached = may_evict_idle().filter(|blob| !blob.pin_owners.is_empty());
         free.chain(cached).map(IndexedBlob::as_victim).filter(|(_, bytes)| *bytes > 0)
     }
 
     /// Whether `bytes` would fit if no chunk were in use or mapped. If so, waiting can help.
     pub(super) fn could_fit(&self, bytes: u64) -> bool {
-        let stays = self.blobs.values().filter(|held| !held.may_evict_idle());
-        let stays: u64 = stays.map(|held| held.disk_bytes).sum();
+        let stays = self.blobs.values().filter(|blob| !blob.may_evict_idle());
+        let stays: u64 = stays.map(|blob| blob.disk_bytes).sum();
         stays.saturating_add(self.incoming_bytes).saturating_add(bytes) <= self.quota_bytes
     }
 
     /// The error for `needed_bytes` that do not fit.
     pub(super) fn full_error(&self, needed_bytes: u64) -> StoreFull {
-        let Usage { quota_bytes, held_bytes, pinned_bytes, .. } = self.usage();
-        StoreFull { needed_bytes, quota_bytes, held_bytes, pinned_bytes }
+        let Usage { quota_bytes, used_bytes, pinned_bytes, .. } = self.usage();
+        StoreFull { needed_bytes, quota_bytes, held_bytes: used_bytes, pinned_bytes }
     }
 
     /// Counts space for a stream that has no id yet.
-    pub(super) fn charge(&mut self, bytes: u64) {
+    pub(super) fn charge_quota(&mut self, bytes: u64) {
         self.incoming_bytes += bytes;
     }
 
     /// Undoes [`Index::charge`].
-    pub(super) fn discharge(&mut self, bytes: u64) {
+    pub(super) fn refund_quota(&mut self, bytes: u64) {
         self.incoming_bytes -= bytes;
     }
 
@@ -316,16 +316,16 @@ impl Index {
 
     pub(super) fn usage(&self) -> Usage {
         let bytes = |of: fn(&IndexedBlob) -> bool| -> u64 {
-            self.blobs.values().filter(|held| of(held)).map(|held| held.disk_bytes).sum()
+            self.blobs.values().filter(|blob| of(blob)).map(|blob| blob.disk_bytes).sum()
         };
         let free = bytes(IndexedBlob::is_unreferenced);
         let cached = bytes(IndexedBlob::is_cached_only);
         Usage {
             quota_bytes: self.quota_bytes,
-            held_bytes: self.held_bytes + self.incoming_bytes + self.freeing_bytes,
-            pinned_bytes: self.held_bytes - free - cached + self.incoming_bytes,
+            used_bytes: self.blob_bytes + self.incoming_bytes + self.freeing_bytes,
+            pinned_bytes: self.blob_bytes - free - cached + self.incoming_bytes,
             cached_bytes: cached,
-            blobs: self.blobs.len(),
+            blob_count: self.blobs.len(),
         }
     }
 }
@@ -335,11 +335,11 @@ impl Index {
 pub struct Usage {
     pub quota_bytes: u64,
     /// The space in use: blobs with their entries, in whole blocks, and streams being stored.
-    pub held_bytes: u64,
+    pub used_bytes: u64,
     /// The part that cannot be evicted: it is pinned, or has a handle.
     pub pinned_bytes: u64,
     /// The part that only the result cache pins. It is evicted last.
     pub cached_bytes: u64,
     /// How many blobs it has, complete or not.
-    pub blobs: usize,
+    pub blob_count: usize,
 }

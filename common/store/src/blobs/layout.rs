@@ -29,8 +29,8 @@ pub(super) struct Layout {
 
 /// The files of one blob.
 #[derive(Debug, Clone)]
-pub(super) struct Paths {
-    pub(super) bytes: PathBuf,
+pub(super) struct BlobPaths {
+    pub(super) data: PathBuf,
     pub(super) entry: PathBuf,
     pub(super) renewed: PathBuf,
 }
@@ -53,33 +53,33 @@ impl Layout {
         }
     }
 
-    pub(super) fn lock(&self) -> PathBuf {
+    pub(super) fn lock_path(&self) -> PathBuf {
         self.root.join("lock")
     }
 
-    pub(super) fn stamp(&self) -> PathBuf {
+    pub(super) fn stamp_path(&self) -> PathBuf {
         self.root.join("stamp")
     }
 
-    pub(super) fn blob(&self, id: &BlobId) -> Paths {
-        Paths {
-            bytes: self.blobs.join(format!("{id}.bytes")),
+    pub(super) fn blob_paths(&self, id: &BlobId) -> BlobPaths {
+        BlobPaths {
+            data: self.blobs.join(format!("{id}.bytes")),
             entry: self.blobs.join(format!("{id}.entry")),
             renewed: self.blobs.join(format!("{id}.renewed")),
         }
     }
 
-    pub(super) fn pin(&self, owner: Owner, id: &BlobId) -> PathBuf {
+    pub(super) fn pin_path(&self, owner: Owner, id: &BlobId) -> PathBuf {
         self.pins.join(format!("{owner}.{id}"))
     }
 
-    pub(super) fn incoming(&self, number: u64) -> PathBuf {
+    pub(super) fn incoming_path(&self, number: u64) -> PathBuf {
         self.incoming.join(number.to_string())
     }
 }
 
 /// Returns `None` for a foreign name. Such files are left alone.
-pub(super) fn parse_blob(name: &str) -> Option<BlobFile> {
+pub(super) fn parse_blob_file_name(name: &str) -> Option<BlobFile> {
     match name.split_once('.')? {
         (id, "bytes") => id.parse().ok().map(BlobFile::Bytes),
         (id, "entry") => id.parse().ok().map(BlobFile::Entry),
@@ -89,7 +89,7 @@ pub(super) fn parse_blob(name: &str) -> Option<BlobFile> {
 }
 
 /// Returns `None` for a foreign name.
-pub(super) fn parse_pin(name: &str) -> Option<(Owner, BlobId)> {
+pub(super) fn parse_pin_file_name(name: &str) -> Option<(Owner, BlobId)> {
     let (owner, id) = name.split_once('.')?;
     Some((owner.parse().ok()?, id.parse().ok()?))
 }
@@ -106,13 +106,13 @@ mod tests {
         let id = BlobId([7; 32]);
         let owner = Owner::Job(JobId(3));
         let name = |path: &Path| path.file_name().unwrap().to_str().unwrap().to_owned();
-        let paths = layout.blob(&id);
-        assert_eq!(parse_blob(&name(&paths.bytes)), Some(BlobFile::Bytes(id)));
-        assert_eq!(parse_blob(&name(&paths.entry)), Some(BlobFile::Entry(id)));
-        assert_eq!(parse_blob(&name(&paths.renewed)), Some(BlobFile::Renewed(id)));
-        assert_eq!(parse_pin(&name(&layout.pin(owner, &id))), Some((owner, id)));
-        assert_eq!(parse_blob("lost+found"), None);
-        assert_eq!(parse_blob("0.bytes"), None);
-        assert_eq!(parse_pin("job-3"), None);
+        let paths = layout.blob_paths(&id);
+        assert_eq!(parse_blob_file_name(&name(&paths.data)), Some(BlobFile::Bytes(id)));
+        assert_eq!(parse_blob_file_name(&name(&paths.entry)), Some(BlobFile::Entry(id)));
+        assert_eq!(parse_blob_file_name(&name(&paths.renewed)), Some(BlobFile::Renewed(id)));
+        assert_eq!(parse_pin_file_name(&name(&layout.pin_path(owner, &id))), Some((owner, id)));
+        assert_eq!(parse_blob_file_name("lost+found"), None);
+        assert_eq!(parse_blob_file_name("0.bytes"), None);
+        assert_eq!(parse_pin_file_name("job-3"), None);
     }
 }

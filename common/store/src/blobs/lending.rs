@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use allhands_common::blob::Manifest;
 use allhands_os::proc;
 
-use super::body::{Body, ChunkState};
+use super::body::{BlobBody, ChunkState};
 use super::error::{ReadError, ReserveError};
 use super::{Blob, Store};
 
@@ -27,10 +27,10 @@ impl Blob {
     /// # Errors
     /// The blob is gone, or the system refuses.
     pub fn lend(&self) -> Result<Option<OwnedFd>, ReadError> {
-        let Some(file) = self.body.open_whole()? else { return Ok(None) };
+        let Some(file) = self.body.open_if_complete()? else { return Ok(None) };
         file.as_fd().try_clone_to_owned().map(Some).map_err(|source| ReadError::Io {
             id: self.id(),
-            path: self.body.paths.bytes.clone(),
+            path: self.body.paths.data.clone(),
             source,
         })
     }
@@ -43,16 +43,16 @@ impl Store {
     ///
     /// # Errors
     /// There is no room, even after evicting everything possible.
-    pub fn share(
+    pub fn link_lent_file(
         &self,
         manifest: &Manifest,
         file: BorrowedFd<'_>,
     ) -> Result<Option<Blob>, ReserveError> {
-        self.link(manifest, file, ChunkState::Claimed)
+        self.link_file(manifest, file, ChunkState::Claimed)
     }
 
     /// As [`Store::share`], with all chunks in `state`.
-    pub(super) fn link(
+    pub(super) fn link_file(
         &self,
         manifest: &Manifest,
         file: BorrowedFd<'_>,
@@ -60,20 +60,20 @@ impl Store {
     ) -> Result<Option<Blob>, ReserveError> {
         let id = manifest.id();
         let body = self.new_body(id, manifest.clone(), vec![state; manifest.chunks().len()]);
-        if self.lock().get(&id).is_some() {
+        if self.lock_index().get(&id).is_some() {
             return Ok(None);
         }
         // Link first, so that nothing is evicted in vain.
-        let number = self.shared.next_incoming.fetch_add(1, Ordering::Relaxed);
-        let linked = self.shared.layout.incoming(number);
-        if let Err(error) = self.shared.disk.link(&proc::descriptor_path(file), &linked) {
+        let number = self.inner.next_incoming_number.fetch_add(1, Ordering::Relaxed);
+        let linked = self.inner.layout.incoming_path(number);
+        if let Err(error) = self.inner.disk.link(&proc::descriptor_path(file), &linked) {
             tracing::debug!(target: LOG_TARGET, blob = %id, %error, "cannot hard-link a blob's existing file into this process's data directory");
             return Ok(None);
         }
         let shared = self.install_link(manifest, body, &linked);
         if !matches!(shared, Ok(Some(_))) {
             // If this fails, the next start removes it.
-            _ = self.shared.disk.remove(&linked);
+            _ = self.inner.disk.remove(&linked);
         }
         shared
     }
@@ -82,7 +82,7 @@ impl Store {
     fn install_link(
         &self,
         manifest: &Manifest,
-        body: Arc<Body>,
+        body: Arc<BlobBody>,
         linked: &Path,
     ) -> Result<Option<Blob>, ReserveError> {
         let mut index = self.make_room_and_lock(body.disk_bytes()).map_err(ReserveError::Full)?;
@@ -92,13 +92,13 @@ impl Store {
         let used = index.tick();
         // Files at these paths are leftovers.
         self.remove_files(&body.paths);
-        let named = self.shared.disk.rename(linked, &body.paths.bytes);
+        let named = self.inner.disk.rename(linked, &body.paths.data);
         if let Err(error) = named.and_then(|()| self.write_entry(&body.paths, manifest, used, true))
         {
             tracing::debug!(target: LOG_TARGET, blob = %body.id, %error, "cannot move a hard-linked blob file into place in this process's data directory");
             self.remove_files(&body.paths);
             return Ok(None);
         }
-        Ok(Some(self.add(&mut index, body, used, false)))
+        Ok(Some(self.add_to_index(&mut index, body, used, false)))
     }
 }

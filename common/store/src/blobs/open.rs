@@ -55,23 +55,23 @@ pub(super) fn open(
         disk,
         layout,
         index: Mutex::new(Index::new(quota_bytes)),
-        next_incoming: AtomicU64::new(0),
+        next_incoming_number: AtomicU64::new(0),
         removes_unreferenced: AtomicBool::new(false),
         full_callbacks: FullCallbacks::default(),
         _lock: lock,
     };
-    let store = Store { shared: Arc::new(shared) };
+    let store = Store { inner: Arc::new(shared) };
     store.populate_index(found);
-    store.find_pins().map_err(io("listing the blobs that are protected from eviction"))?;
+    store.load_pins().map_err(io("listing the blobs that are protected from eviction"))?;
     // If pinned blobs alone exceed the quota, the store opens but accepts nothing new.
-    while store.usage().held_bytes > quota_bytes && store.evict_one() {}
+    while store.usage().used_bytes > quota_bytes && store.evict_one() {}
     Ok(store)
 }
 
 fn lock_directory(layout: &Layout) -> Result<File, OpenStoreError> {
     let dir = || layout.root.clone();
     let io = |what| move |source| OpenStoreError::Io { dir: dir(), what, source };
-    let file = File::options().write(true).create(true).truncate(false).open(layout.lock());
+    let file = File::options().write(true).create(true).truncate(false).open(layout.lock_path());
     let file = file.map_err(io("creating the lock file"))?;
     match lock::acquire_exclusive(&file) {
         Ok(()) => Ok(file),
@@ -87,7 +87,7 @@ fn check_or_write_stamp(
     cluster: ClusterId,
 ) -> Result<(), OpenStoreError> {
     let dir = layout.root.clone();
-    let path = layout.stamp();
+    let path = layout.stamp_path();
     let io = |source| OpenStoreError::Io {
         dir: dir.clone(),
         what: "reading the store's marker file",
@@ -97,14 +97,14 @@ fn check_or_write_stamp(
     match disk.open(&path, Access::Read) {
         Ok(file) => {
             if file.length().map_err(io)? != STAMP_BYTES as u64 {
-                return Err(OpenStoreError::BadStamp { dir, path });
+                return Err(OpenStoreError::BadMarkerFile { dir, path });
             }
             file.read_at(&mut stamp, 0).map_err(io)?;
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             stamp[..8].copy_from_slice(&MAGIC);
             stamp[8..].copy_from_slice(&cluster.0);
-            return disk.replace(&layout.stamp(), &stamp).map_err(|source| OpenStoreError::Io {
+            return disk.replace(&layout.stamp_path(), &stamp).map_err(|source| OpenStoreError::Io {
                 dir,
                 what: "writing the store's marker file",
                 source,
@@ -115,7 +115,7 @@ fn check_or_write_stamp(
     let mut found = ClusterId([0; 16]);
     found.0.copy_from_slice(&stamp[8..]);
     match (stamp.starts_with(&MAGIC), found == cluster) {
-        (false, _) => Err(OpenStoreError::BadStamp { dir, path }),
+        (false, _) => Err(OpenStoreError::BadMarkerFile { dir, path }),
         (true, false) => Err(OpenStoreError::WrongCluster { dir, found, wanted: cluster }),
         (true, true) => Ok(()),
     }
@@ -126,16 +126,16 @@ fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Ent
     let mut bytes = BTreeSet::new();
     let mut entries = BTreeSet::new();
     for name in disk.list(&layout.blobs)? {
-        match layout::parse_blob(&name) {
+        match layout::parse_blob_file_name(&name) {
             Some(BlobFile::Bytes(id)) => _ = bytes.insert(id),
             Some(BlobFile::Entry(id)) => _ = entries.insert(id),
-            Some(BlobFile::Renewed(id)) => remove_orphan(disk, &layout.blob(&id).renewed),
+            Some(BlobFile::Renewed(id)) => remove_orphan(disk, &layout.blob_paths(&id).renewed),
             None => {}
         }
     }
     let mut found = BTreeMap::new();
     for id in &entries {
-        match read(disk, layout, id) {
+        match read_entry(disk, layout, id) {
             Ok(Some(entry)) if bytes.contains(id) => _ = found.insert(*id, entry),
             Ok(_) => {}
             Err(error) => {
@@ -147,22 +147,22 @@ fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Ent
             }
         }
         if !found.contains_key(id) {
-            remove_orphan(disk, &layout.blob(id).entry);
+            remove_orphan(disk, &layout.blob_paths(id).entry);
         }
     }
     for id in bytes.iter().filter(|id| !found.contains_key(id)) {
-        remove_orphan(disk, &layout.blob(id).bytes);
+        remove_orphan(disk, &layout.blob_paths(id).data);
     }
     Ok(found.into_iter().collect())
 }
 
 /// Reads a blob's entry. Returns `None` if it is invalid, or the data file is missing or has the
 /// wrong length.
-fn read(disk: &dyn Disk, layout: &Layout, id: &BlobId) -> io::Result<Option<Entry>> {
-    let paths = layout.blob(id);
+fn read_entry(disk: &dyn Disk, layout: &Layout, id: &BlobId) -> io::Result<Option<Entry>> {
+    let paths = layout.blob_paths(id);
     let file = disk.open(&paths.entry, Access::Read)?;
     let Some(entry) = entry::read(&*file, id)? else { return Ok(None) };
-    match disk.open(&paths.bytes, Access::Read) {
+    match disk.open(&paths.data, Access::Read) {
         Ok(file) => Ok((file.length()? == entry.manifest.bytes()).then_some(entry)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -180,9 +180,9 @@ impl Store {
     /// Adds the found blobs to the index in order of last use, and renumbers the uses.
     fn populate_index(&self, mut found: Vec<(BlobId, Entry)>) {
         found.sort_by_key(|(_, entry)| entry.last_use);
-        let mut index = self.lock();
+        let mut index = self.lock_index();
         for (id, entry) in found {
-            let chunk = |index| match entry.claims(index) {
+            let chunk = |index| match entry.claims_chunk(index) {
                 true => ChunkState::Claimed,
                 false => ChunkState::Unallocated,
             };
@@ -193,22 +193,22 @@ impl Store {
                 self.new_body(id, entry.manifest.clone(), Vec::new()).record_use(used);
             }
             let body = self.new_body(id, entry.manifest, chunks);
-            let unallocated = body.unallocated(0..body.manifest.chunks().len() as u32);
+            let unallocated = body.unallocated_chunks(0..body.manifest.chunks().len() as u32);
             if !unallocated.is_empty() {
-                body.free(&unallocated);
+                body.free_leftover_space(&unallocated);
             }
             index.insert(body, used);
         }
     }
 
-    fn find_pins(&self) -> io::Result<()> {
-        let StoreInner { disk, layout, .. } = &*self.shared;
-        let mut index = self.lock();
+    fn load_pins(&self) -> io::Result<()> {
+        let StoreInner { disk, layout, .. } = &*self.inner;
+        let mut index = self.lock_index();
         for (owner, id) in
-            disk.list(&layout.pins)?.iter().filter_map(|name| layout::parse_pin(name))
+            disk.list(&layout.pins)?.iter().filter_map(|name| layout::parse_pin_file_name(name))
         {
             if index.pin(&id, owner).is_none() {
-                remove_orphan(&**disk, &layout.pin(owner, &id));
+                remove_orphan(&**disk, &layout.pin_path(owner, &id));
             }
         }
         Ok(())

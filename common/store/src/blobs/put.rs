@@ -25,9 +25,9 @@ use super::{Blob, Store};
 use crate::buffer::Buffer;
 use crate::threads;
 
-const CHUNK: u64 = CHUNK_BYTES as u64;
+const CHUNK_BYTES_U64: u64 = CHUNK_BYTES as u64;
 /// The size of the largest blob.
-pub(super) const BLOB_BYTES_MAX: u64 = CHUNKS_MAX as u64 * CHUNK;
+pub(super) const BLOB_BYTES_MAX: u64 = CHUNKS_MAX as u64 * CHUNK_BYTES_U64;
 /// Most space that is allocated ahead for a stream of unknown length.
 const PREALLOCATE_BYTES_MAX: u64 = 256 << 20;
 
@@ -50,12 +50,12 @@ impl Store {
 
     fn put_with_threads(&self, threads: usize, source: impl Read + Send) -> Result<Blob, PutError> {
         let incoming = IncomingFile::new(self)?;
-        let cursor = Mutex::new(StreamCursor { source, next: 0, ended: false });
+        let cursor = Mutex::new(StreamCursor { source, next_chunk: 0, ended: false });
         let hashed = Mutex::new(Vec::new());
-        threads::run(threads, || {
-            let mut pair = [Buffer::take(), Buffer::take()];
+        threads::run_in_parallel(threads, || {
+            let mut pair = [Buffer::from_pool(), Buffer::from_pool()];
             while let Some(first) = read_next_pair(&cursor, &incoming, &mut pair)? {
-                let offset = u64::from(first) * CHUNK;
+                let offset = u64::from(first) * CHUNK_BYTES_U64;
                 let written = incoming.file.write_pair_at([&pair[0], &pair[1]], offset);
                 written.map_err(|source| {
                     // The other threads need not go on to the end.
@@ -92,13 +92,13 @@ impl Store {
         manifest: &Manifest,
         checksums: &[Checksum],
     ) -> Result<Blob, PutError> {
-        self.check_external(&manifest.id());
-        let blob = self.reserve(manifest).map_err(no_space)?;
-        let _in_use = blob.reserve(0..manifest.bytes()).map_err(no_space)?;
+        self.remove_external_if_corrupt(&manifest.id());
+        let blob = self.reserve(manifest).map_err(to_put_error)?;
+        let _in_use = blob.reserve(0..manifest.bytes()).map_err(to_put_error)?;
         let next = AtomicU32::new(0);
         let chunks = manifest.chunks().len() as u32;
-        threads::run(chunks.div_ceil(2) as usize, || {
-            let [mut one, mut two] = [Buffer::take(), Buffer::take()];
+        threads::run_in_parallel(chunks.div_ceil(2) as usize, || {
+            let [mut one, mut two] = [Buffer::from_pool(), Buffer::from_pool()];
             loop {
                 let first = next.fetch_add(2, Ordering::Relaxed);
                 if blob.body.has_verified(first..chunks.min(first + 2)) {
@@ -124,11 +124,11 @@ impl Store {
     /// As [`Store::put_bytes`].
     pub fn put_file(&self, file: BorrowedFd<'_>, map: &[u8]) -> Result<Blob, PutError> {
         let (manifest, _) = hash_chunks(map, |_| ())?;
-        match self.link(&manifest, file, ChunkState::Proven) {
+        match self.link_file(&manifest, file, ChunkState::Proven) {
             Ok(Some(blob)) => Ok(blob),
             // The blob is here already, or has to wait for room.
             Ok(None) | Err(_) => {
-                let checksums: Vec<_> = map.chunks(CHUNK as usize).map(Checksum::of).collect();
+                let checksums: Vec<_> = map.chunks(CHUNK_BYTES_U64 as usize).map(Checksum::of).collect();
                 self.put_hashed(map, &manifest, &checksums)
             }
         }
@@ -139,13 +139,13 @@ impl Store {
     /// there is no room.
     pub fn put_unhashed(&self, file: BorrowedFd<'_>, bytes: u64) -> Option<Blob> {
         let number = |_| {
-            let number = self.shared.next_incoming.fetch_add(1, Ordering::Relaxed).to_le_bytes();
+            let number = self.inner.next_incoming_number.fetch_add(1, Ordering::Relaxed).to_le_bytes();
             let mut id = ChunkId([0; 32]);
             id.0[..number.len()].copy_from_slice(&number);
             id
         };
-        let manifest = Manifest::new(bytes, (0..bytes.div_ceil(CHUNK)).map(number).collect());
-        let blob = self.link(&manifest.ok()?, file, ChunkState::Proven).ok()??;
+        let manifest = Manifest::new(bytes, (0..bytes.div_ceil(CHUNK_BYTES_U64)).map(number).collect());
+        let blob = self.link_file(&manifest.ok()?, file, ChunkState::Proven).ok()??;
         blob.body.never_recheck();
         Some(blob)
     }
@@ -153,11 +153,11 @@ impl Store {
     /// The store's directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.shared.layout.root
+        &self.inner.layout.root
     }
 }
 
-fn no_space(error: ReserveError) -> PutError {
+fn to_put_error(error: ReserveError) -> PutError {
     match error {
         ReserveError::Full(full) => PutError::Full(full),
         ReserveError::DiskFull { dir, .. } => PutError::DiskFull { bytes: 0, dir },
@@ -175,7 +175,7 @@ pub(super) fn hash_chunks<T: Clone + Send>(
     let unknown = vec![(ChunkId([0; 32]), before_hash(&[])); chunks];
     let next = AtomicU32::new(0);
     let hashed = Mutex::new(unknown);
-    threads::run(chunks, || {
+    threads::run_in_parallel(chunks, || {
         while let Some((index, chunk)) = next_chunk(bytes, &next) {
             let made = before_hash(chunk);
             let hashes = (ChunkId::of(chunk), made);
@@ -221,7 +221,7 @@ fn chunk_at(bytes: &[u8], index: u32) -> Option<&[u8]> {
 /// A stream, and the index of its next chunk.
 struct StreamCursor<R> {
     source: R,
-    next: u32,
+    next_chunk: u32,
     ended: bool,
 }
 
@@ -238,21 +238,21 @@ fn read_next_pair(
     }
     // Reset below on success. If this fails, the other threads stop.
     cursor.ended = true;
-    one.fill(&mut cursor.source).map_err(PutError::Source)?;
+    one.fill(&mut cursor.source).map_err(PutError::ReadSource)?;
     two.resize(0);
     if one.len() == CHUNK_BYTES as usize {
-        two.fill(&mut cursor.source).map_err(PutError::Source)?;
+        two.fill(&mut cursor.source).map_err(PutError::ReadSource)?;
     }
     if one.is_empty() {
         return Ok(None);
     }
-    let first = cursor.next;
-    let end = u64::from(first) * CHUNK + (one.len() + two.len()) as u64;
+    let first = cursor.next_chunk;
+    let end = u64::from(first) * CHUNK_BYTES_U64 + (one.len() + two.len()) as u64;
     if end > BLOB_BYTES_MAX {
         return Err(PutError::TooLarge);
     }
     incoming.ensure_allocated(end)?;
-    cursor.next += 2;
+    cursor.next_chunk += 2;
     cursor.ended = two.len() < CHUNK_BYTES as usize;
     Ok(Some(first))
 }
@@ -268,19 +268,19 @@ struct IncomingFile<'s> {
 #[derive(Default)]
 struct IncomingSpace {
     /// The file's length.
-    allocated: u64,
+    allocated_bytes: u64,
     /// The bytes in use.
-    bytes: u64,
+    used_bytes: u64,
     /// The bytes counted towards the quota.
-    charged: u64,
+    charged_bytes: u64,
     is_published: bool,
 }
 
 impl<'s> IncomingFile<'s> {
     fn new(store: &'s Store) -> Result<Self, PutError> {
-        let number = store.shared.next_incoming.fetch_add(1, Ordering::Relaxed);
-        let path = store.shared.layout.incoming(number);
-        match store.shared.disk.create(&path) {
+        let number = store.inner.next_incoming_number.fetch_add(1, Ordering::Relaxed);
+        let path = store.inner.layout.incoming_path(number);
+        match store.inner.disk.create(&path) {
             Ok(file) => Ok(Self { store, path, file, space: Mutex::default() }),
             Err(source) => Err(PutError::Io { path, source }),
         }
@@ -288,33 +288,33 @@ impl<'s> IncomingFile<'s> {
 
     /// Allocates space for the first `bytes` bytes, and some ahead if there is room.
     fn ensure_allocated(&self, bytes: u64) -> Result<(), PutError> {
-        let mut taken = self.lock();
-        taken.bytes = bytes;
-        if bytes <= taken.allocated {
+        let mut space = self.lock();
+        space.used_bytes = bytes;
+        if bytes <= space.allocated_bytes {
             return Ok(());
         }
-        let ahead = taken.allocated + taken.allocated.clamp(CHUNK, PREALLOCATE_BYTES_MAX);
-        match self.grow(&mut taken, ahead.max(bytes), false) {
+        let ahead = space.allocated_bytes + space.allocated_bytes.clamp(CHUNK_BYTES_U64, PREALLOCATE_BYTES_MAX);
+        match self.grow(&mut space, ahead.max(bytes), false) {
             Err(PutError::Full(_) | PutError::DiskFull { .. }) => {
-                self.grow(&mut taken, bytes, true)
+                self.grow(&mut space, bytes, true)
             }
             grown => grown,
         }
     }
 
     /// Extends the file to `bytes`. With `waits`, waits for room that others are using.
-    fn grow(&self, taken: &mut IncomingSpace, bytes: u64, waits: bool) -> Result<(), PutError> {
-        let more = disk_bytes(bytes).saturating_sub(taken.charged);
+    fn grow(&self, space: &mut IncomingSpace, bytes: u64, waits: bool) -> Result<(), PutError> {
+        let more = disk_bytes(bytes).saturating_sub(space.charged_bytes);
         let charge = || {
             let index = self.store.make_room_and_lock(more).map_err(ReserveError::Full);
-            index.map(|mut index| index.charge(more))
+            index.map(|mut index| index.charge_quota(more))
         };
         let room = if waits { self.store.retry_while_full(more, charge) } else { charge() };
-        room.map_err(no_space)?;
+        room.map_err(to_put_error)?;
         let start = Instant::now();
-        while let Err(source) = self.file.allocate(taken.allocated..bytes) {
+        while let Err(source) = self.file.allocate(space.allocated_bytes..bytes) {
             // Undo a partial allocation.
-            _ = self.file.set_length(taken.allocated);
+            _ = self.file.set_length(space.allocated_bytes);
             let is_full = is_full(&source);
             // Others have filled the disk, so evict even within the quota.
             if is_full && self.store.evict_one() {
@@ -323,27 +323,27 @@ impl<'s> IncomingFile<'s> {
             if is_full && waits && self.store.wait_for_disk_space(start) {
                 continue;
             }
-            self.store.lock().discharge(more);
-            let dir = self.store.shared.layout.root.clone();
+            self.store.lock_index().refund_quota(more);
+            let dir = self.store.inner.layout.root.clone();
             return Err(match is_full {
-                true => PutError::DiskFull { bytes: taken.allocated, dir },
+                true => PutError::DiskFull { bytes: space.allocated_bytes, dir },
                 false => self.io_error(source),
             });
         }
-        taken.charged += more;
-        taken.allocated = bytes;
+        space.charged_bytes += more;
+        space.allocated_bytes = bytes;
         Ok(())
     }
 
     /// Turns the file into a blob. If the blob exists already, completes it from the file.
     fn finish(self, chunks: Vec<ChunkId>) -> Result<Blob, PutError> {
-        let bytes = self.lock().bytes;
+        let bytes = self.lock().used_bytes;
         let manifest = Manifest::new(bytes, chunks).map_err(|_| PutError::TooLarge)?;
         let id = manifest.id();
-        self.store.check_external(&id);
+        self.store.remove_external_if_corrupt(&id);
         let existing = self.store.get(&id);
         if let Some(blob) = existing {
-            return self.complete(blob);
+            return self.complete_existing(blob);
         }
         // Space was allocated ahead.
         if self.file.length().map_err(|source| self.io_error(source))? > bytes {
@@ -352,7 +352,7 @@ impl<'s> IncomingFile<'s> {
         self.file.make_read_only().map_err(|source| self.io_error(source))?;
         match self.publish(id, manifest)? {
             (blob, true) => Ok(blob),
-            (blob, false) => self.complete(blob),
+            (blob, false) => self.complete_existing(blob),
         }
     }
 
@@ -360,38 +360,38 @@ impl<'s> IncomingFile<'s> {
     /// first.
     fn publish(&self, id: BlobId, manifest: Manifest) -> Result<(Blob, bool), PutError> {
         let store = self.store;
-        let mut index = store.lock();
+        let mut index = store.lock_index();
         if let Some(body) = index.acquire_handle(&id, false) {
             let used = index.touch(&id);
             drop(index);
             return Ok((store.new_handle(body, used, false), false));
         }
-        let paths = store.shared.layout.blob(&id);
+        let paths = store.inner.layout.blob_paths(&id);
         let used = index.tick();
-        let named = store.shared.disk.rename(&self.path, &paths.bytes);
+        let named = store.inner.disk.rename(&self.path, &paths.data);
         named
             .and_then(|()| store.write_entry(&paths, &manifest, used, true))
             .inspect_err(|_| store.remove_files(&paths))
             .map_err(|source| self.io_error(source))?;
-        let mut taken = self.lock();
-        taken.is_published = true;
-        index.discharge(std::mem::take(&mut taken.charged));
+        let mut space = self.lock();
+        space.is_published = true;
+        index.refund_quota(std::mem::take(&mut space.charged_bytes));
         let proven = vec![ChunkState::Proven; manifest.chunks().len()];
-        Ok((store.add(&mut index, store.new_body(id, manifest, proven), used, false), true))
+        Ok((store.add_to_index(&mut index, store.new_body(id, manifest, proven), used, false), true))
     }
 
     /// Writes the missing or damaged chunks of an existing blob from this file.
-    fn complete(&self, blob: Blob) -> Result<Blob, PutError> {
+    fn complete_existing(&self, blob: Blob) -> Result<Blob, PutError> {
         let all = 0..blob.manifest().bytes();
-        let _in_use = blob.reserve(all.clone()).map_err(no_space)?;
+        let _in_use = blob.reserve(all.clone()).map_err(to_put_error)?;
         blob.body.scrub(blob.manifest().chunks_covering(all)).map_err(PutError::VerifyExisting)?;
-        let mut bytes = Buffer::take();
-        for index in blob.missing().into_iter().flatten() {
+        let mut bytes = Buffer::from_pool();
+        for index in blob.missing_chunks().into_iter().flatten() {
             let Range { start, end } = blob.manifest().chunk_byte_range(index).unwrap_or_default();
             let read = self.file.read_at(bytes.resize(end - start), start);
             read.map_err(|source| self.io_error(source))?;
             blob.write_chunk(index, &bytes).map_err(|error| match error {
-                WriteError::NoSpace(error) => no_space(error),
+                WriteError::NoSpace(error) => to_put_error(error),
                 error => PutError::WriteRemainder(error),
             })?;
         }
@@ -409,11 +409,11 @@ impl<'s> IncomingFile<'s> {
 
 impl Drop for IncomingFile<'_> {
     fn drop(&mut self) {
-        let mut index = self.store.lock();
-        let taken = self.lock();
-        index.discharge(taken.charged);
-        if !taken.is_published
-            && let Err(error) = self.store.shared.disk.remove(&self.path)
+        let mut index = self.store.lock_index();
+        let space = self.lock();
+        index.refund_quota(space.charged_bytes);
+        if !space.is_published
+            && let Err(error) = self.store.inner.disk.remove(&self.path)
         {
             tracing::warn!(path = ?self.path, %error, "cannot remove a partly written blob");
         }

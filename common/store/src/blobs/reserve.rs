@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_os::disk::{DiskFile, is_full};
 
-use super::body::{Body, ChunkState, EvictedChunks};
+use super::body::{BlobBody, ChunkState, EvictedChunks};
 use super::error::{ReserveError, StoreFull};
 use super::index::{Index, Victim, disk_bytes};
-use super::layout::Paths;
+use super::layout::BlobPaths;
 use super::{Blob, RemovedBlob, Store, entry};
 
 /// Longest wait for room that others are using. Without a limit, two callers that each use what the
 /// other needs would deadlock.
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
+const QUOTA_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Longest wait on a full disk. A removed blob takes space until it is unmapped, and the holders of
 /// maps are notified.
@@ -27,7 +27,7 @@ const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The pause between tries on a full disk. It is long because each try briefly takes all remaining
 /// space.
-const DISK_PAUSE: Duration = Duration::from_millis(500);
+const FULL_DISK_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The first and the longest pause between tries.
 const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
@@ -41,7 +41,7 @@ impl Store {
     pub fn reserve(&self, manifest: &Manifest) -> Result<Blob, ReserveError> {
         let all = 0..manifest.bytes();
         self.retry_while_full(disk_bytes(all.end), || {
-            self.reserve_now(manifest, all.clone(), false)
+            self.try_reserve(manifest, all.clone(), false)
         })
     }
 
@@ -56,17 +56,17 @@ impl Store {
         range: Range<u64>,
     ) -> Result<Blob, ReserveError> {
         let bytes = range.end.saturating_sub(range.start);
-        self.retry_while_full(bytes, || self.reserve_now(manifest, range.clone(), true))
+        self.retry_while_full(bytes, || self.try_reserve(manifest, range.clone(), true))
     }
 
-    fn reserve_now(
+    fn try_reserve(
         &self,
         manifest: &Manifest,
         range: Range<u64>,
         partial: bool,
     ) -> Result<Blob, ReserveError> {
         let chunks = manifest.chunks_covering(range);
-        let blob = match self.find(&manifest.id(), partial) {
+        let blob = match self.get_and_touch(&manifest.id(), partial) {
             Some(blob) => blob,
             None => self.create_blob(manifest, chunks.clone(), partial)?,
         };
@@ -91,7 +91,7 @@ impl Store {
         let id = manifest.id();
         let unallocated = vec![ChunkState::Unallocated; manifest.chunks().len()];
         let body = self.new_body(id, manifest.clone(), unallocated);
-        let needed_bytes = body.disk_bytes() + body.disk_bytes_of(&body.unallocated(chunks));
+        let needed_bytes = body.disk_bytes() + body.disk_bytes_of(&body.unallocated_chunks(chunks));
         self.retry_with_eviction(id, needed_bytes, || {
             let mut index = self.make_room_and_lock(needed_bytes).map_err(ReserveError::Full)?;
             if let Some(body) = index.acquire_handle(&id, partial) {
@@ -99,11 +99,11 @@ impl Store {
                 drop(index);
                 return Ok(self.new_handle(body, None, partial));
             }
-            let used = index.tick();
-            let made = self.create(&body.paths, manifest, used);
+            let last_use = index.tick();
+            let made = self.create_files(&body.paths, manifest, last_use);
             made.inspect_err(|_| self.remove_files(&body.paths))
                 .map_err(|error| reserve_error(&body, error))?;
-            Ok(self.add(&mut index, body.clone(), used, partial))
+            Ok(self.add_to_index(&mut index, body.clone(), last_use, partial))
         })
     }
 
@@ -111,8 +111,8 @@ impl Store {
     fn remove_if_empty(&self, blob: Blob) {
         let body = blob.body.clone();
         drop(blob);
-        let mut index = self.lock();
-        if index.is_unreferenced(&body) && !body.presence().contains(&true) {
+        let mut index = self.lock_index();
+        if index.is_unreferenced(&body) && !body.chunk_presence().contains(&true) {
             let gone = self.remove_locked(&mut index, &body.id);
             drop(index);
             drop(gone);
@@ -132,25 +132,25 @@ impl Store {
         loop {
             let full = match take() {
                 Err(ReserveError::Full(full)) => full,
-                Err(ReserveError::DiskFull { .. }) if self.shared.full_callbacks.release() => {
+                Err(ReserveError::DiskFull { .. }) if self.inner.full_callbacks.release_claim() => {
                     continue;
                 }
                 Err(ReserveError::DiskFull { .. }) if self.wait_for_disk_space(start) => continue,
                 taken => return taken,
             };
-            let could_fit = self.lock().could_fit(bytes);
+            let could_fit = self.lock_index().could_fit(bytes);
             // Room that others only use for a moment is worth a short wait.
             let is_short = !could_fit || pause == RETRY_PAUSES.1;
-            if is_short && bytes <= full.quota_bytes && self.shared.full_callbacks.release() {
+            if is_short && bytes <= full.quota_bytes && self.inner.full_callbacks.release_claim() {
                 continue;
             }
             // Not under the index's lock: the callback has its own locks, under which it may use
             // the store.
-            let helps = could_fit || self.shared.full_callbacks.may_wait();
-            if start.elapsed() > ROOM_WAIT_MAX || !helps {
+            let helps = could_fit || self.inner.full_callbacks.may_wait();
+            if start.elapsed() > QUOTA_WAIT_MAX || !helps {
                 return Err(ReserveError::Full(full));
             }
-            self.shared.full_callbacks.notify_map_holders();
+            self.inner.full_callbacks.notify_map_holders();
             thread::sleep(pause);
             pause = RETRY_PAUSES.1.min(pause * 2);
         }
@@ -161,9 +161,9 @@ impl Store {
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn wait_for_disk_space(&self, start: Instant) -> bool {
         let may =
-            start.elapsed() < DISK_WAIT_MAX && self.shared.full_callbacks.notify_map_holders();
+            start.elapsed() < DISK_WAIT_MAX && self.inner.full_callbacks.notify_map_holders();
         if may {
-            thread::sleep(DISK_PAUSE);
+            thread::sleep(FULL_DISK_RETRY_PAUSE);
         }
         may
     }
@@ -171,24 +171,24 @@ impl Store {
     /// Allocates space for chunks that have none. Does nothing for a removed blob.
     pub(super) fn allocate_space(
         &self,
-        body: &Arc<Body>,
+        body: &Arc<BlobBody>,
         chunks: Range<u32>,
     ) -> Result<(), ReserveError> {
-        if body.unallocated(chunks.clone()).is_empty() {
+        if body.unallocated_chunks(chunks.clone()).is_empty() {
             return Ok(());
         }
-        let _turn = body.allocating.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = body.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
         // Another thread may have been faster.
-        let unallocated = body.unallocated(chunks);
+        let unallocated = body.unallocated_chunks(chunks);
         if unallocated.is_empty() {
             return Ok(());
         }
         let bytes = body.disk_bytes_of(&unallocated);
         let mut index = self.make_room_and_lock(bytes).map_err(ReserveError::Full)?;
-        if !index.has(body) {
+        if !index.contains_body(body) {
             return Ok(());
         }
-        index.grow(&body.id, bytes);
+        index.add_disk_usage(&body.id, bytes);
         drop(index);
         let take = || body.allocate_space(&unallocated).map_err(|error| reserve_error(body, error));
         self.retry_with_eviction(body.id, bytes, take)
@@ -207,7 +207,7 @@ impl Store {
             match take() {
                 Err(ReserveError::Io { source, .. }) if is_full(&source) => {
                     if !self.evict_one() {
-                        let dir = self.shared.layout.root.clone();
+                        let dir = self.inner.layout.root.clone();
                         return Err(ReserveError::DiskFull { id, bytes, dir });
                     }
                 }
@@ -217,46 +217,46 @@ impl Store {
     }
 
     /// Adds a blob whose files exist to the index, and returns a handle.
-    pub(super) fn add(&self, index: &mut Index, body: Arc<Body>, used: u64, partial: bool) -> Blob {
-        index.insert(body.clone(), used);
+    pub(super) fn add_to_index(&self, index: &mut Index, body: Arc<BlobBody>, last_use: u64, partial: bool) -> Blob {
+        index.insert(body.clone(), last_use);
         index.acquire_handle(&body.id, partial);
         self.new_handle(body, None, partial)
     }
 
-    fn create(&self, paths: &Paths, manifest: &Manifest, used: u64) -> io::Result<()> {
-        self.create_new(&paths.bytes)?.set_length(manifest.bytes())?;
-        self.write_entry(paths, manifest, used, false)
+    fn create_files(&self, paths: &BlobPaths, manifest: &Manifest, last_use: u64) -> io::Result<()> {
+        self.create_or_replace(&paths.data)?.set_length(manifest.bytes())?;
+        self.write_entry(paths, manifest, last_use, false)
     }
 
     /// Writes the entry of a blob.
     pub(super) fn write_entry(
         &self,
-        paths: &Paths,
+        paths: &BlobPaths,
         manifest: &Manifest,
-        used: u64,
+        last_use: u64,
         claimed: bool,
     ) -> io::Result<()> {
-        let bytes = entry::encode(manifest, used, claimed);
-        let file = self.create_new(&paths.entry)?;
+        let bytes = entry::encode(manifest, last_use, claimed);
+        let file = self.create_or_replace(&paths.entry)?;
         file.allocate(0..bytes.len() as u64)?;
         file.write_at(&bytes, 0)
     }
 
     /// Creates a file, replacing a leftover that could not be removed or read earlier.
-    fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        match self.shared.disk.create(path) {
+    fn create_or_replace(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        match self.inner.disk.create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                self.shared.disk.remove(path)?;
-                self.shared.disk.create(path)
+                self.inner.disk.remove(path)?;
+                self.inner.disk.create(path)
             }
             created => created,
         }
     }
 
     /// Removes a blob's files. If that fails, the next start removes them.
-    pub(super) fn remove_files(&self, paths: &Paths) {
-        _ = self.shared.disk.remove(&paths.entry);
-        _ = self.shared.disk.remove(&paths.bytes);
+    pub(super) fn remove_files(&self, paths: &BlobPaths) {
+        _ = self.inner.disk.remove(&paths.entry);
+        _ = self.inner.disk.remove(&paths.data);
     }
 
     /// Evicts until `needed_bytes` fit into the quota, and returns the locked index. The index is
@@ -266,7 +266,7 @@ impl Store {
         needed_bytes: u64,
     ) -> Result<MutexGuard<'_, Index>, StoreFull> {
         loop {
-            let mut index = self.lock();
+            let mut index = self.lock_index();
             let victims = index.choose_victims(needed_bytes)?;
             if victims.is_empty() {
                 return Ok(index);
@@ -276,7 +276,7 @@ impl Store {
             drop(index);
             // Another thread may just have begun to use the victims.
             if evicted.into_iter().map(|evicted| self.free_evicted(evicted)).sum::<u64>() == 0 {
-                return Err(self.lock().full_error(needed_bytes));
+                return Err(self.lock_index().full_error(needed_bytes));
             }
         }
     }
@@ -286,7 +286,7 @@ impl Store {
         // A victim that frees nothing stays in the list, and is skipped.
         let mut skipped = 0;
         loop {
-            let mut index = self.lock();
+            let mut index = self.lock_index();
             let Some(victim) = index.nth_victim(skipped) else { return false };
             let evicted = self.evict(&mut index, victim);
             drop(index);
@@ -299,17 +299,17 @@ impl Store {
 
     fn evict(&self, index: &mut Index, victim: Victim) -> Evicted {
         match victim {
-            Victim::Whole(id) => {
+            Victim::WholeBlob(id) => {
                 tracing::info!(blob = %id, "evicting an unused blob");
-                self.remove_locked(index, &id).map_or(Evicted::Nothing, Evicted::Whole)
+                self.remove_locked(index, &id).map_or(Evicted::Nothing, Evicted::WholeBlob)
             }
-            Victim::Idle(body) => {
+            Victim::IdleChunks(body) => {
                 tracing::info!(blob = %body.id, "evicting unused chunks");
                 let going = body.evict_idle().unwrap_or_else(|error| {
                     tracing::warn!(blob = %body.id, %error, "cannot evict unused chunks");
                     None
                 });
-                going.map_or(Evicted::Nothing, |chunks| Evicted::Idle { body, chunks })
+                going.map_or(Evicted::Nothing, |chunks| Evicted::IdleChunks { body, chunks })
             }
         }
     }
@@ -318,8 +318,8 @@ impl Store {
     fn free_evicted(&self, evicted: Evicted) -> u64 {
         match evicted {
             Evicted::Nothing => 0,
-            Evicted::Whole(blob) => blob.bytes,
-            Evicted::Idle { body, chunks } => {
+            Evicted::WholeBlob(blob) => blob.disk_bytes,
+            Evicted::IdleChunks { body, chunks } => {
                 let bytes = body.free_evicted(chunks);
                 self.shrink_usage(&body, bytes);
                 bytes
@@ -328,10 +328,10 @@ impl Store {
     }
 
     /// Subtracts from a blob's disk usage, if it is still in the index.
-    fn shrink_usage(&self, body: &Arc<Body>, bytes: u64) {
-        let mut index = self.lock();
-        if index.has(body) {
-            index.shrink(&body.id, bytes);
+    fn shrink_usage(&self, body: &Arc<BlobBody>, bytes: u64) {
+        let mut index = self.lock_index();
+        if index.contains_body(body) {
+            index.subtract_disk_usage(&body.id, bytes);
         }
     }
 }
@@ -340,14 +340,14 @@ impl Store {
 enum Evicted {
     Nothing,
     /// A blob.
-    Whole(RemovedBlob),
+    WholeBlob(RemovedBlob),
     /// Chunks of a blob.
-    Idle {
-        body: Arc<Body>,
+    IdleChunks {
+        body: Arc<BlobBody>,
         chunks: EvictedChunks,
     },
 }
 
-fn reserve_error(body: &Body, source: io::Error) -> ReserveError {
-    ReserveError::Io { id: body.id, path: body.paths.bytes.clone(), source }
+fn reserve_error(body: &BlobBody, source: io::Error) -> ReserveError {
+    ReserveError::Io { id: body.id, path: body.paths.data.clone(), source }
 }

@@ -19,8 +19,8 @@ impl VerifiedChunk {
     }
 
     /// As [`Self::check`], for bytes in pieces, which it concatenates.
-    pub fn join(pieces: &[Bytes], id: &ChunkId) -> Option<Self> {
-        let mut whole = Buffer::take();
+    pub fn from_pieces(pieces: &[Bytes], id: &ChunkId) -> Option<Self> {
+        let mut whole = Buffer::from_pool();
         let bytes = pieces.iter().map(Bytes::len).sum::<usize>();
         let mut rest = whole.resize(bytes as u64);
         for piece in pieces {

@@ -23,7 +23,7 @@ const PIECE_BYTES: usize = 8 << 20;
 
 /// Most copies that a process may have at once. Each holds a file descriptor, and most descriptors
 /// must be left to the program. `select()` accepts only the first 1,024.
-fn open_max() -> usize {
+fn max_open_copies() -> usize {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(1024) as usize / 4
 }
 
@@ -47,7 +47,7 @@ impl Copies {
         if file_system::is_shared(parent) {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let directory = Arc::new(Directory::within(&std::path::absolute(parent)?)?);
+        let directory = Arc::new(Directory::temporary_in(&std::path::absolute(parent)?)?);
         Ok(Self { directory, next_number: AtomicU64::new(0) })
     }
 
@@ -62,21 +62,21 @@ impl Copies {
             .join(self.next_number.fetch_add(1, Ordering::Relaxed).to_string());
         let open = OPEN_COPIES.fetch_add(1, Ordering::Relaxed);
         let removal = RemoveOnDrop { path: path.clone(), _directory: Arc::clone(&self.directory) };
-        if open >= open_max() || scratch::usable_bytes(&path)? < bytes.len() as u64 {
+        if open >= max_open_copies() || scratch::usable_bytes(&path)? < bytes.len() as u64 {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        write(&File::create_new(&path)?, bytes)?;
+        write_in_parallel(&File::create_new(&path)?, bytes)?;
         let file = FileInPlace::open(&path).map_err(io::Error::other)?;
         Ok(FileInPlace { _removal: Some(removal), ..file })
     }
 }
 
-fn write(file: &File, bytes: &[u8]) -> io::Result<()> {
+fn write_in_parallel(file: &File, bytes: &[u8]) -> io::Result<()> {
     file.allocate(0..bytes.len() as u64)?;
     let pieces = Mutex::new(bytes.chunks(PIECE_BYTES).enumerate());
     let writing = Mutex::new(());
     let next = || pieces.lock().unwrap_or_else(PoisonError::into_inner).next();
-    threads::run(bytes.len().div_ceil(PIECE_BYTES), || {
+    threads::run_in_parallel(bytes.len().div_ceil(PIECE_BYTES), || {
         while let Some((number, piece)) = next() {
             let offset = (number * PIECE_BYTES) as u64;
             // `pwrite` is faster, but the kernel lets only one thread at a time write to a file.
@@ -114,7 +114,7 @@ mod tests {
         let copies = Copies::within(parent.path()).unwrap();
         let large: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();
         let kept = copies.put(&large).unwrap();
-        let mut others: Vec<_> = (1..open_max()).map(|_| copies.put(b"abc").unwrap()).collect();
+        let mut others: Vec<_> = (1..max_open_copies()).map(|_| copies.put(b"abc").unwrap()).collect();
         assert!(copies.put(b"one too many").is_err());
         let gone = others.pop().unwrap().path().to_owned();
         assert!(!gone.exists());

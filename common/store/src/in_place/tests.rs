@@ -59,9 +59,9 @@ fn change_to_the_length_or_mtime_of_an_open_file_is_detected() {
         let (_dir, path) = file(b"some bytes");
         let file = FileInPlace::open(&path).unwrap();
         let manifest = file.manifest().unwrap();
-        file.check().unwrap();
+        file.check_unchanged().unwrap();
         change(&path);
-        assert!(matches!(file.check(), Err(InPlaceError::Changed { .. })), "{what}");
+        assert!(matches!(file.check_unchanged(), Err(InPlaceError::Changed { .. })), "{what}");
         assert!(matches!(file.map(0..1), Err(InPlaceError::Changed { .. })), "{what}");
         assert!(matches!(file.file_range(0..1), Err(InPlaceError::Changed { .. })), "{what}");
         assert!(matches!(file.manifest(), Err(InPlaceError::Changed { .. })), "{what}");
@@ -95,7 +95,7 @@ fn file_replaced_by_a_rename_counts_as_changed_even_with_the_same_content() {
     assert_ne!(FileInPlace::open(&path).unwrap().identity(), opened.identity());
     // To take its name away has changed what was opened, though not its bytes: that is no reason to
     // believe it.
-    assert!(matches!(opened.check(), Err(InPlaceError::Changed { .. })));
+    assert!(matches!(opened.check_unchanged(), Err(InPlaceError::Changed { .. })));
 }
 
 #[test]
@@ -107,22 +107,22 @@ fn hash_of_a_very_recently_modified_file_is_not_cached() {
         tv_sec: (ns / 1_000_000_000) as i64,
         tv_nsec: (ns % 1_000_000_000) as i64,
     };
-    file.manifest_at(at(changed_ns + SETTLE_TIME_NS - 1)).unwrap();
+    file.manifest_as_of(at(changed_ns + SETTLE_TIME_NS - 1)).unwrap();
     assert!(!manifest_cache().contains_key(&file.identity()), "it may change without showing it");
-    let manifest = file.manifest_at(at(changed_ns + SETTLE_TIME_NS)).unwrap();
+    let manifest = file.manifest_as_of(at(changed_ns + SETTLE_TIME_NS)).unwrap();
     assert!(manifest_cache().contains_key(&file.identity()));
-    let again = FileInPlace::open(&path).unwrap().manifest_at(LATER).unwrap();
+    let again = FileInPlace::open(&path).unwrap().manifest_as_of(LATER).unwrap();
     assert!(Arc::ptr_eq(&manifest, &again), "it is not hashed again");
     // As an archive leaves it that was packed where it is later.
     let file = File::open(&path).unwrap();
     file.set_modified(file.metadata().unwrap().modified().unwrap() + HOUR).unwrap();
     let file = FileInPlace::open(&path).unwrap();
-    file.manifest_at(at(file.identity().changed_ns + SETTLE_TIME_NS)).unwrap();
+    file.manifest_as_of(at(file.identity().changed_ns + SETTLE_TIME_NS)).unwrap();
     assert!(manifest_cache().contains_key(&file.identity()));
     // The clock was set back since.
     let (_dir, path) = self::file(b"other bytes");
     let file = FileInPlace::open(&path).unwrap();
-    file.manifest_at(at(file.identity().changed_ns - HOUR.as_nanos() as i128)).unwrap();
+    file.manifest_as_of(at(file.identity().changed_ns - HOUR.as_nanos() as i128)).unwrap();
     assert!(manifest_cache().contains_key(&file.identity()));
 }
 

@@ -12,14 +12,14 @@ use std::path::PathBuf;
 use allhands_common::blob::CHUNK_BYTES;
 use allhands_common::program::ProgramId;
 
-use super::{each_chunk, list, path};
+use super::{for_each_chunk, list_programs, path};
 
 /// Enough for a few programs, each with its debug and its release build.
-const KEPT_MAX: usize = 8;
+const BUILDS_MAX: usize = 8;
 
 /// The limit on the disk space of all kept builds. The newest build is kept even if it exceeds
 /// this.
-const KEPT_BYTES_MAX: u64 = 1 << 30;
+const TOTAL_BYTES_MAX: u64 = 1 << 30;
 
 /// A directory of earlier builds.
 #[derive(Debug)]
@@ -28,10 +28,10 @@ pub struct Builds(pub PathBuf);
 impl Builds {
     /// Lists the builds, ordered by how close their size is to `bytes`. File names would not help:
     /// a file may be renamed, and debug and release builds share a name.
-    pub fn similar_to(&self, bytes: u64) -> Vec<ProgramId> {
-        let mut all = list(&self.0).unwrap_or_default();
+    pub fn closest_in_size(&self, bytes: u64) -> Vec<ProgramId> {
+        let mut all = list_programs(&self.0).unwrap_or_default();
         all.sort_by_key(|(_, other)| other.abs_diff(bytes));
-        all.into_iter().map(|(id, _)| id).take(KEPT_MAX).collect()
+        all.into_iter().map(|(id, _)| id).take(BUILDS_MAX).collect()
     }
 
     /// Opens a build.
@@ -47,7 +47,7 @@ impl Builds {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn keep(&self, id: ProgramId, program: &File) -> io::Result<()> {
+    pub fn save_copy(&self, id: ProgramId, program: &File) -> io::Result<()> {
         let place = path(&self.0, id);
         let bytes = program.metadata()?.len();
         if bytes <= CHUNK_BYTES.into() || fs::metadata(&place).is_ok_and(|it| it.len() == bytes) {
@@ -55,15 +55,15 @@ impl Builds {
         }
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let mut total = bytes;
-        for (kept, (other, bytes)) in (1..).zip(list(&self.0)?) {
+        for (kept, (other, bytes)) in (1..).zip(list_programs(&self.0)?) {
             total += bytes;
-            if kept >= KEPT_MAX || total > KEPT_BYTES_MAX {
+            if kept >= BUILDS_MAX || total > TOTAL_BYTES_MAX {
                 // Another program may have been faster.
                 _ = fs::remove_file(path(&self.0, other));
             }
         }
         let mut copy = File::create(&place)?;
-        let copied = each_chunk(program, |chunk| copy.write_all(chunk).map(|()| true));
+        let copied = for_each_chunk(program, |chunk| copy.write_all(chunk).map(|()| true));
         copied.map(drop).inspect_err(|_| _ = fs::remove_file(&place))
     }
 }
@@ -80,15 +80,15 @@ mod tests {
         let keep = |n: u8| {
             let program = tempfile::tempfile().unwrap();
             program.set_len(length(n)).unwrap();
-            builds.keep(ProgramId([n; 32]), &program).unwrap();
+            builds.save_copy(ProgramId([n; 32]), &program).unwrap();
         };
         keep(0);
-        assert_eq!(builds.similar_to(0), [], "a short one is not worth it");
+        assert_eq!(builds.closest_in_size(0), [], "a short one is not worth it");
         for n in 1..=10 {
             keep(n);
         }
-        let similar = builds.similar_to(length(7) - 1);
-        assert_eq!(similar.len(), KEPT_MAX);
+        let similar = builds.closest_in_size(length(7) - 1);
+        assert_eq!(similar.len(), BUILDS_MAX);
         assert_eq!(similar[..3], [7, 6, 8].map(|n| ProgramId([n; 32])));
         assert_eq!(builds.open(similar[0]).unwrap().metadata().unwrap().len(), length(7));
     }

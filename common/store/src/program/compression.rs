@@ -17,11 +17,11 @@ use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name};
 use super::{offset_of, read_chunk, read_up_to};
 
 /// zstd's default. It keeps a line of some hundred Mbit/s busy on one core.
-const LEVEL: i32 = 3;
+const COMPRESSION_LEVEL: i32 = 3;
 
 /// How far code may have moved, in addition to the size difference between the program and the
 /// base.
-const MARGIN_BYTES: u64 = 1 << 20;
+const SEARCH_MARGIN_BYTES: u64 = 1 << 20;
 
 /// The limit on how much the size difference widens the searched part of the base. The time per
 /// chunk is proportional to that part.
@@ -29,7 +29,7 @@ const SHIFT_BYTES_MAX: u64 = 12 << 20;
 
 /// zstd's window has to span the searched part of the base, and the chunk.
 const WINDOW_LOG: u32 = 24;
-const _: () = assert!(SHIFT_BYTES_MAX + 2 * (MARGIN_BYTES + CHUNK_BYTES as u64) <= 1 << WINDOW_LOG);
+const _: () = assert!(SHIFT_BYTES_MAX + 2 * (SEARCH_MARGIN_BYTES + CHUNK_BYTES as u64) <= 1 << WINDOW_LOG);
 
 /// Reads and compresses a chunk of `program`. Blocks.
 ///
@@ -39,7 +39,7 @@ pub fn compress(program: &File, chunk: u32, base: Option<&File>) -> io::Result<B
     let plain = read_chunk(program, chunk)?;
     let searched = read_base_window(base, chunk, program.metadata()?.len())?;
     let mut context = CCtx::create();
-    context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(zstd_error)?;
+    context.set_parameter(CParameter::CompressionLevel(COMPRESSION_LEVEL)).map_err(zstd_error)?;
     if let Some(log) = searched.len().checked_ilog2() {
         // The default tables of this level index too little of the base, so enlarge them. zstd's
         // long-distance matching would give output that is a sixth larger.
@@ -92,7 +92,7 @@ fn base_window(chunk: u32, program_bytes: u64, base_bytes: u64) -> Range<u64> {
     let shrunk = base_bytes.saturating_sub(program_bytes).min(SHIFT_BYTES_MAX);
     let start = offset_of(chunk);
     let end = start + u64::from(CHUNK_BYTES);
-    start.saturating_sub(grown + MARGIN_BYTES)..end + shrunk + MARGIN_BYTES
+    start.saturating_sub(grown + SEARCH_MARGIN_BYTES)..end + shrunk + SEARCH_MARGIN_BYTES
 }
 
 fn zstd_error(code: usize) -> io::Error {
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn more_than_a_chunk_is_not_decompressed() {
-        let bomb = zstd::bulk::compress(&vec![0; 2 * CHUNK], LEVEL).unwrap();
+        let bomb = zstd::bulk::compress(&vec![0; 2 * CHUNK], COMPRESSION_LEVEL).unwrap();
         decompress(&bomb, 0, u64::MAX, None).unwrap_err();
     }
 }

@@ -18,7 +18,7 @@ fn fetch(directory: &Path, bytes: &[u8]) -> Result<Vec<u32>, AssemblyError> {
     source.write_all_at(bytes, 0).unwrap();
     let list = encode_manifest(&manifest).unwrap();
     let assembly = Assembly::begin(directory, id_of(&manifest), &list, bytes.len() as u64)?;
-    let travelled = assembly.missing();
+    let travelled = assembly.missing_chunks();
     for chunk in travelled.iter().rev().copied() {
         assembly.add_chunk(chunk, read_chunk(&source, chunk)?)?;
     }
@@ -78,7 +78,7 @@ fn program_download_rejects_a_wrong_manifest_or_chunk() {
             Err(AssemblyError::Damaged { .. })
         ));
     }
-    assert_eq!(assembly.missing(), [0, 1, 2]);
+    assert_eq!(assembly.missing_chunks(), [0, 1, 2]);
 }
 
 #[test]
@@ -87,13 +87,13 @@ fn chunk_is_readable_as_soon_as_it_arrives() {
     let manifest = Manifest::from_data(b"abc").unwrap();
     let list = encode_manifest(&manifest).unwrap();
     let assembly = Assembly::begin(directory.path(), id_of(&manifest), &list, 3).unwrap();
-    assert_eq!(assembly.read(0).unwrap(), None);
+    assert_eq!(assembly.read_chunk(0).unwrap(), None);
     assembly.add_chunk(0, "abc".into()).unwrap();
-    assert_eq!(assembly.read(0).unwrap().unwrap(), "abc");
+    assert_eq!(assembly.read_chunk(0).unwrap().unwrap(), "abc");
     assembly.finish().unwrap();
     assembly.add_chunk(0, "abc".into()).expect("a late duplicate is ignored");
-    assert_eq!(assembly.read(0).unwrap().unwrap(), "abc");
-    assert_eq!(assembly.read(1).unwrap(), None);
+    assert_eq!(assembly.read_chunk(0).unwrap().unwrap(), "abc");
+    assert_eq!(assembly.read_chunk(1).unwrap(), None);
 }
 
 #[test]

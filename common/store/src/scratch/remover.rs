@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 /// Waits for its standard input to close, which happens when the parent ends. Ignores signals sent
 /// to the whole program.
-const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; exec rm -rf -- "$1""#;
+const CLEANUP_SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; exec rm -rf -- "$1""#;
 
 /// A shell that waits for this process to end. Dropping this kills the shell, without removing
 /// anything.
@@ -19,7 +19,7 @@ impl Remover {
     pub(super) fn start(directory: &Path) -> Option<Self> {
         let directory = std::path::absolute(directory).ok()?;
         let mut shell = Command::new("sh");
-        shell.args(["-c", SCRIPT, "allhands-remover"]).arg(directory).current_dir("/");
+        shell.args(["-c", CLEANUP_SCRIPT, "allhands-remover"]).arg(directory).current_dir("/");
         // Do not keep the program's output pipes open: their reader would wait.
         shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         shell.process_group(0).spawn().ok().map(Self)

@@ -20,5 +20,5 @@ pub fn digest_of(scan: &Scan) -> io::Result<[u8; 16]> {
         files.push((&entry.file.path, manifest.map_err(error_context("read", path))?.id()));
     }
     files.sort_unstable();
-    Ok(digest(&(files, &scan.listing.links)))
+    Ok(digest(&(files, &scan.listing.symlinks)))
 }

@@ -35,7 +35,7 @@ const HOST_LIBRARY_PREFIXES: [&str; 18] = [
 
 /// The loader's search path on this machine.
 #[derive(Debug)]
-pub(super) struct Loader {
+pub(super) struct LoaderSearchPath {
     /// The `RPATH` of the interpreter, which applies to everything that the interpreter loads.
     interpreter_rpath: Vec<LibraryLocation>,
     library_path: Vec<LibraryLocation>,
@@ -48,10 +48,10 @@ pub(super) struct LibraryLocation {
     pub(super) path: PathBuf,
     /// Whether the path was given relative to `$ORIGIN`, so that it also resolves in a copy of the
     /// tree.
-    pub(super) is_relative: bool,
+    pub(super) is_origin_relative: bool,
 }
 
-impl Loader {
+impl LoaderSearchPath {
     pub(super) fn new(library_path: &[OsString]) -> Self {
         let listed = fs::read_dir("/etc/ld.so.conf.d").into_iter().flatten().flatten();
         let mut files: Vec<PathBuf> = listed.map(|entry| entry.path()).collect();
@@ -59,11 +59,11 @@ impl Loader {
         let mut system_directories = Vec::new();
         for file in files.iter().map(PathBuf::as_path).chain([Path::new("/etc/ld.so.conf")]) {
             let text = fs::read_to_string(file).unwrap_or_default();
-            system_directories.extend(text.lines().map(str::trim).filter_map(absolute));
+            system_directories.extend(text.lines().map(str::trim).filter_map(location_if_absolute));
         }
         system_directories
-            .extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(absolute));
-        let library_path = library_path.iter().filter_map(absolute).collect();
+            .extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(location_if_absolute));
+        let library_path = library_path.iter().filter_map(location_if_absolute).collect();
         Self { interpreter_rpath: Vec::new(), library_path, system_directories }
     }
 
@@ -73,7 +73,7 @@ impl Loader {
 
     /// Sorts resolved directories into the loader's search order. Directories that only an
     /// individual file refers to come first.
-    pub(super) fn sort(&self, directories: &mut [OsString]) {
+    pub(super) fn sort_in_search_order(&self, directories: &mut [OsString]) {
         let all = || {
             self.interpreter_rpath.iter().chain(&self.library_path).chain(&self.system_directories)
         };
@@ -85,7 +85,7 @@ impl Loader {
 
     /// Finds the libraries of the file at `path`. `rpath` comes from [`rpath_for_dependencies`]. A
     /// library that is not found is skipped: its package may load it first, or never need it.
-    pub(super) fn find(
+    pub(super) fn find_libraries(
         &self,
         path: &Path,
         needs: &Dependencies,
@@ -99,7 +99,7 @@ impl Loader {
         let find = |name: &String| {
             let in_directory =
                 |it: &LibraryLocation| LibraryLocation { path: it.path.join(name), ..*it };
-            let exists = |found: &LibraryLocation| needs_of(&found.path).is_some();
+            let exists = |found: &LibraryLocation| read_dependencies(&found.path).is_some();
             match name.contains('/') {
                 true => expand_origin(path, std::slice::from_ref(name)).into_iter().find(exists),
                 false => directories.clone().map(in_directory).find(exists),
@@ -123,9 +123,9 @@ pub(super) fn rpath_for_dependencies(
     all
 }
 
-fn absolute(path: impl AsRef<Path>) -> Option<LibraryLocation> {
+fn location_if_absolute(path: impl AsRef<Path>) -> Option<LibraryLocation> {
     let path = path.as_ref();
-    path.is_absolute().then(|| LibraryLocation { path: path.into(), is_relative: false })
+    path.is_absolute().then(|| LibraryLocation { path: path.into(), is_origin_relative: false })
 }
 
 /// Expands `$ORIGIN` in search paths of the file at `path`.
@@ -133,11 +133,11 @@ fn expand_origin(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
     let expand = |name: &String| {
         let Some(rest) = name.strip_prefix("$ORIGIN").or_else(|| name.strip_prefix("${ORIGIN}"))
         else {
-            return absolute(name);
+            return location_if_absolute(name);
         };
         Some(LibraryLocation {
             path: path.parent()?.join(rest.trim_start_matches('/')),
-            is_relative: true,
+            is_origin_relative: true,
         })
     };
     names.iter().filter_map(expand).collect()
@@ -148,19 +148,19 @@ fn expand_origin(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
 pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
     // Every Rust program needs `libgcc_s`, and every machine has it.
     let must_send = |name: &String| !is_host_library(name) && !name.starts_with("libgcc_s.");
-    let mut names = needs_of(executable).unwrap_or_default().libraries;
+    let mut names = read_dependencies(executable).unwrap_or_default().libraries;
     names.retain(must_send);
     let mut others: Vec<_> = loaded.iter().filter(|_| !names.is_empty()).collect();
     let mut needed = Vec::new();
     while let Some(name) = names.pop() {
         let has_name = |path: &&PathBuf| {
             path.ends_with(&name)
-                || needs_of(path).is_some_and(|it| it.soname.as_ref() == Some(&name))
+                || read_dependencies(path).is_some_and(|it| it.soname.as_ref() == Some(&name))
         };
         if let Some(at) = others.iter().position(has_name) {
             let path = others.remove(at);
             names
-                .extend(needs_of(path).unwrap_or_default().libraries.into_iter().filter(must_send));
+                .extend(read_dependencies(path).unwrap_or_default().libraries.into_iter().filter(must_send));
             needed.push(path.clone());
         }
     }
@@ -173,7 +173,7 @@ fn is_host_library(name: &str) -> bool {
 }
 
 /// What the file needs; `None` if this machine could not load it.
-pub(super) fn needs_of(path: &Path) -> Option<Dependencies> {
+pub(super) fn read_dependencies(path: &Path) -> Option<Dependencies> {
     let file = File::open(path).ok()?;
     let bytes = map::map(file.as_fd(), 0, file.metadata().ok()?.len()).ok()?;
     elf::dependencies(&bytes).ok()?
@@ -198,7 +198,7 @@ mod tests {
         let found = |library_path: &[OsString], needs: &Dependencies, above: &Dependencies| {
             let rpath =
                 rpath_for_dependencies(&file, needs, &rpath_for_dependencies(&file, above, &[]));
-            let found = Loader::new(library_path).find(&file, needs, &rpath);
+            let found = LoaderSearchPath::new(library_path).find_libraries(&file, needs, &rpath);
             found.first().map(|library| library.path.parent().unwrap().to_owned())
         };
         let plain =

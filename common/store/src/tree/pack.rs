@@ -21,7 +21,7 @@ use allhands_common::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::scan::{Entry, PackedFile, is_unavailable};
+use super::scan::{ScannedFile, PackedFile, is_unavailable};
 use super::{ListedPack, Listing, encoded, error_context};
 use crate::blobs::{Claim, round_to_blocks};
 
@@ -35,34 +35,34 @@ const MUTABLE_FILE_BYTES_MAX: u64 = 256 << 20;
 const HEAD_BYTES_MAX: u64 = 256 << 20;
 
 /// The name of the file list in an unpacked pack. Each file is named by its position in that list.
-const INDEX: &str = "index";
+const INDEX_FILE_NAME: &str = "index";
 
 /// Returns a reader of a pack's blob. Reading fails if a file without `may_change` has changed
 /// since the scan. Blocks.
 ///
 /// # Errors
 /// A file cannot be read.
-pub fn encode_files(entries: &[Entry]) -> io::Result<impl Read + Send> {
-    let (changing, fixed): (Vec<&Entry>, Vec<&Entry>) =
-        entries.iter().partition(|one| one.may_change && one.file.bytes <= MUTABLE_FILE_BYTES_MAX);
+pub fn encode_files(entries: &[ScannedFile]) -> io::Result<impl Read + Send> {
+    let (changing, fixed): (Vec<&ScannedFile>, Vec<&ScannedFile>) =
+        entries.iter().partition(|one| one.may_change && one.file.size_bytes <= MUTABLE_FILE_BYTES_MAX);
     // A pack starts with the lengths of its files, so files that may change are read in advance.
     let mut files = Vec::new();
     let mut ahead = Vec::new();
-    for Entry { file, .. } in changing {
+    for ScannedFile { file, .. } in changing {
         match File::open(&file.path).and_then(|mut open| open.read_to_end(&mut ahead)) {
-            Ok(bytes) => files.push(PackedFile { bytes: bytes as u64, ..file.clone() }),
+            Ok(bytes) => files.push(PackedFile { size_bytes: bytes as u64, ..file.clone() }),
             Err(error) if is_unavailable(&error) => {}
             Err(error) => return Err(error_context("read", file.path.as_ref())(error)),
         }
     }
     files.extend(fixed.iter().map(|entry| entry.file.clone()));
-    let rest = ConcatenatedFiles { entries: fixed.into(), open: None };
-    Ok(BlockReader::new(encode_head(&files).chain(Cursor::new(ahead)).chain(rest), compress))
+    let rest = ConcatenatedFiles { entries: fixed.into(), current_file: None };
+    Ok(BlockReader::new(encode_head(&files).chain(Cursor::new(ahead)).chain(rest), compress_block))
 }
 
 /// Returns a reader of a listing's blob. `blobs` lists the blobs of its packs, or is empty.
 pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
-    BlockReader::new(encode_head(&(listing, blobs)), compress)
+    BlockReader::new(encode_head(&(listing, blobs)), compress_block)
 }
 
 /// The inverse of [`encode_listing`].
@@ -70,7 +70,7 @@ pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send 
 /// # Errors
 /// The blob is no listing.
 pub fn decode_listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
-    read_head(&mut BlockReader::new(blob, decompress))
+    read_head(&mut BlockReader::new(blob, decompress_block))
 }
 
 /// Writes the files of a pack, read-only, into an empty `directory`. First calls `claim` to reserve
@@ -81,10 +81,10 @@ pub(super) fn unpack(
     directory: &Path,
     claim: impl FnOnce(u64) -> io::Result<Claim>,
 ) -> io::Result<Claim> {
-    let mut stream = BlockReader::new(blob, decompress);
+    let mut stream = BlockReader::new(blob, decompress_block);
     let files: Vec<PackedFile> = read_head(&mut stream)?;
     let room = claim(
-        files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.bytes))),
+        files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.size_bytes))),
     )?;
     // Python trusts bytecode if the time and length of its source are equal. So each version of a
     // module gets a time of its own, between 1980 and 2014.
@@ -93,16 +93,16 @@ pub(super) fn unpack(
         let since_1970 = match packed.path.as_encoded_bytes().ends_with(b".py") {
             true => Duration::from_secs(seconds),
             false => Duration::new(
-                packed.modified.0.clamp(0, 1 << 40) as u64,
-                packed.modified.1.clamp(0, 999_999_999) as u32,
+                packed.mtime.0.clamp(0, 1 << 40) as u64,
+                packed.mtime.1.clamp(0, 999_999_999) as u32,
             ),
         };
         let time = FileTimes::new().set_modified(SystemTime::UNIX_EPOCH + since_1970);
         let path = directory.join(number.to_string());
         let mut write = || {
             let mut file = File::create_new(&path)?;
-            if io::copy(&mut (&mut stream).take(packed.bytes), &mut file)? < packed.bytes {
-                return Err(damaged("the archive is truncated"));
+            if io::copy(&mut (&mut stream).take(packed.size_bytes), &mut file)? < packed.size_bytes {
+                return Err(damaged_archive_error("the archive is truncated"));
             }
             file.set_times(time)?;
             let mode = if packed.is_executable { 0o555 } else { 0o444 };
@@ -110,13 +110,13 @@ pub(super) fn unpack(
         };
         write().map_err(error_context("write", &path))?;
     }
-    std::fs::write(directory.join(INDEX), encoded(&files))?;
+    std::fs::write(directory.join(INDEX_FILE_NAME), encoded(&files))?;
     Ok(room)
 }
 
 /// The files that [`unpack`] has written.
 pub(super) fn read_index(directory: &Path) -> io::Result<Vec<PackedFile>> {
-    codec::decode_snapshot(&std::fs::read(directory.join(INDEX))?).map_err(damaged)
+    codec::decode_snapshot(&std::fs::read(directory.join(INDEX_FILE_NAME))?).map_err(damaged_archive_error)
 }
 
 fn encode_head<T: Serialize>(value: &T) -> Cursor<Vec<u8>> {
@@ -129,10 +129,10 @@ fn read_head<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
     let mut bytes = Vec::new();
     stream.read_exact(&mut length)?;
     stream.take(u64::from_le_bytes(length).min(HEAD_BYTES_MAX)).read_to_end(&mut bytes)?;
-    codec::decode_snapshot(&bytes).map_err(damaged)
+    codec::decode_snapshot(&bytes).map_err(damaged_archive_error)
 }
 
-fn damaged(cause: impl std::fmt::Display) -> io::Error {
+fn damaged_archive_error(cause: impl std::fmt::Display) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!("an archive of the program's files is damaged: {cause}"),
@@ -141,19 +141,19 @@ fn damaged(cause: impl std::fmt::Display) -> io::Error {
 
 /// The bytes of files, one after the other.
 struct ConcatenatedFiles<'a> {
-    entries: VecDeque<&'a Entry>,
-    open: Option<io::Take<File>>,
+    entries: VecDeque<&'a ScannedFile>,
+    current_file: Option<io::Take<File>>,
 }
 
 impl Read for ConcatenatedFiles<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while let Some(&entry) = self.entries.front() {
             let path = Path::new(&entry.file.path);
-            let file = match &mut self.open {
+            let file = match &mut self.current_file {
                 Some(file) => file,
                 None => {
                     let file = File::open(path).map_err(error_context("read", path))?;
-                    self.open.insert(file.take(entry.file.bytes))
+                    self.current_file.insert(file.take(entry.file.size_bytes))
                 }
             };
             let read = file.read(into).map_err(error_context("read", path))?;
@@ -166,7 +166,7 @@ impl Read for ConcatenatedFiles<'_> {
                 return Err(error_context("send", path)(io::Error::other(cause)));
             }
             self.entries.pop_front();
-            self.open = None;
+            self.current_file = None;
         }
         Ok(0)
     }
@@ -175,26 +175,26 @@ impl Read for ConcatenatedFiles<'_> {
 /// A reader that transforms `source` block by block with `next`. An empty block marks the end.
 struct BlockReader<R> {
     source: R,
-    next: fn(&mut dyn Read) -> io::Result<Vec<u8>>,
+    next_block: fn(&mut dyn Read) -> io::Result<Vec<u8>>,
     block: Cursor<Vec<u8>>,
 }
 
 impl<R> BlockReader<R> {
-    const fn new(source: R, next: fn(&mut dyn Read) -> io::Result<Vec<u8>>) -> Self {
-        Self { source, next, block: Cursor::new(Vec::new()) }
+    const fn new(source: R, next_block: fn(&mut dyn Read) -> io::Result<Vec<u8>>) -> Self {
+        Self { source, next_block, block: Cursor::new(Vec::new()) }
     }
 }
 
 impl<R: Read> Read for BlockReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.block.position() == self.block.get_ref().len() as u64 {
-            self.block = Cursor::new((self.next)(&mut self.source)?);
+            self.block = Cursor::new((self.next_block)(&mut self.source)?);
         }
         self.block.read(into)
     }
 }
 
-fn compress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+fn compress_block(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut plain = Vec::new();
     if source.take(BLOCK_BYTES as u64).read_to_end(&mut plain)? == 0 {
         return Ok(plain);
@@ -205,22 +205,22 @@ fn compress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok([lengths.as_flattened(), stored].concat())
 }
 
-fn decompress(source: &mut dyn Read) -> io::Result<Vec<u8>> {
+fn decompress_block(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     let unreadable = |error: io::Error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => damaged("the archive is truncated"),
-        _ => damaged(error),
+        io::ErrorKind::UnexpectedEof => damaged_archive_error("the archive is truncated"),
+        _ => damaged_archive_error(error),
     };
     let mut lengths = [[0; 4]; 2];
     source.read_exact(lengths.as_flattened_mut()).map_err(unreadable)?;
     let [plain, stored] = lengths.map(|length| u32::from_le_bytes(length) as usize);
     if plain.max(stored) > BLOCK_BYTES {
-        return Err(damaged("a compressed block exceeds the size limit"));
+        return Err(damaged_archive_error("a compressed block exceeds the size limit"));
     }
     let mut bytes = vec![0; stored];
     source.read_exact(&mut bytes).map_err(unreadable)?;
     if plain == stored {
         Ok(bytes)
     } else {
-        lz4_flex::block::decompress(&bytes, plain).map_err(damaged)
+        lz4_flex::block::decompress(&bytes, plain).map_err(damaged_archive_error)
     }
 }

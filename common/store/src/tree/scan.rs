@@ -15,35 +15,35 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::libraries::{self, LibraryLocation, Loader};
+use super::libraries::{self, LibraryLocation, LoaderSearchPath};
 use super::{Kind, ListedPack, Listing, Selection, digest, error_context, secrets, stamp};
 use crate::blobs::round_to_blocks;
 use crate::scratch;
 
 /// The size limit of a pack, which lets packing, sending and unpacking overlap. A larger file gets
 /// a pack of its own.
-const PACK_BYTES: u64 = 8 << 20;
+const PACK_BYTES_MAX: u64 = 8 << 20;
 
 /// Most files of a tree. More are a mistake, such as a link to the root directory.
 const FILES_MAX: usize = 1_000_000;
 
 /// Most symbolic links on the way to a file, as in Linux.
-const LINKS_MAX: u32 = 40;
+const SYMLINK_HOPS_MAX: u32 = 40;
 
 /// The files of a tree, as they were at one time.
 #[derive(Debug)]
 pub struct Scan {
     pub listing: Listing,
-    pub packs: BTreeMap<PackId, Vec<Entry>>,
+    pub packs: BTreeMap<PackId, Vec<ScannedFile>>,
 }
 
 /// One version of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Entry {
+pub struct ScannedFile {
     pub(super) file: PackedFile,
     /// The file's ctime. Users cannot set the ctime or the inode, so one of them differs after any
     /// change.
-    changed: (i64, i64),
+    ctime: (i64, i64),
     inode: u64,
     /// Whether a later version of the file is acceptable. This is true in editable packages, which
     /// the program may not even use.
@@ -54,19 +54,19 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PackedFile {
     pub(super) path: OsString,
-    pub(super) bytes: u64,
+    pub(super) size_bytes: u64,
     pub(super) is_executable: bool,
     /// Seconds and nanoseconds since 1970.
-    pub(super) modified: (i64, i64),
+    pub(super) mtime: (i64, i64),
 }
 
-impl Entry {
+impl ScannedFile {
     fn new(path: &Path, stat: &Metadata, may_change: bool) -> Self {
         let is_executable = stat.mode() & 0o100 != 0;
-        let modified = (stat.mtime(), stat.mtime_nsec());
+        let mtime = (stat.mtime(), stat.mtime_nsec());
         Self {
-            file: PackedFile { path: path.into(), bytes: stat.len(), is_executable, modified },
-            changed: (stat.ctime(), stat.ctime_nsec()),
+            file: PackedFile { path: path.into(), size_bytes: stat.len(), is_executable, mtime },
+            ctime: (stat.ctime(), stat.ctime_nsec()),
             inode: stat.ino(),
             may_change,
         }
@@ -75,21 +75,21 @@ impl Entry {
     /// Whether the file still is this version. Its ctime does not count: uv changes that by linking
     /// it into another venv.
     pub(super) fn is_unchanged(&self, stat: &Metadata) -> bool {
-        Self { changed: self.changed, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
+        Self { ctime: self.ctime, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
             == *self
     }
 
     /// Whether a pack ends after this file. The boundary depends only on the file's path and size,
     /// so a new file does not shift all later packs.
     fn ends_pack(&self) -> bool {
-        XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES / 2) < self.file.bytes
+        XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES_MAX / 2) < self.file.size_bytes
     }
 
     /// The time during which another write could still leave the file's timestamps unchanged. Some
     /// file systems count whole seconds.
     fn time_until_settled(&self, now: Duration) -> Duration {
-        let tick = Duration::from_millis(if self.changed.1 == 0 { 1020 } else { 20 });
-        let changed = Duration::new(self.changed.0.max(0) as u64, self.changed.1 as u32);
+        let tick = Duration::from_millis(if self.ctime.1 == 0 { 1020 } else { 20 });
+        let changed = Duration::new(self.ctime.0.max(0) as u64, self.ctime.1 as u32);
         tick.saturating_sub(now.abs_diff(changed))
     }
 }
@@ -101,8 +101,8 @@ impl Entry {
 pub fn scan(selection: &Selection) -> io::Result<Scan> {
     let now = clock_gettime(ClockId::Realtime);
     let now = Duration::new(now.tv_sec.max(0) as u64, now.tv_nsec as u32);
-    let walk = Walk::run(selection)?;
-    let unsettled = walk.groups.values().flatten().map(|entry| entry.time_until_settled(now)).max();
+    let walk = TreeWalker::run(selection)?;
+    let unsettled = walk.files_by_package.values().flatten().map(|entry| entry.time_until_settled(now)).max();
     if let Some(time) = unsettled.filter(|time| !time.is_zero()) {
         // Wait until any further write would change the timestamps, so that they identify the
         // contents that are read later.
@@ -116,25 +116,25 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
 ///
 /// # Errors
 /// One of them cannot be read.
-pub fn of_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
+pub fn scan_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
     let roots = paths.iter().map(|path| (path.into(), Kind::Installed)).collect();
     let selection = Selection { roots, library_path: None };
-    let mut walk = Walk::run(&selection)?;
+    let mut walk = TreeWalker::run(&selection)?;
     for path in paths {
-        walk.require_glibc(path, libraries::needs_of(path).and_then(|needs| needs.required_glibc));
-        walk.add_library_directory(&LibraryLocation { path: path.clone(), is_relative: false })?;
+        walk.require_glibc(path, libraries::read_dependencies(path).and_then(|needs| needs.required_glibc));
+        walk.add_library_directory(&LibraryLocation { path: path.clone(), is_origin_relative: false })?;
     }
     Ok(walk.finish(&selection))
 }
 
 #[derive(Debug, Default)]
-struct Walk {
+struct TreeWalker {
     /// The resolved roots. `unwalked` lists those that have not been walked yet.
     roots: BTreeMap<PathBuf, Kind>,
-    unwalked: VecDeque<PathBuf>,
+    pending_roots: VecDeque<PathBuf>,
     /// Files, by the package or root that they belong to.
-    groups: BTreeMap<PathBuf, Vec<Entry>>,
-    files: usize,
+    files_by_package: BTreeMap<PathBuf, Vec<ScannedFile>>,
+    file_count: usize,
     /// Files whose library dependencies are not yet resolved, each with the `RPATH` that it
     /// inherits.
     pending_binaries: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
@@ -142,13 +142,13 @@ struct Walk {
     links: BTreeMap<OsString, OsString>,
     /// The symbolic links that were met in directories, whose targets are not resolved yet.
     pending_symlinks: Vec<(PathBuf, Kind)>,
-    is_environment: bool,
+    is_python_environment: bool,
     listing: Listing,
 }
 
-impl Walk {
+impl TreeWalker {
     fn run(selection: &Selection) -> io::Result<Self> {
-        let mut walk = Self { is_environment: selection.library_path.is_some(), ..Self::default() };
+        let mut walk = Self { is_python_environment: selection.library_path.is_some(), ..Self::default() };
         for (path, kind) in &selection.roots {
             let resolved = match walk.resolve(path.as_ref()) {
                 Err(error) if is_unavailable(&error) && walk.is_editable(*kind) => continue,
@@ -162,7 +162,7 @@ impl Walk {
         walk.walk_roots()?;
         walk.listing.digest = walk.digest();
         if let Some(library_path) = &selection.library_path {
-            walk.add_libraries(Loader::new(library_path))?;
+            walk.add_libraries(LoaderSearchPath::new(library_path))?;
         }
         Ok(walk)
     }
@@ -171,19 +171,19 @@ impl Walk {
     /// since each machine updates those independently.
     fn digest(&self) -> [u8; 16] {
         let of_group =
-            |entries: &Vec<Entry>| digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>());
-        digest(&(self.groups.values().map(of_group).collect::<Vec<_>>(), &self.links))
+            |entries: &Vec<ScannedFile>| digest(&entries.iter().map(|one| &one.file).collect::<Vec<_>>());
+        digest(&(self.files_by_package.values().map(of_group).collect::<Vec<_>>(), &self.links))
     }
 
     fn add_root(&mut self, path: PathBuf, kind: Kind) {
         if !self.roots.contains_key(&path) {
             self.roots.insert(path.clone(), kind);
-            self.unwalked.push_back(path);
+            self.pending_roots.push_back(path);
         }
     }
 
     /// Whether the walk of some root has met `path`, or has left it out on purpose.
-    fn covers(&self, path: &Path) -> bool {
+    fn is_under_root(&self, path: &Path) -> bool {
         path.ancestors().any(|directory| self.roots.contains_key(directory))
     }
 
@@ -200,7 +200,7 @@ impl Walk {
             match first {
                 Component::Normal(name) if done.join(name).symlink_metadata()?.is_symlink() => {
                     links += 1;
-                    if links > LINKS_MAX {
+                    if links > SYMLINK_HOPS_MAX {
                         return Err(rustix::io::Errno::LOOP.into());
                     }
                     let target = fs::read_link(done.join(name))?;
@@ -209,7 +209,7 @@ impl Walk {
                 }
                 Component::Normal(name) => done.push(name),
                 Component::ParentDir => {
-                    if !self.covers(&done) {
+                    if !self.is_under_root(&done) {
                         self.directories.insert(done.clone().into());
                     }
                     done.pop();
@@ -223,10 +223,10 @@ impl Walk {
 
     fn walk_roots(&mut self) -> io::Result<()> {
         loop {
-            while let Some(root) = self.unwalked.pop_front() {
+            while let Some(root) = self.pending_roots.pop_front() {
                 let stat = root.symlink_metadata().map_err(error_context("read", &root))?;
                 match stat.is_dir() {
-                    true => self.walk(&root, None, self.roots[&root])?,
+                    true => self.walk_directory(&root, None, self.roots[&root])?,
                     false => self.add_file(&root, &root, &stat, self.roots[&root])?,
                 }
             }
@@ -236,14 +236,14 @@ impl Walk {
             let is_secret =
                 target.iter().any(|name| secrets::is_secret_name(&name.to_string_lossy()))
                     || target.metadata().is_ok_and(|stat| is_secret(&target, &stat, Kind::Own));
-            if !self.covers(&target) && !is_secret {
+            if !self.is_under_root(&target) && !is_secret {
                 self.add_root(target, if kind == Kind::Own { kind } else { Kind::Installed });
             }
         }
     }
 
     /// `group` is `None` at the top of a root.
-    fn walk(&mut self, directory: &Path, group: Option<&Path>, kind: Kind) -> io::Result<()> {
+    fn walk_directory(&mut self, directory: &Path, group: Option<&Path>, kind: Kind) -> io::Result<()> {
         let listed = fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut entries = match listed {
             // The program cannot use it either.
@@ -265,7 +265,7 @@ impl Walk {
             if self.roots.contains_key(&path) || is_secret(&path, &stat, kind) {
                 continue;
             } else if stat.is_dir() {
-                self.walk(&path, Some(group), kind)?;
+                self.walk_directory(&path, Some(group), kind)?;
             } else if stat.is_symlink() {
                 self.pending_symlinks.push((path, kind));
             } else if stat.mode() & 0o004 != 0 || stamp::may_read(None, &path) {
@@ -290,7 +290,7 @@ impl Walk {
     }
 
     fn is_editable(&self, kind: Kind) -> bool {
-        self.is_environment && kind == Kind::Own
+        self.is_python_environment && kind == Kind::Own
     }
 
     fn add_file(
@@ -303,54 +303,54 @@ impl Walk {
         if !stat.is_file() {
             return Ok(());
         }
-        self.files += 1;
-        if self.files > FILES_MAX {
+        self.file_count += 1;
+        if self.file_count > FILES_MAX {
             let cause =
                 format!("more than {FILES_MAX} files would be sent: pack them into archives");
             return Err(error_context("send", group)(io::Error::other(cause)));
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_root = self.roots.contains_key(path);
-        if self.is_environment && (is_root || name.ends_with(".so") || name.contains(".so.")) {
+        if self.is_python_environment && (is_root || name.ends_with(".so") || name.contains(".so.")) {
             self.pending_binaries.push_back((path.to_owned(), Vec::new()));
         }
-        let entry = Entry::new(path, stat, self.is_editable(kind));
-        self.groups.entry(group.to_owned()).or_default().push(entry);
+        let entry = ScannedFile::new(path, stat, self.is_editable(kind));
+        self.files_by_package.entry(group.to_owned()).or_default().push(entry);
         Ok(())
     }
 
     /// Adds the libraries that the files need, and those that these need. The first root is the
     /// interpreter.
-    fn add_libraries(&mut self, mut loader: Loader) -> io::Result<()> {
+    fn add_libraries(&mut self, mut loader: LoaderSearchPath) -> io::Result<()> {
         let mut is_first = true;
-        let mut heirs = BTreeSet::new();
+        let mut requeued = BTreeSet::new();
         while let Some((path, inherited)) = self.pending_binaries.pop_front() {
-            let Some(needs) = libraries::needs_of(&path) else { continue };
+            let Some(needs) = libraries::read_dependencies(&path) else { continue };
             if std::mem::take(&mut is_first) {
                 loader.set_interpreter(&path, &needs);
             }
             self.require_glibc(&path, needs.required_glibc);
             let rpath = libraries::rpath_for_dependencies(&path, &needs, &inherited);
-            for found in loader.find(&path, &needs, &rpath) {
+            for found in loader.find_libraries(&path, &needs, &rpath) {
                 let Ok(library) = self.resolve(&found.path) else { continue };
                 self.add_library_directory(&found)?;
                 // The loader loads a library once, for the first file that needs it.
-                if !rpath.is_empty() && heirs.insert(library.clone()) {
+                if !rpath.is_empty() && requeued.insert(library.clone()) {
                     self.pending_binaries.push_back((library.clone(), rpath.clone()));
                 }
-                if !self.covers(&library) {
+                if !self.is_under_root(&library) {
                     self.add_root(library, Kind::Installed);
                 }
             }
             self.walk_roots()?;
         }
-        loader.sort(&mut self.listing.libraries);
+        loader.sort_in_search_order(&mut self.listing.library_directories);
         Ok(())
     }
 
     fn require_glibc(&mut self, path: &Path, needed: Option<Version>) {
-        if needed > self.listing.glibc.as_ref().map(|(version, _)| *version) {
-            self.listing.glibc = needed.map(|version| (version, path.into()));
+        if needed > self.listing.required_glibc.as_ref().map(|(version, _)| *version) {
+            self.listing.required_glibc = needed.map(|version| (version, path.into()));
         }
     }
 
@@ -358,8 +358,8 @@ impl Walk {
     /// `$ORIGIN`.
     fn add_library_directory(&mut self, found: &LibraryLocation) -> io::Result<()> {
         let directory = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
-        if !found.is_relative && !self.listing.libraries.contains(&directory) {
-            self.listing.libraries.push(directory);
+        if !found.is_origin_relative && !self.listing.library_directories.contains(&directory) {
+            self.listing.library_directories.push(directory);
         }
         Ok(())
     }
@@ -367,24 +367,24 @@ impl Walk {
     fn finish(self, selection: &Selection) -> Scan {
         let mut listing = self.listing;
         let mut packs = BTreeMap::new();
-        for group in self.groups.into_values() {
+        for group in self.files_by_package.into_values() {
             let mut bytes = 0;
-            let go_together = |one: &Entry, next: &Entry| {
-                bytes += one.file.bytes;
-                let has_room = bytes + next.file.bytes <= PACK_BYTES && !one.ends_pack();
+            let go_together = |one: &ScannedFile, next: &ScannedFile| {
+                bytes += one.file.size_bytes;
+                let has_room = bytes + next.file.size_bytes <= PACK_BYTES_MAX && !one.ends_pack();
                 bytes *= u64::from(has_room);
                 has_room
             };
             for entries in group.chunk_by(go_together) {
                 let id = PackId(digest(&entries));
-                let bytes = entries.iter().map(|entry| round_to_blocks(entry.file.bytes)).sum();
-                listing.packs.push(ListedPack { id, bytes });
+                let disk_bytes = entries.iter().map(|entry| round_to_blocks(entry.file.size_bytes)).sum();
+                listing.packs.push(ListedPack { id, disk_bytes });
                 packs.insert(id, entries.to_vec());
             }
         }
         listing.selection = selection.clone();
         listing.directories = self.directories.into_iter().collect();
-        listing.links = self.links.into_iter().collect();
+        listing.symlinks = self.links.into_iter().collect();
         Scan { listing, packs }
     }
 }

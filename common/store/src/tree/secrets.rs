@@ -27,7 +27,7 @@ const SECRET_NAMES: [&str; 17] = [
 ];
 
 /// The largest file that is searched for a private key. A larger file is assumed not to be one.
-const KEY_BYTES_MAX: u64 = 16 << 10;
+const KEY_FILE_BYTES_MAX: u64 = 16 << 10;
 
 /// Whether a file or directory with this name is excluded, wherever it is.
 pub(super) fn is_secret_name(name: &str) -> bool {
@@ -47,12 +47,12 @@ pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
     match suffix {
         "env" | "p12" | "pfx" => true,
         "" | "csv" | "ini" | "json" | "toml" | "txt" | "yaml" | "yml" if is_named_so => true,
-        _ => may_be_key && bytes <= KEY_BYTES_MAX && has_private_key(path),
+        _ => may_be_key && bytes <= KEY_FILE_BYTES_MAX && has_private_key(path),
     }
 }
 
 fn has_private_key(path: &Path) -> bool {
     let mut text = Vec::new();
-    _ = File::open(path).and_then(|file| file.take(KEY_BYTES_MAX).read_to_end(&mut text));
+    _ = File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut text));
     String::from_utf8_lossy(&text).contains("PRIVATE KEY-----")
 }

@@ -33,7 +33,7 @@ use crate::blobs::{Claim, ReserveError, Store};
 const IDLE_TREES_MAX: usize = 16;
 
 /// The quota that a tree is charged for each directory.
-const DIRECTORY_BYTES: u64 = 4096;
+const BYTES_PER_DIRECTORY: u64 = 4096;
 
 /// Names a pack or a tree on a shelf.
 pub type Key = [u8; 16];
@@ -48,16 +48,16 @@ pub struct Shelf {
 #[derive(Debug, Default)]
 struct State {
     /// All items, keyed by the logical time of their last use.
-    items: BTreeMap<u64, Arc<Item>>,
+    items: BTreeMap<u64, Arc<ShelfItem>>,
     /// For each item that is believed to be intact, its key in `items`.
-    intact: BTreeMap<Key, u64>,
+    last_use_by_key: BTreeMap<Key, u64>,
     /// Counts uses, and numbers new items.
     clock: u64,
 }
 
 /// A pack or a tree. It stays while a clone of its `Arc` exists.
 #[derive(Debug)]
-pub struct Item {
+pub struct ShelfItem {
     directory: PathBuf,
     seal: Seal,
     /// For a tree, the packs to which its files are hard-linked.
@@ -68,13 +68,13 @@ pub struct Item {
 #[derive(Debug, Serialize, Deserialize)]
 struct Seal {
     key: Key,
-    bytes: u64,
+    disk_bytes: u64,
     /// For a tree, the keys of its packs. `None` for a pack.
-    packs: Option<Vec<Key>>,
-    digest: u64,
+    pack_keys: Option<Vec<Key>>,
+    metadata_digest: u64,
 }
 
-impl Item {
+impl ShelfItem {
     /// The directory that stands for `/` in a tree.
     pub fn root(&self) -> PathBuf {
         self.directory.join("root")
@@ -100,40 +100,40 @@ impl Shelf {
             let bytes = fs::read(path.join("seal")).unwrap_or_default();
             match codec::decode::<Seal>(&bytes) {
                 Ok(seal) => found.push((number, path, seal)),
-                Err(_) => remove(&path),
+                Err(_) => remove_directory(&path),
             }
         }
         // A tree is newer than its packs.
         found.sort_by_key(|(number, ..)| *number);
         for (_, directory, seal) in found {
-            let packs = seal.packs.iter().flatten().map(|key| state.get(key)).collect();
-            match (packs, store.claim_now(seal.bytes)) {
+            let packs = seal.pack_keys.iter().flatten().map(|key| state.get(key)).collect();
+            match (packs, store.try_claim(seal.disk_bytes)) {
                 (Some(_packs), Ok(_quota_claim)) => {
-                    _ = state.add(Item { directory, seal, _packs, _quota_claim });
+                    _ = state.add(ShelfItem { directory, seal, _packs, _quota_claim });
                 }
-                _ => remove(&directory),
+                _ => remove_directory(&directory),
             }
         }
         let shelf = Arc::new(Self { directory, state: Mutex::new(state) });
         let weak = Arc::downgrade(&shelf);
         store.set_release_callback(move || {
-            weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true))
+            weak.upgrade().is_some_and(|shelf| shelf.evict_oldest(|_| true))
         });
         Ok(shelf)
     }
 
     /// Returns the item with this key, if it exists and is intact. Blocks while it checks each of
     /// the item's files.
-    pub fn get(&self, key: &Key) -> Option<Arc<Item>> {
+    pub fn get(&self, key: &Key) -> Option<Arc<ShelfItem>> {
         let item = self.lock().get(key)?;
-        if digest(&item.root()).is_ok_and(|digest| digest == item.seal.digest) {
+        if metadata_digest(&item.root()).is_ok_and(|digest| digest == item.seal.metadata_digest) {
             return Some(item);
         }
         tracing::warn!(
             folder = ?item.directory,
             "the worker's copy of a program's files was modified; replacing it"
         );
-        self.lock().intact.remove(key);
+        self.lock().last_use_by_key.remove(key);
         None
     }
 
@@ -149,10 +149,10 @@ impl Shelf {
         blob: &[u8],
         room: Claim,
         store: &Store,
-    ) -> io::Result<Arc<Item>> {
+    ) -> io::Result<Arc<ShelfItem>> {
         let claim = |bytes| match bytes <= room.bytes() {
             true => Ok(room),
-            false => store.claim(bytes).map_err(storage_full),
+            false => store.claim(bytes).map_err(storage_full_error),
         };
         self.create_item(key, None, |directory| {
             pack::unpack(blob, pack, &directory.join("root"), claim)
@@ -168,13 +168,13 @@ impl Shelf {
         &self,
         key: Key,
         (listing, style): (&Listing, PathStyle),
-        packs: Vec<Arc<Item>>,
+        packs: Vec<Arc<ShelfItem>>,
         store: &Store,
         user: Option<User>,
-    ) -> io::Result<Arc<Item>> {
+    ) -> io::Result<Arc<ShelfItem>> {
         let roots: Vec<PathBuf> = packs.iter().map(|pack| pack.root()).collect();
         let tree = self.create_item(key, Some(packs), |directory| {
-            let directories = assemble::link(listing, style, &roots, &directory.join("root"))?;
+            let directories = assemble::link_tree(listing, style, &roots, &directory.join("root"))?;
             if listing.selection.library_path.is_some() {
                 assemble::share_bytecode(directory, &self.directory.join("bytecode"), user)?;
             }
@@ -185,11 +185,11 @@ impl Shelf {
                     .map_err(error_context("give away", directory))?;
                 make_directory(directory, 0o750)?;
             }
-            store.claim(directories * DIRECTORY_BYTES).map_err(storage_full)
+            store.claim(directories * BYTES_PER_DIRECTORY).map_err(storage_full_error)
         })?;
-        let is_tree = |item: &Item| item.seal.packs.is_some();
-        while self.lock().idle().filter(|(_, item)| is_tree(item)).count() > IDLE_TREES_MAX {
-            self.evict(is_tree);
+        let is_tree = |item: &ShelfItem| item.seal.pack_keys.is_some();
+        while self.lock().idle_items().filter(|(_, item)| is_tree(item)).count() > IDLE_TREES_MAX {
+            self.evict_oldest(is_tree);
         }
         Ok(tree)
     }
@@ -198,22 +198,22 @@ impl Shelf {
     fn create_item(
         &self,
         key: Key,
-        packs: Option<Vec<Arc<Item>>>,
+        packs: Option<Vec<Arc<ShelfItem>>>,
         fill: impl FnOnce(&Path) -> io::Result<Claim>,
-    ) -> io::Result<Arc<Item>> {
+    ) -> io::Result<Arc<ShelfItem>> {
         let directory = self.directory.join(self.lock().tick().to_string());
         let make = || {
             make_directory(&directory, 0o700)?;
             make_directory(&directory.join("root"), 0o755)?;
             let room = fill(&directory)?;
-            let packs = packs.as_ref().map(|all| all.iter().map(|pack| pack.seal.key).collect());
-            let digest = digest(&directory.join("root"))?;
-            let seal = Seal { key, bytes: room.bytes(), packs, digest };
+            let pack_keys = packs.as_ref().map(|all| all.iter().map(|pack| pack.seal.key).collect());
+            let digest = metadata_digest(&directory.join("root"))?;
+            let seal = Seal { key, disk_bytes: room.bytes(), pack_keys, metadata_digest: digest };
             fs::write(directory.join("seal"), encoded(&seal))?;
             Ok((seal, room))
         };
-        let (seal, _quota_claim) = make().inspect_err(|_: &io::Error| remove(&directory))?;
-        Ok(self.lock().add(Item {
+        let (seal, _quota_claim) = make().inspect_err(|_: &io::Error| remove_directory(&directory))?;
+        Ok(self.lock().add(ShelfItem {
             directory,
             seal,
             _packs: packs.unwrap_or_default(),
@@ -223,20 +223,20 @@ impl Shelf {
 
     /// Removes the least recently used idle item for which `is_evictable` holds. Returns whether
     /// there was one.
-    fn evict(&self, is_evictable: impl Fn(&Item) -> bool) -> bool {
+    fn evict_oldest(&self, is_evictable: impl Fn(&ShelfItem) -> bool) -> bool {
         let mut state = self.lock();
-        let oldest = state.idle().find(|(_, item)| is_evictable(item)).map(|(used, _)| used);
+        let oldest = state.idle_items().find(|(_, item)| is_evictable(item)).map(|(used, _)| used);
         let Some((used, item)) = oldest.and_then(|used| state.items.remove_entry(&used)) else {
             return false;
         };
-        if state.intact.get(&item.seal.key) == Some(&used) {
-            state.intact.remove(&item.seal.key);
+        if state.last_use_by_key.get(&item.seal.key) == Some(&used) {
+            state.last_use_by_key.remove(&item.seal.key);
         }
         if state.items.is_empty() {
-            remove(&self.directory.join("bytecode"));
+            remove_directory(&self.directory.join("bytecode"));
         }
         drop(state);
-        remove(&item.directory);
+        remove_directory(&item.directory);
         true
     }
 
@@ -251,38 +251,38 @@ impl State {
         self.clock
     }
 
-    fn add(&mut self, item: impl Into<Arc<Item>>) -> Arc<Item> {
+    fn add(&mut self, item: impl Into<Arc<ShelfItem>>) -> Arc<ShelfItem> {
         let item = item.into();
         let now = self.tick();
-        self.intact.insert(item.seal.key, now);
+        self.last_use_by_key.insert(item.seal.key, now);
         self.items.insert(now, Arc::clone(&item));
         item
     }
 
     /// Counts as a use.
-    fn get(&mut self, key: &Key) -> Option<Arc<Item>> {
-        let item = self.items.remove(self.intact.get(key)?)?;
+    fn get(&mut self, key: &Key) -> Option<Arc<ShelfItem>> {
+        let item = self.items.remove(self.last_use_by_key.get(key)?)?;
         Some(self.add(item))
     }
 
-    fn idle(&self) -> impl Iterator<Item = (u64, &Item)> {
+    fn idle_items(&self) -> impl Iterator<Item = (u64, &ShelfItem)> {
         let idle = self.items.iter().filter(|(_, item)| Arc::strong_count(item) == 1);
         idle.map(|(used, item)| (*used, &**item))
     }
 }
 
-fn storage_full(error: ReserveError) -> io::Error {
+fn storage_full_error(error: ReserveError) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, error)
 }
 
 /// A digest of the names, lengths and times in a directory, in whichever order they are listed.
-fn digest(directory: &Path) -> io::Result<u64> {
+fn metadata_digest(directory: &Path) -> io::Result<u64> {
     let mut sum = 0u64;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let stat = entry.metadata()?;
         let state = match stat.is_dir() {
-            true => digest(&entry.path())?,
+            true => metadata_digest(&entry.path())?,
             false => stat.len().rotate_left(32) ^ (stat.mtime() ^ stat.mtime_nsec() << 31) as u64,
         };
         let name = entry.file_name();
@@ -311,7 +311,7 @@ fn make_writable(directory: &Path) {
     }
 }
 
-pub(super) fn remove(directory: &Path) {
+pub(super) fn remove_directory(directory: &Path) {
     _ = fs::remove_file(directory.join("seal"));
     make_writable(directory);
     if let Err(error) = fs::remove_dir_all(directory)

@@ -26,7 +26,7 @@ const ROOTS_MAX: usize = 64;
 pub type User = (u32, u32);
 
 /// Makes the stamp of a tree on this machine.
-pub fn of_tree(tree: TreeId, selection: &Selection) -> String {
+pub fn for_tree(tree: TreeId, selection: &Selection) -> String {
     let mut stamp = format!("{tree} {}", boot_id());
     let roots = Some(&selection.roots).filter(|roots| roots.len() <= ROOTS_MAX);
     for (path, _) in roots.into_iter().flatten() {
@@ -44,7 +44,7 @@ pub fn tree_id(stamp: &str) -> Option<TreeId> {
 /// Whether the roots here are those of the program, on the same machine or on a network file
 /// system, and `user` may read them. Equal inodes alone prove nothing: a disk may be the clone of
 /// another. Blocks.
-pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
+pub fn is_tree_shared(stamp: &str, user: Option<User>) -> bool {
     let Some((head, roots)) = stamp.split_once('\n') else { return false };
     let boot = head.split_once(' ').map_or("", |(_, boot)| boot);
     roots.split('\n').all(|line| match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
@@ -54,10 +54,10 @@ pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
 }
 
 /// The stamp of one file or directory, such as the working directory: `BOOT INODE DEVICE`.
-pub fn of_path(path: &Path) -> String {
-    static BOOT: LazyLock<String> = LazyLock::new(boot_id);
+pub fn for_path(path: &Path) -> String {
+    static BOOT_ID: LazyLock<String> = LazyLock::new(boot_id);
     let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
-    format!("{} {inode} {device}", *BOOT)
+    format!("{} {inode} {device}", *BOOT_ID)
 }
 
 /// As [`is_shared`], for the stamp of `path` alone.

@@ -11,7 +11,7 @@ use allhands_common::id::{ClusterId, TreeId};
 use tempfile::TempDir;
 
 use super::scan::{Scan, scan};
-use super::shelf::{Item, Shelf};
+use super::shelf::{ShelfItem, Shelf};
 use super::{Kind, PathStyle, Selection, digest, pack, stamp, under_root};
 use crate::blobs::Store;
 
@@ -47,11 +47,11 @@ impl Rig {
         scan(&self.select(paths, kind)).unwrap()
     }
 
-    fn bring(&self, scan: &Scan) -> std::io::Result<Arc<Item>> {
+    fn bring(&self, scan: &Scan) -> std::io::Result<Arc<ShelfItem>> {
         let packs = scan.listing.packs.iter().map(|listed| {
             let mut blob = Vec::new();
             pack::encode_files(&scan.packs[&listed.id])?.read_to_end(&mut blob)?;
-            let room = self.store.claim(listed.bytes).map_err(std::io::Error::other)?;
+            let room = self.store.claim(listed.disk_bytes).map_err(std::io::Error::other)?;
             self.shelf.unpack(listed.id.0, *listed, &blob, room, &self.store)
         });
         let packs = packs.collect::<Result<_, _>>()?;
@@ -64,14 +64,14 @@ impl Rig {
         )
     }
 
-    fn path_in(&self, tree: &Item, path: &str) -> PathBuf {
+    fn path_in(&self, tree: &ShelfItem, path: &str) -> PathBuf {
         under_root(&tree.root(), self.own.join(path))
     }
 }
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        super::shelf::remove(&self.directory.path().join("trees"));
+        super::shelf::remove_directory(&self.directory.path().join("trees"));
     }
 }
 
@@ -204,7 +204,7 @@ fn malicious_file_listing_cannot_write_outside_the_target_directory() {
     scan.listing.directories.push("/../../escaped".into());
     assert!(rig.bring(&scan).is_err());
     scan.listing.directories.clear();
-    scan.listing.links = vec![("/up".into(), "../..".into()), ("/up/escaped".into(), "x".into())];
+    scan.listing.symlinks = vec![("/up".into(), "../..".into()), ("/up/escaped".into(), "x".into())];
     assert!(rig.bring(&scan).is_err());
     assert!(rig.directory.path().join("trees/escaped").symlink_metadata().is_err());
 }
@@ -218,7 +218,7 @@ fn unpacking_a_truncated_archive_is_an_error() {
     let mut blob = Vec::new();
     pack::encode_files(&scan.packs[&listed.id]).unwrap().read_to_end(&mut blob).unwrap();
     for length in 0..blob.len() {
-        let room = rig.store.claim(listed.bytes).unwrap();
+        let room = rig.store.claim(listed.disk_bytes).unwrap();
         assert!(rig.shelf.unpack(listed.id.0, listed, &blob[..length], room, &rig.store).is_err());
     }
 }
@@ -227,9 +227,9 @@ fn unpacking_a_truncated_archive_is_an_error() {
 fn shared_file_system_check_is_not_fooled_by_another_file_at_the_same_path() {
     let rig = Rig::new(1 << 30);
     rig.write("table", "1");
-    let stamp = stamp::of_tree(TreeId::default(), &rig.select(&["table"], Kind::Own));
-    assert!(stamp::is_shared(&stamp, None));
+    let stamp = stamp::for_tree(TreeId::default(), &rig.select(&["table"], Kind::Own));
+    assert!(stamp::is_tree_shared(&stamp, None));
     rig.write("other", "1");
     fs::rename(rig.own.join("other"), rig.own.join("table")).unwrap();
-    assert!(!stamp::is_shared(&stamp, None));
+    assert!(!stamp::is_tree_shared(&stamp, None));
 }

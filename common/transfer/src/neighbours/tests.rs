@@ -28,7 +28,7 @@ fn start(
     quota_bytes: u64,
     lender: impl FnOnce(&Store) -> Arc<dyn Lender>,
 ) -> Process {
-    let directory = Directory::within(machine.path()).unwrap();
+    let directory = Directory::temporary_in(machine.path()).unwrap();
     let own = tempfile::tempdir().unwrap();
     let store = Store::open(own.path(), CLUSTER, quota_bytes).unwrap();
     let lender = lender(&store);
@@ -69,7 +69,7 @@ async fn store_gets_a_blob_from_another_store_on_the_same_machine() {
     assert!(requester.neighbours.fetch(longer, 0..BYTES).await.is_none(), "its handle lies");
     // Where there is no room for all of it there is for what is wanted.
     let part = small.neighbours.fetch(blob, 5..CHUNK).await.unwrap();
-    assert_eq!(part.blob().present().into_iter().flatten().collect::<Vec<_>>(), [0]);
+    assert_eq!(part.blob().present_chunks().into_iter().flatten().collect::<Vec<_>>(), [0]);
     let all = requester.neighbours.fetch(blob, 5..CHUNK).await.unwrap();
     drop(lender);
     assert!(*all.blob().map(0..BYTES).unwrap() == content());
@@ -100,7 +100,7 @@ async fn unresponsive_store_on_the_same_machine_is_asked_only_once() {
     let mut requester = start(&machine, CLUSTER, 1 << 30, of_store);
     // The kernel still accepts connections for a stopped process, but no response comes.
     let stopped = [(); 2].map(|()| {
-        let directory = Directory::within(machine.path()).unwrap();
+        let directory = Directory::temporary_in(machine.path()).unwrap();
         let socket = directory.path().join(&requester.neighbours.socket);
         (std::os::unix::net::UnixListener::bind(socket).unwrap(), directory)
     });

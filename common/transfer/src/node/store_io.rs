@@ -86,7 +86,7 @@ pub(super) async fn store_chunk(
     id: ChunkId,
     pieces: Vec<Bytes>,
 ) -> WriteResult<()> {
-    let kept = blocking(move || match VerifiedChunk::join(&pieces, &id) {
+    let kept = blocking(move || match VerifiedChunk::from_pieces(&pieces, &id) {
         Some(verified) => store.write(blob, chunk, &verified).map(Some),
         None => Ok(None),
     });

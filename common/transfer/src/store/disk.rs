@@ -17,7 +17,7 @@ const NOT_STORED: &str = "cannot store the data";
 
 impl ChunkStore for Store {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
-        Ok(self.get_part(&blob).map(|blob| Arc::clone(blob.manifest())))
+        Ok(self.get_partial(&blob).map(|blob| Arc::clone(blob.manifest())))
     }
 
     fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
@@ -35,17 +35,17 @@ impl ChunkStore for Store {
     ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         let held = self.reserve_part(manifest, 0..0).map_err(GatherError::NoSpace);
         let in_use = held
-            .and_then(|held| held.gather(bytes))
+            .and_then(|held| held.gather_local(bytes))
             .map_err(|source| store_error(NOT_STORED, true, source))?;
         Ok((present_chunks(in_use.blob()), BlobGuard::new(in_use)))
     }
 
     fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
-        Ok(self.get_part(&blob).as_ref().map(present_chunks).unwrap_or_default())
+        Ok(self.get_partial(&blob).as_ref().map(present_chunks).unwrap_or_default())
     }
 
     fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
-        let Some(held) = self.get_part(&blob) else { return Ok(ChunkLookup::Absent) };
+        let Some(held) = self.get_partial(&blob) else { return Ok(ChunkLookup::Absent) };
         match held.read_chunk(chunk) {
             Ok(bytes) => Ok(ChunkLookup::Intact(bytes)),
             Err(ReadError::Damaged { .. }) => Ok(ChunkLookup::Damaged),
@@ -60,12 +60,12 @@ impl ChunkStore for Store {
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         let gone = || store_error(NOT_STORED, true, WriteError::Gone { id: blob });
-        let held = self.get_part(&blob).ok_or_else(gone)?;
+        let held = self.get_partial(&blob).ok_or_else(gone)?;
         let written = held.write_verified(chunk, bytes);
         written.map(drop).map_err(|source| {
             let retry_can_help = match source {
                 WriteError::Gone { .. } | WriteError::NoSpace(_) | WriteError::Io { .. } => true,
-                WriteError::OutOfRange { .. } | WriteError::Mismatch { .. } => false,
+                WriteError::OutOfRange { .. } | WriteError::HashMismatch { .. } => false,
             };
             store_error(NOT_STORED, retry_can_help, source)
         })
@@ -73,7 +73,7 @@ impl ChunkStore for Store {
 }
 
 fn present_chunks(blob: &Blob) -> ChunkSet {
-    blob.present().into_iter().map(|run| ChunkRange::new(run.start, run.end)).collect()
+    blob.present_chunks().into_iter().map(|run| ChunkRange::new(run.start, run.end)).collect()
 }
 
 fn store_error(

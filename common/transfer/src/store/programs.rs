@@ -105,7 +105,7 @@ impl ChunkStore for ProgramOverlay {
 
     fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
         let read = match self.assembly(blob) {
-            Some(assembly) => assembly.read(chunk),
+            Some(assembly) => assembly.read_chunk(chunk),
             None => match self.file(blob) {
                 Some((file, chunks)) if chunk < chunks => {
                     program::read_chunk(&file, chunk).map(Some)
@@ -123,7 +123,7 @@ impl ChunkStore for ProgramOverlay {
         let Some(assembly) = self.assembly(blob) else {
             return self.data.write(blob, chunk, bytes);
         };
-        assembly.write(chunk, bytes).map_err(|source| store_error("write", blob, chunk, source))
+        assembly.add_verified_chunk(chunk, bytes).map_err(|source| store_error("write", blob, chunk, source))
     }
 }
 
@@ -145,7 +145,7 @@ fn first_chunks(chunks: u32) -> ChunkSet {
 
 fn present(assembly: &Assembly) -> ChunkSet {
     let mut present = first_chunks(chunks_covering(0..assembly.manifest().bytes()).end);
-    for chunk in assembly.missing() {
+    for chunk in assembly.missing_chunks() {
         present.remove(ChunkRange::new(chunk, chunk + 1));
     }
     present

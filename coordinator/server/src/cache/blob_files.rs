@@ -50,7 +50,7 @@ impl BlobFiles {
         let mut own = self.private_directory.lock().unwrap_or_else(PoisonError::into_inner);
         let own = match &*own {
             Some(own) => own,
-            None => own.insert(Directory::within(&self.root)?),
+            None => own.insert(Directory::temporary_in(&self.root)?),
         };
         Ok(own.path().join(self.next_file_number.fetch_add(1, Ordering::Relaxed).to_string()))
     }

@@ -211,7 +211,7 @@ impl Reader<'_> {
             there.or_else(|| {
                 let row = self.table.blobs.get(&self.txn, &blob.id.0).ok()??;
                 let manifest = manifest_of(row).filter(|manifest| manifest.id() == blob.id)?;
-                store.adopt(manifest, self.table.files.link(&blob.id).ok()?)
+                store.add_external(manifest, self.table.files.link(&blob.id).ok()?)
             })
         };
         blobs.iter().map(lend).collect()

@@ -368,7 +368,7 @@ impl Shell {
         match result {
             Ok(assembly) => {
                 if let Some(upload) = self.programs.uploads.get_mut(&id) {
-                    upload.unrequested = assembly.missing().into();
+                    upload.unrequested = assembly.missing_chunks().into();
                     upload.assembly = Some(Arc::new(assembly));
                 }
                 self.continue_upload(id);

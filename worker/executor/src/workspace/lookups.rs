@@ -386,7 +386,7 @@ fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> 
         _ => return None,
     };
     let own = stat.filter(|_| place.owner == Owner::Worker);
-    let found_on_worker = own.map(|_| stamp::of_path(place.worker_path)).unwrap_or_default();
+    let found_on_worker = own.map(|_| stamp::for_path(place.worker_path)).unwrap_or_default();
     let detail =
         site.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
     Some(Lookup { kind, path: place.path.into(), found_on_worker, detail })

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use allhands_calls::error::Error;
 use allhands_common::id::TreeId;
 use allhands_common::net::random;
-use allhands_store::tree::scan::{Scan, of_libraries, scan};
+use allhands_store::tree::scan::{Scan, scan_libraries, scan};
 use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 
 /// The maximum number of registered trees. Each version of the listed files counts as one.
@@ -60,7 +60,7 @@ impl TreeSource {
 /// The system gives no random bytes.
 pub fn environment(selection: Selection) -> io::Result<String> {
     let id = TreeId(random::bytes()?);
-    let stamp = stamp::of_tree(id, &selection);
+    let stamp = stamp::for_tree(id, &selection);
     register_source(TreeSource { id, selection, scan: OnceLock::new() });
     Ok(stamp)
 }
@@ -70,10 +70,10 @@ pub fn environment(selection: Selection) -> io::Result<String> {
 pub(super) fn register_libraries() -> Result<Option<String>, Error> {
     static STAMP: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
         let paths = crate::libraries::non_system();
-        let scan = (!paths.is_empty()).then(|| of_libraries(paths)).transpose();
+        let scan = (!paths.is_empty()).then(|| scan_libraries(paths)).transpose();
         Ok(scan.map_err(|error| error.to_string())?.map(|scan| {
             let selection = scan.listing.selection.clone();
-            stamp::of_tree(register_scanned(scan), &selection)
+            stamp::for_tree(register_scanned(scan), &selection)
         }))
     });
     STAMP.clone().map_err(Error::files)
@@ -96,7 +96,7 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
         selection
             .roots
             .extend(subdirectories(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
-        Ok(stamp::of_tree(register_scanned(scan(&selection)?), &stamped))
+        Ok(stamp::for_tree(register_scanned(scan(&selection)?), &stamped))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))
 }

@@ -10,21 +10,21 @@ use std::sync::{Arc, MutexGuard};
 
 use allhands_os::disk::{Access, DiskFile};
 
-use super::super::blob::runs;
-use super::{Body, ChunkState, State};
+use super::super::blob::matching_ranges;
+use super::{BlobBody, ChunkState, BodyState};
 use crate::buffer::Buffer;
 
-impl Body {
+impl BlobBody {
     /// Copies the intact chunks into a new file, which replaces the old one. The quota does not
     /// count both files, because this is rare and brief.
-    pub(super) fn renew<'a>(
+    pub(super) fn renew_file<'a>(
         &'a self,
-        mut state: MutexGuard<'a, State>,
-    ) -> io::Result<MutexGuard<'a, State>> {
+        mut state: MutexGuard<'a, BodyState>,
+    ) -> io::Result<MutexGuard<'a, BodyState>> {
         let is_busy =
             |chunk: &ChunkState| matches!(chunk, ChunkState::Writing | ChunkState::Freeing);
         while state.renewing || state.chunks.iter().any(is_busy) {
-            state = self.wait(state);
+            state = self.wait_for_io(state);
         }
         if state.removed || !state.chunks.contains(&ChunkState::Damaged) {
             return Ok(state);
@@ -33,7 +33,7 @@ impl Body {
         let before = state.chunks.clone();
         drop(state);
         let path = &self.paths.renewed;
-        let copied = self.copy(&before, path);
+        let copied = self.copy_intact_chunks(&before, path);
         let mut state = self.lock();
         state.renewing = false;
         self.io_finished.notify_all();
@@ -46,8 +46,8 @@ impl Body {
             let taken = taken.map(|(before, now)| {
                 *before == ChunkState::Unallocated && *now != ChunkState::Unallocated
             });
-            runs(taken, true).iter().try_for_each(|run| new.allocate(self.byte_range(run)))?;
-            self.disk.rename(path, &self.paths.bytes)?;
+            matching_ranges(taken, true).iter().try_for_each(|run| new.allocate(self.byte_range(run)))?;
+            self.disk.rename(path, &self.paths.data)?;
             Ok(whole)
         });
         let whole = match placed {
@@ -71,12 +71,12 @@ impl Body {
     }
 
     /// Returns the new file, and which chunks were intact and copied.
-    fn copy(
+    fn copy_intact_chunks(
         &self,
         chunks: &[ChunkState],
         path: &Path,
     ) -> io::Result<(Arc<dyn DiskFile>, Vec<bool>)> {
-        let old = self.disk.open(&self.paths.bytes, Access::Read)?;
+        let old = self.disk.open(&self.paths.data, Access::Read)?;
         let new = match self.disk.create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 self.disk.remove(path)?;
@@ -85,19 +85,19 @@ impl Body {
             new => new?,
         };
         new.set_length(self.manifest.bytes())?;
-        for run in runs(chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true) {
+        for run in matching_ranges(chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true) {
             new.allocate(self.byte_range(&run))?;
         }
-        let mut bytes = Buffer::take();
+        let mut bytes = Buffer::from_pool();
         let mut copied = vec![false; chunks.len()];
         for ((index, state), copied) in (0..).zip(chunks).zip(&mut copied) {
-            let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk(index))
+            let (Some(range), Some(chunk)) = (self.manifest.chunk_byte_range(index), self.chunk_id(index))
             else {
                 break;
             };
             *copied = state.is_present()
                 && old.read_at(bytes.resize(range.end - range.start), range.start).is_ok()
-                && self.checksums.are_intact(index, &bytes, &chunk);
+                && self.checksums.is_chunk_intact(index, &bytes, &chunk);
             if *copied {
                 new.write_at(&bytes, range.start)?;
             }

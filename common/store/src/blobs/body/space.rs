@@ -12,10 +12,10 @@ use allhands_os::disk::{Access, DiskFile};
 
 use rustix::fs::fstat;
 
-use super::super::blob::runs;
+use super::super::blob::matching_ranges;
 use super::super::entry::entry_bytes;
 use super::super::index::round_to_blocks;
-use super::{Body, ChunkState, State};
+use super::{BlobBody, ChunkState, BodyState};
 use crate::mapped;
 
 /// Evicted chunks whose space is not yet freed.
@@ -25,14 +25,14 @@ pub(in super::super) struct EvictedChunks {
     chunks: Vec<Range<u32>>,
 }
 
-impl Body {
+impl BlobBody {
     /// Its disk usage, including its entry; 0 for an external blob.
     pub(in super::super) fn disk_bytes(&self) -> u64 {
         if self.is_external {
             return 0;
         }
         let state = self.lock();
-        let taken = runs(state.chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true);
+        let taken = matching_ranges(state.chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true);
         drop(state);
         round_to_blocks(entry_bytes(self.manifest.bytes())) + self.disk_bytes_of(&taken)
     }
@@ -53,14 +53,14 @@ impl Body {
 
     /// Returns the chunks in the range that have no space allocated. Called for each chunk that is
     /// written. Waits for chunks that are being freed.
-    pub(in super::super) fn unallocated(&self, chunks: Range<u32>) -> Vec<Range<u32>> {
+    pub(in super::super) fn unallocated_chunks(&self, chunks: Range<u32>) -> Vec<Range<u32>> {
         let at = chunks.start as usize..chunks.end as usize;
         let mut state = self.lock();
         while state.chunks.get(at.clone()).unwrap_or_default().contains(&ChunkState::Freeing) {
-            state = self.wait(state);
+            state = self.wait_for_io(state);
         }
         let of = state.chunks.get(at).unwrap_or_default();
-        let mut unallocated = runs(of.iter().map(|chunk| *chunk == ChunkState::Unallocated), true);
+        let mut unallocated = matching_ranges(of.iter().map(|chunk| *chunk == ChunkState::Unallocated), true);
         drop(state);
         for run in &mut unallocated {
             *run = chunks.start + run.start..chunks.start + run.end;
@@ -72,16 +72,16 @@ impl Body {
     pub(in super::super) fn allocate_space(&self, unallocated: &[Range<u32>]) -> io::Result<()> {
         let state = self.lock();
         if state.removed {
-            // The path may belong to another `Body` now.
+            // The path may belong to another `BlobBody` now.
             return Ok(());
         }
-        let file = self.disk.open(&self.paths.bytes, Access::Write);
+        let file = self.disk.open(&self.paths.data, Access::Write);
         drop(state);
         match file {
             Ok(file) => {
                 let mut bytes = unallocated.iter().map(|run| self.byte_range(run));
                 let taken = bytes.try_for_each(|bytes| file.allocate(bytes));
-                taken.inspect_err(|_| self.free_in(&*file, unallocated))?;
+                taken.inspect_err(|_| self.free_in_file(&*file, unallocated))?;
             }
             // The file was sealed, and then a crash lost some claims. These chunks will go into a
             // new file, which has space.
@@ -113,7 +113,7 @@ impl Body {
     /// Whether any part may be mapped. False if the file cannot be opened.
     pub(in super::super) fn is_mapped(&self) -> bool {
         let state = self.lock();
-        self.open(&state).is_ok_and(|file| {
+        self.open_for_reading(&state).is_ok_and(|file| {
             mapped::marked_ranges(file.as_fd(), 0..self.manifest.bytes())
                 .is_ok_and(|all| !all.is_empty())
         })
@@ -125,7 +125,7 @@ impl Body {
     }
 
     /// The chunks that have space allocated, here or not, and are neither in use nor mapped.
-    fn idle_chunks(&self, state: &State) -> io::Result<Vec<Range<u32>>> {
+    fn idle_chunks(&self, state: &BodyState) -> io::Result<Vec<Range<u32>>> {
         if self.is_external || state.removed || state.renewing {
             return Ok(Vec::new());
         }
@@ -133,7 +133,7 @@ impl Body {
             !matches!(chunk, ChunkState::Unallocated | ChunkState::Writing | ChunkState::Freeing)
         };
         let mut idle: Vec<bool> = state.chunks.iter().map(takes).collect();
-        let file = self.disk.open(&self.paths.bytes, Access::Read)?;
+        let file = self.disk.open(&self.paths.data, Access::Read)?;
         if fstat(file.as_fd())?.st_nlink > 1 {
             // The file is shared through a hard link (`external.rs`, `lending.rs`).
             return Ok(Vec::new());
@@ -145,7 +145,7 @@ impl Body {
                 used.fill(false);
             }
         }
-        Ok(runs(idle, true))
+        Ok(matching_ranges(idle, true))
     }
 
     /// Evicts the idle chunks; [`Self::free_evicted`] then frees their space. Returns `None` if
@@ -157,10 +157,10 @@ impl Body {
             return Ok(None);
         }
         if state.sealed {
-            self.disk.open(&self.paths.bytes, Access::Read)?.make_writable()?;
+            self.disk.open(&self.paths.data, Access::Read)?.make_writable()?;
             state.sealed = false;
         }
-        let file = self.disk.open(&self.paths.bytes, Access::Write)?;
+        let file = self.disk.open(&self.paths.data, Access::Write)?;
         // Makes concurrent readers of these chunks check again.
         state.generation += 1;
         for index in chunks.iter().cloned().flatten() {
@@ -198,15 +198,15 @@ impl Body {
     }
 
     /// Frees space that a crash has left allocated for chunks that are not here.
-    pub(in super::super) fn free(&self, unallocated: &[Range<u32>]) {
-        match self.disk.open(&self.paths.bytes, Access::Write) {
-            Ok(file) => self.free_in(&*file, unallocated),
+    pub(in super::super) fn free_leftover_space(&self, unallocated: &[Range<u32>]) {
+        match self.disk.open(&self.paths.data, Access::Write) {
+            Ok(file) => self.free_in_file(&*file, unallocated),
             Err(error) => self.warn_cannot_free(&error),
         }
     }
 
     /// As [`Self::free`], on an open file, whose path may belong to another `Body` by now.
-    fn free_in(&self, file: &dyn DiskFile, unallocated: &[Range<u32>]) {
+    fn free_in_file(&self, file: &dyn DiskFile, unallocated: &[Range<u32>]) {
         let free = || {
             // The file is shared through a hard link. The other store may have these chunks, and
             // have them mapped.

@@ -13,9 +13,9 @@ fn chunks_can_arrive_in_any_order() {
     let store = open(dir.path());
     let content = content(1, 3 * CHUNK + 5);
     let blob = store.reserve(&manifest(&content)).unwrap();
-    assert_eq!(blob.missing(), run(0, 4));
+    assert_eq!(blob.missing_chunks(), run(0, 4));
     write(&blob, &content, [3, 1]);
-    assert_eq!((blob.present(), blob.missing()), (vec![1..2, 3..4], vec![0..1, 2..3]));
+    assert_eq!((blob.present_chunks(), blob.missing_chunks()), (vec![1..2, 3..4], vec![0..1, 2..3]));
     assert!(!blob.is_complete());
     write(&blob, &content, [0, 2]);
     whole(&blob, &content);
@@ -41,11 +41,11 @@ fn chunk_with_wrong_bytes_is_rejected_and_stays_missing() {
     let blob = store.reserve(&manifest(&right)).unwrap();
     for bytes in [&wrong[..], &right[..CHUNK - 1], &[]] {
         let refused = blob.write_chunk(0, bytes);
-        assert!(matches!(refused, Err(WriteError::Mismatch { index: 0, .. })), "{refused:?}");
+        assert!(matches!(refused, Err(WriteError::HashMismatch { index: 0, .. })), "{refused:?}");
     }
     let beyond = blob.write_chunk(2, &[]);
     assert!(matches!(beyond, Err(WriteError::OutOfRange { index: 2, chunks: 2, .. })));
-    assert_eq!(blob.missing(), run(0, 2));
+    assert_eq!(blob.missing_chunks(), run(0, 2));
     stored(&store, &right);
     whole(&blob, &right);
 }
@@ -99,7 +99,7 @@ fn partial_and_complete_blobs_survive_a_restart() {
     let store = open(dir.path());
     whole(&store.get(&id(&full)).unwrap(), &full);
     let blob = store.get(&id(&part)).unwrap();
-    assert_eq!(blob.present(), [0..1, 7..9, 19..20]);
+    assert_eq!(blob.present_chunks(), [0..1, 7..9, 19..20]);
     assert_eq!(blob.write_chunk(7, chunk(&part, 7)).unwrap(), WriteOutcome::AlreadyPresent);
     write(&blob, &part, 0..20);
     whole(&blob, &part);
@@ -128,7 +128,7 @@ fn store_of_another_cluster_or_format_cannot_be_opened() {
     assert_eq!(fs::read(dir.path().join("stamp")).unwrap(), [&b"AHSTORE1"[..], &[7; 16]].concat());
     fs::write(dir.path().join("stamp"), b"something else that is there").unwrap();
     let strange = Store::open(dir.path(), CLUSTER, AMPLE);
-    assert!(matches!(strange, Err(OpenStoreError::BadStamp { .. })));
+    assert!(matches!(strange, Err(OpenStoreError::BadMarkerFile { .. })));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn restart_of_a_store_unpins_all_blobs_except_those_pinned_by_jobs() {
         }
         assert_eq!(store.list()[0].owners, owners);
         let other = store.pin(&id(b"other"), owners[0]);
-        assert!(matches!(other, Err(PinError::Unknown { .. })));
+        assert!(matches!(other, Err(PinError::UnknownBlob { .. })));
     }
     let store = open(dir.path());
     assert_eq!(store.list()[0].owners, owners[..2]);
@@ -180,7 +180,7 @@ fn only_unpinned_blobs_can_be_removed() {
     let blob = stored(&store, &content);
     store.pin(&blob.id(), Owner::Lease(1)).unwrap();
     let refused = store.remove(&blob.id());
-    assert!(matches!(refused, Err(PinError::Pinned { owner: Owner::Lease(1), others: 0, .. })));
+    assert!(matches!(refused, Err(PinError::Pinned { owner: Owner::Lease(1), other_owners: 0, .. })));
     store.release(&blob.id(), Owner::Lease(1));
 
     let map = blob.map(0..content.len() as u64).unwrap();
@@ -188,7 +188,7 @@ fn only_unpinned_blobs_can_be_removed() {
     assert!(store.remove(&blob.id()).unwrap().is_some());
     assert!(store.remove(&blob.id()).unwrap().is_none());
     assert!(names(dir.path(), "blobs").is_empty());
-    assert_eq!(store.usage().held_bytes, 0);
+    assert_eq!(store.usage().used_bytes, 0);
     assert!(matches!(blob.read_chunk(0), Err(ReadError::Gone { .. })));
     assert!(matches!(blob.map(0..1), Err(ReadError::Gone { .. })));
     let written = blob.write_chunk(0, chunk(&content, 0));
@@ -235,7 +235,7 @@ fn opening_a_store_removes_its_orphaned_files_but_not_unrelated_ones() {
     assert_eq!(names(dir.path(), "blobs"), left);
     assert_eq!(names(dir.path(), "incoming"), [] as [String; 0]);
     assert_eq!(names(dir.path(), "pins"), [format!("job-1.{}", id(&content))]);
-    assert_eq!(store.usage().held_bytes, taken(content.len()));
+    assert_eq!(store.usage().used_bytes, taken(content.len()));
     whole(&store.get(&id(&content)).unwrap(), &content);
 }
 
@@ -271,5 +271,5 @@ fn store_can_be_set_to_delete_a_blob_as_soon_as_it_has_no_handle_or_pin() {
     assert!(store.get(&id).is_some(), "it is pinned");
     store.release(&id, owner);
     assert!(store.get(&id).is_none() && store.list().is_empty());
-    assert_eq!((&*map, store.usage().held_bytes), (&b"some bytes"[..], 0));
+    assert_eq!((&*map, store.usage().used_bytes), (&b"some bytes"[..], 0));
 }

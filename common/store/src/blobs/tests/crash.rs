@@ -271,7 +271,7 @@ fn workload(dir: &Path, contents: &Contents) -> Vec<Record> {
     // The disk spoils a chunk of a durable blob: the chunk is written again, and the blob made
     // durable again.
     recorder.note(Record::Spoilt(0, 1));
-    let bytes = Layout::new(dir).blob(&blob.id()).bytes;
+    let bytes = Layout::new(dir).blob_paths(&blob.id()).data;
     let file = disk.number(&bytes);
     flip(dir, &blob.id(), CHUNK as u64 + 1);
     let spoilt = vec![both[CHUNK + 1] ^ 1];
@@ -403,7 +403,7 @@ fn check(
         }
     }
     let held: u64 = store.list().iter().map(|info| info.disk_bytes).sum();
-    if store.usage().held_bytes != held || names(dir, "blobs").len() != 2 * store.usage().blobs {
+    if store.usage().used_bytes != held || names(dir, "blobs").len() != 2 * store.usage().blob_count {
         return Err("files and index differ".to_owned());
     }
     for (which, (content, manifest)) in contents.iter().enumerate() {

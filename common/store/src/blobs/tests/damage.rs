@@ -34,7 +34,7 @@ fn a_flipped_bit_is_noticed_when_the_chunk_is_read() {
     let read = blob.read_chunk(1);
     assert!(matches!(read, Err(ReadError::Damaged { index: 1, .. })), "{read:?}");
     assert!(matches!(blob.read_chunk(1), Err(ReadError::Missing { index: 1, .. })));
-    assert_eq!(blob.missing(), run(1, 2));
+    assert_eq!(blob.missing_chunks(), run(1, 2));
     assert!(matches!(blob.map(0..content.len() as u64), Err(ReadError::Missing { index: 1, .. })));
     assert!(matches!(store.make_durable(&blob.id()), Err(SyncError::Incomplete { .. })));
     assert_eq!(*blob.map(0..CHUNK as u64).unwrap(), content[..CHUNK], "the others are");
@@ -73,7 +73,7 @@ fn blobs_found_at_restart_are_verified_before_mapping() {
     assert!(blob.is_complete(), "nobody has looked yet");
     let mapped = blob.map(0..content.len() as u64);
     assert!(matches!(mapped, Err(ReadError::Damaged { index: 9, .. })), "{mapped:?}");
-    assert_eq!(blob.missing(), run(9, 10));
+    assert_eq!(blob.missing_chunks(), run(9, 10));
     assert_eq!(*blob.map(0..10).unwrap(), content[..10]);
     heal(&blob, &content);
     whole(&blob, &content);
@@ -94,7 +94,7 @@ fn repairing_one_chunk_of_a_blob_detects_its_other_damaged_chunks() {
     assert!(blob.read_chunk(0).is_err());
     assert!(blob.read_chunk(2).is_err());
     blob.write_chunk(0, chunk(&content, 0)).unwrap();
-    assert_eq!(blob.missing(), run(2, 4));
+    assert_eq!(blob.missing_chunks(), run(2, 4));
     heal(&blob, &content);
     whole(&blob, &content);
 }
@@ -123,7 +123,7 @@ fn bit_flip_in_blob_metadata_loses_no_other_blob_and_serves_no_wrong_byte() {
             store.put_bytes(&content).unwrap();
             store.put_bytes(other).unwrap();
         }
-        let path = Layout::new(dir.path()).blob(&id).entry;
+        let path = Layout::new(dir.path()).blob_paths(&id).entry;
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[at as usize] ^= 1;
         std::fs::write(&path, bytes).unwrap();
@@ -166,7 +166,7 @@ fn partial_blob_is_completed_in_a_new_file_if_a_crash_left_the_old_one_unwritabl
     let content = content(1, 2 * CHUNK + 5);
     let id = stored(&open(dir.path()), &content).id();
     // The machine stopped when the seal was on the disk, and the claims of two chunks were not.
-    let path = Layout::new(dir.path()).blob(&id).entry;
+    let path = Layout::new(dir.path()).blob_paths(&id).entry;
     let mut bytes = std::fs::read(&path).unwrap();
     *bytes.last_mut().unwrap() = 0b010;
     std::fs::write(&path, bytes).unwrap();
@@ -175,7 +175,7 @@ fn partial_blob_is_completed_in_a_new_file_if_a_crash_left_the_old_one_unwritabl
     let disk = Arc::new(SpyDisk::new(spy.clone()));
     let store = Store::open_on(disk, dir.path(), CLUSTER, AMPLE).unwrap();
     let blob = store.get(&id).unwrap();
-    assert_eq!(blob.present(), run(1, 2));
+    assert_eq!(blob.present_chunks(), run(1, 2));
     let map = blob.map(CHUNK as u64..2 * CHUNK as u64).unwrap();
     write(&blob, &content, [0, 2]);
     assert!(spy.renewed.load(Ordering::Relaxed));

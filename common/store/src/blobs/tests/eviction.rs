@@ -82,7 +82,7 @@ fn full_store_fails_rather_than_evict_pinned_or_open_blobs() {
     assert!(matches!(refused, Err(PutError::Full(actual)) if actual == full), "{refused:?}");
     assert!(matches!(store.put(&big[..]), Err(PutError::Full(_))));
     assert_eq!(here(&store, 0..3), [0, 1, 2], "nothing goes in vain");
-    assert_eq!(store.usage().held_bytes, 3 * taken(SIZE));
+    assert_eq!(store.usage().used_bytes, 3 * taken(SIZE));
 
     drop(held);
     stored(&store, &big);
@@ -143,11 +143,11 @@ fn disk_usage_is_counted_in_whole_blocks_and_includes_metadata() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     store.put_bytes(b"a").unwrap();
-    assert_eq!(store.usage().held_bytes, 2 * 4096);
+    assert_eq!(store.usage().used_bytes, 2 * 4096);
     store.put_bytes(&content(1, CHUNK)).unwrap();
     let usage = store.usage();
-    assert_eq!(usage.held_bytes, 3 * 4096 + CHUNK as u64);
-    assert_eq!((usage.pinned_bytes, usage.blobs), (0, 2));
+    assert_eq!(usage.used_bytes, 3 * 4096 + CHUNK as u64);
+    assert_eq!((usage.pinned_bytes, usage.blob_count), (0, 2));
 }
 
 #[test]
@@ -160,14 +160,14 @@ fn partial_blob_uses_only_the_space_of_its_chunks() {
     let blob = store.reserve_part(&manifest(&large), 5 * chunk + 1..7 * chunk).unwrap();
     // In chunks; the file system has some blocks of its own.
     let on_disk = |id: &BlobId| {
-        let bytes = Layout::new(dir.path()).blob(id).bytes;
+        let bytes = Layout::new(dir.path()).blob_paths(id).data;
         std::fs::metadata(bytes).unwrap().blocks() * 512 / chunk
     };
     write(&blob, &large, [5, 6]);
-    assert_eq!((store.usage().held_bytes, on_disk(&blob.id())), (2 * chunk + 4096, 2));
+    assert_eq!((store.usage().used_bytes, on_disk(&blob.id())), (2 * chunk + 4096, 2));
     // Another that is wanted later, and the next one when it comes.
     blob.reserve(9 * chunk..10 * chunk).unwrap();
-    assert_eq!((store.usage().held_bytes, on_disk(&blob.id())), (3 * chunk + 4096, 3));
+    assert_eq!((store.usage().used_bytes, on_disk(&blob.id())), (3 * chunk + 4096, 3));
     assert!(matches!(store.reserve(&manifest(&large)), Err(ReserveError::Full(_))));
     assert_eq!(*blob.map(5 * chunk..7 * chunk).unwrap(), large[5 * CHUNK..7 * CHUNK]);
 
@@ -176,7 +176,7 @@ fn partial_blob_uses_only_the_space_of_its_chunks() {
     drop(store);
     let store = Store::open(dir.path(), CLUSTER, 4 * chunk).unwrap();
     let blob = store.get(&id(&large)).unwrap();
-    assert_eq!((store.usage().held_bytes, blob.present()), (2 * chunk + 4096, run(5, 7)));
+    assert_eq!((store.usage().used_bytes, blob.present_chunks()), (2 * chunk + 4096, run(5, 7)));
     assert_eq!(on_disk(&blob.id()), 2);
     write(&blob, &large, [40]);
     assert_eq!(*blob.map(40 * chunk..41 * chunk).unwrap(), large[40 * CHUNK..41 * CHUNK]);
@@ -190,9 +190,9 @@ fn growing_blob_evicts_other_blobs_but_not_its_own_chunks() {
     let long = content(1, 9 * CHUNK);
     let blob = store.reserve_part(&manifest(&long), 0..0).unwrap();
     write(&blob, &long, [0, 1, 2]);
-    assert_eq!(store.usage().blobs, 1);
+    assert_eq!(store.usage().blob_count, 1);
     drop(blob);
     // It goes as a whole, with what it takes.
     stored(&store, &content(3, 2 * CHUNK));
-    assert_eq!((store.usage().blobs, store.usage().held_bytes), (1, taken(2 * CHUNK)));
+    assert_eq!((store.usage().blob_count, store.usage().used_bytes), (1, taken(2 * CHUNK)));
 }

@@ -22,16 +22,16 @@ fn blob_saved_to_a_file_is_imported_by_another_store_without_a_copy() {
     let store = open(&dir.path().join("second"));
     store.enable_eager_removal();
     link_or_copy(&saved, &lent).unwrap();
-    let external = store.adopt(manifest(&content), lent.clone()).unwrap();
+    let external = store.add_external(manifest(&content), lent.clone()).unwrap();
     assert!(external.is_complete());
     whole(&external, &content);
-    assert_eq!(store.usage().held_bytes, 0);
+    assert_eq!(store.usage().used_bytes, 0);
     // Somebody else has it removed from where it was saved.
     fs::remove_file(&saved).unwrap();
     let map = external.map(0..content.len() as u64).unwrap();
     // One that comes again is the one that there is.
     fs::write(&saved, &content).unwrap();
-    let again = store.adopt(manifest(&content), saved.clone()).unwrap();
+    let again = store.add_external(manifest(&content), saved.clone()).unwrap();
     assert!(!saved.exists());
     drop((external, again));
     assert!(!lent.exists() && store.get(&id(&content)).is_none());
@@ -54,14 +54,14 @@ fn storing_a_blob_again_replaces_its_corrupt_imported_file() {
         let mut spoilt = content.clone();
         spoilt[CHUNK + 3] ^= 1;
         fs::write(&path, &spoilt).unwrap();
-        let external = store.adopt(manifest(&content), path).unwrap();
+        let external = store.add_external(manifest(&content), path).unwrap();
         assert!(*external.map(0..content.len() as u64).unwrap() == *spoilt, "nobody has looked");
         whole(&put(&store, &content), &content);
         // A good one stays.
         let path = dir.path().join("good");
         let other = &content[1..];
         fs::write(&path, other).unwrap();
-        let _external = store.adopt(manifest(other), path.clone()).unwrap();
+        let _external = store.add_external(manifest(other), path.clone()).unwrap();
         whole(&put(&store, other), other);
         assert!(path.exists());
     }
@@ -74,6 +74,6 @@ fn truncated_file_is_not_imported_as_a_blob() {
     let content = content(1, CHUNK);
     let path = dir.path().join("cut");
     fs::write(&path, &content[1..]).unwrap();
-    assert!(store.adopt(manifest(&content), path.clone()).is_none());
-    assert!(store.adopt(manifest(&content), path).is_none(), "there is nothing any more");
+    assert!(store.add_external(manifest(&content), path.clone()).is_none());
+    assert!(store.add_external(manifest(&content), path).is_none(), "there is nothing any more");
 }

@@ -166,13 +166,13 @@ fn sound(store: &Store, contents: &Contents) {
         }
     }
     let held: u64 = store.list().iter().map(|info| info.disk_bytes).sum();
-    assert_eq!(store.usage().held_bytes, held, "what failed takes no room");
+    assert_eq!(store.usage().used_bytes, held, "what failed takes no room");
 }
 
 fn reopened(dir: &Path, contents: &Contents) {
     let store = open(dir);
     sound(&store, contents);
-    assert_eq!(names(dir, "blobs").len(), 2 * store.usage().blobs, "orphans are collected");
+    assert_eq!(names(dir, "blobs").len(), 2 * store.usage().blob_count, "orphans are collected");
     assert_eq!(names(dir, "incoming"), [] as [String; 0]);
 }
 
@@ -266,7 +266,7 @@ fn full_disk_is_detected_at_allocation() {
     let refused = store.put_bytes(&big);
     assert!(matches!(refused, Err(PutError::DiskFull { bytes: 0, .. })), "{refused:?}");
     assert!(matches!(store.put(&big[..]), Err(PutError::DiskFull { .. })));
-    assert_eq!(store.usage().blobs, 1);
+    assert_eq!(store.usage().blob_count, 1);
     whole(&kept, b"held");
     assert_eq!(names(dir.path(), "incoming"), [] as [String; 0]);
     assert_eq!(names(dir.path(), "blobs").len(), 2);
@@ -295,7 +295,7 @@ fn write_to_a_full_disk_succeeds_once_unmapping_deleted_files_has_freed_their_sp
     let store = Store::open_on(disk, dir.path(), CLUSTER, AMPLE).unwrap();
     let keeps = Arc::clone(&mapped);
     let content = content(1, CHUNK + 5);
-    store.set_full_callback(move || keeps.store(false, Ordering::SeqCst));
+    store.set_unmap_callback(move || keeps.store(false, Ordering::SeqCst));
     let puts: [&dyn Fn() -> Result<Blob, PutError>; 2] =
         [&|| store.put_bytes(&content), &|| store.put(&content[..])];
     for put in puts {
@@ -352,7 +352,7 @@ fn failed_disk_write_aborts_storing_an_endless_stream() {
     let store = Store::open_on(disk, dir.path(), CLUSTER, u64::MAX / 2).unwrap();
     let put = store.put(io::repeat(1));
     assert!(matches!(put, Err(PutError::Io { .. })), "{put:?}");
-    assert_eq!(store.usage().held_bytes, 0);
+    assert_eq!(store.usage().used_bytes, 0);
     assert_eq!(names(dir.path(), "incoming"), [] as [String; 0]);
 }
 
@@ -380,7 +380,7 @@ fn blob_is_not_discarded_if_syncing_it_fails_with_too_many_open_files() {
     let blob = store.put_bytes(&content).unwrap();
     store.pin(&blob.id(), OWNER).unwrap();
     let layout = Layout::new(dir.path());
-    for path in [layout.blob(&blob.id()).bytes, layout.blobs, layout.pins] {
+    for path in [layout.blob_paths(&blob.id()).data, layout.blobs, layout.pins] {
         *short.0.lock().unwrap() = Some(path);
         let refused = store.make_durable(&blob.id());
         assert!(matches!(refused, Err(SyncError::Transient { .. })), "{refused:?}");
@@ -414,12 +414,12 @@ fn store_marks_evicted_chunks_as_missing_even_if_erasing_them_from_disk_fails() 
     let other = content(2, CHUNK);
     whole(&store.put_bytes(&other).unwrap(), &other);
     let blob = store.get(&id(&large)).unwrap();
-    assert_eq!(blob.present(), run(2, 3));
+    assert_eq!(blob.present_chunks(), run(2, 3));
     let unmapped = blob.map(4 * CHUNK as u64..5 * CHUNK as u64);
     assert!(matches!(unmapped, Err(ReadError::Missing { index: 4, .. })), "{unmapped:?}");
     assert!(*map == *chunk(&large, 2));
     let held: u64 = store.list().iter().map(|info| info.disk_bytes).sum();
-    assert_eq!(store.usage().held_bytes, held);
+    assert_eq!(store.usage().used_bytes, held);
     write(&blob, &large, 0..8);
     whole(&blob, &large);
 }
@@ -449,13 +449,13 @@ fn freeing_space_does_not_block_the_store() {
         let put = scope.spawn(|| whole(&store.put_bytes(&other).unwrap(), &other));
         slow.0.wait();
         let blob = store.get(&id(&long)).unwrap();
-        assert_eq!(blob.present(), run(0, 1));
+        assert_eq!(blob.present_chunks(), run(0, 1));
         assert!(blob.read_chunk(0).unwrap() == *map);
         store.pin(&blob.id(), OWNER).unwrap();
-        assert!(!put.is_finished() && store.usage().blobs == 1);
+        assert!(!put.is_finished() && store.usage().blob_count == 1);
         slow.0.wait();
     });
-    assert_eq!(store.usage().blobs, 2);
+    assert_eq!(store.usage().blob_count, 2);
 }
 
 /// The bytes may be mapped from a file that somebody writes.

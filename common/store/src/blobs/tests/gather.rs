@@ -16,7 +16,7 @@ fn chunk_hash_is_checked_whether_the_chunk_arrives_whole_or_in_pieces() {
     let bytes = content(1, 100);
     assert_eq!(VerifiedChunk::check(bytes.clone().into(), &ChunkId::of(b"other")), None);
     let pieces = [Bytes::copy_from_slice(&bytes[..40]), Bytes::copy_from_slice(&bytes[40..])];
-    let joined = VerifiedChunk::join(&pieces, &ChunkId::of(&bytes)).unwrap();
+    let joined = VerifiedChunk::from_pieces(&pieces, &ChunkId::of(&bytes)).unwrap();
     assert_eq!((joined.id(), &joined.bytes()[..]), (ChunkId::of(&bytes), &bytes[..]));
 }
 
@@ -28,7 +28,7 @@ fn verified_chunks_are_written_at_their_offsets() {
     let blob = store.reserve(&manifest(&content)).unwrap();
     for (index, bytes) in (0..).zip(content.chunks(CHUNK)) {
         let misplaced = blob.write_verified((index + 1) % 3, &verified(bytes));
-        assert!(matches!(misplaced, Err(WriteError::Mismatch { .. })), "{misplaced:?}");
+        assert!(matches!(misplaced, Err(WriteError::HashMismatch { .. })), "{misplaced:?}");
         assert_eq!(blob.write_verified(index, &verified(bytes)).unwrap(), WriteOutcome::Written);
         assert_eq!(
             blob.write_verified(index, &verified(bytes)).unwrap(),
@@ -52,7 +52,7 @@ fn chunk_with_the_right_hash_but_the_wrong_length_is_rejected() {
     let forged = Manifest::new(2 * CHUNK as u64, vec![ChunkId::of(&large); 2]).unwrap();
     let blob = store.reserve(&forged).unwrap();
     let refused = blob.write_verified(0, &verified(&large));
-    assert!(matches!(refused, Err(WriteError::Mismatch { index: 0, .. })), "{refused:?}");
+    assert!(matches!(refused, Err(WriteError::HashMismatch { index: 0, .. })), "{refused:?}");
 }
 
 #[test]
@@ -66,11 +66,11 @@ fn chunks_already_stored_in_another_blob_are_copied_locally() {
     // Somewhere else in the new blob, and twice.
     new.copy_within(0..CHUNK, 5 * CHUNK);
     let blob = store.reserve(&manifest(&new)).unwrap();
-    assert_eq!(blob.present(), Vec::<Range<u32>>::new());
-    blob.gather(CHUNK as u64..2 * CHUNK as u64).unwrap();
-    assert_eq!(blob.present(), run(1, 2), "only what is asked for");
-    blob.gather(0..new.len() as u64).unwrap();
-    assert_eq!(blob.missing(), run(3, 4));
+    assert_eq!(blob.present_chunks(), Vec::<Range<u32>>::new());
+    blob.gather_local(CHUNK as u64..2 * CHUNK as u64).unwrap();
+    assert_eq!(blob.present_chunks(), run(1, 2), "only what is asked for");
+    blob.gather_local(0..new.len() as u64).unwrap();
+    assert_eq!(blob.missing_chunks(), run(3, 4));
     write(&blob, &new, [3]);
     whole(&blob, &new);
 }
@@ -84,15 +84,15 @@ fn removed_or_damaged_chunks_are_not_reused_for_another_blob() {
     flip(dir.path(), &id(&old), CHUNK as u64 + 3);
     let new = [&old[..], &content(2, 5)].concat();
     let blob = store.reserve(&manifest(&new)).unwrap();
-    blob.gather(0..u64::MAX).unwrap();
-    assert_eq!(blob.missing(), vec![1..2, 3..4]);
+    blob.gather_local(0..u64::MAX).unwrap();
+    assert_eq!(blob.missing_chunks(), vec![1..2, 3..4]);
     drop(blob);
     assert!(
         store.remove(&id(&new)).unwrap().is_some() && store.remove(&id(&old)).unwrap().is_some()
     );
     let blob = store.reserve(&manifest(&new)).unwrap();
-    blob.gather(0..u64::MAX).unwrap();
-    assert_eq!(blob.missing(), run(0, 4));
+    blob.gather_local(0..u64::MAX).unwrap();
+    assert_eq!(blob.missing_chunks(), run(0, 4));
 }
 
 #[test]
@@ -105,9 +105,9 @@ fn chunks_found_at_startup_are_verified_before_reuse() {
     drop((blob, store));
     flip(dir.path(), &id(&content), 2 * CHUNK as u64);
     let blob = open(dir.path()).get(&id(&content)).unwrap();
-    assert_eq!(blob.present(), run(0, 3), "believed until it is looked at");
-    blob.gather(0..4 * CHUNK as u64).unwrap();
-    assert_eq!(blob.present(), run(0, 2));
+    assert_eq!(blob.present_chunks(), run(0, 3), "believed until it is looked at");
+    blob.gather_local(0..4 * CHUNK as u64).unwrap();
+    assert_eq!(blob.present_chunks(), run(0, 2));
     write(&blob, &content, [2, 3]);
     whole(&blob, &content);
 }
@@ -122,8 +122,8 @@ fn stored_chunk_is_not_reused_for_a_blob_whose_manifest_gives_it_the_wrong_lengt
     let [long, short] = [0, 1].map(|index| ChunkId::of(chunk(&old, index)));
     let forged = Manifest::new(CHUNK as u64 + 7, vec![short, long]).unwrap();
     let blob = store.reserve(&forged).unwrap();
-    blob.gather(0..u64::MAX).unwrap();
-    assert_eq!(blob.missing(), run(0, 2));
-    let path = Layout::new(dir.path()).blob(&forged.id()).bytes;
+    blob.gather_local(0..u64::MAX).unwrap();
+    assert_eq!(blob.missing_chunks(), run(0, 2));
+    let path = Layout::new(dir.path()).blob_paths(&forged.id()).data;
     assert_eq!(std::fs::metadata(path).unwrap().len(), forged.bytes());
 }

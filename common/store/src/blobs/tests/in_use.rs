@@ -50,8 +50,8 @@ fn bytes(chunks: &Range<u32>) -> Range<u64> {
 
 /// Has chunks here, as a transfer does, and maps them.
 fn fetch(blob: &Blob, content: &[u8], chunks: Range<u32>) -> Map {
-    let in_use = blob.gather(bytes(&chunks)).unwrap();
-    let here: Vec<u32> = blob.present().into_iter().flatten().collect();
+    let in_use = blob.gather_local(bytes(&chunks)).unwrap();
+    let here: Vec<u32> = blob.present_chunks().into_iter().flatten().collect();
     write(blob, content, chunks.clone().filter(|index| !here.contains(index)));
     let map = blob.map(bytes(&chunks)).unwrap();
     drop(in_use);
@@ -68,7 +68,7 @@ fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
     let used = Arc::new(stored(&store, &one).map(7..9).unwrap());
     let replica = Arc::clone(&kept);
     let user = Arc::downgrade(&used);
-    store.set_full_callback(move || {
+    store.set_unmap_callback(move || {
         let kept = replica.lock().unwrap().take();
         if let Some(kept) = kept {
             assert!(*kept == one, "who has it mapped keeps it");
@@ -84,7 +84,7 @@ fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
         drop(used);
         whole(&put.join().unwrap(), &two);
     });
-    assert_eq!((store.usage().blobs, store.usage().held_bytes), (1, taken(CHUNK)));
+    assert_eq!((store.usage().blob_count, store.usage().used_bytes), (1, taken(CHUNK)));
 }
 
 #[test]
@@ -110,18 +110,18 @@ fn blob_larger_than_the_store_can_be_read_slice_by_slice() {
         maps.push_back((at, fetch(&blob, &large, at..at + 1)));
         assert!(maps.iter().all(|(at, map)| **map == *chunk(&large, *at)));
         maps.drain(..maps.len().saturating_sub(2));
-        assert!(store.usage().held_bytes <= 3 * CHUNK_U64 + 4096);
-        assert_eq!(store.usage().held_bytes, store.list()[0].disk_bytes);
+        assert!(store.usage().used_bytes <= 3 * CHUNK_U64 + 4096);
+        assert_eq!(store.usage().used_bytes, store.list()[0].disk_bytes);
     }
-    assert_eq!(blob.present(), run(9, 12));
+    assert_eq!(blob.present_chunks(), run(9, 12));
     // Pinned, it keeps what it has.
     store.pin(&blob.id(), Owner::Lease(1)).unwrap();
-    let refused = blob.gather(0..CHUNK_U64);
+    let refused = blob.gather_local(0..CHUNK_U64);
     assert!(matches!(refused, Err(GatherError::NoSpace(ReserveError::Full(_)))));
-    assert_eq!(blob.present(), run(9, 12));
+    assert_eq!(blob.present_chunks(), run(9, 12));
     drop((refused, blob, maps, store));
     let store = Store::open(dir.path(), CLUSTER, 3 * CHUNK_U64 + 4096).unwrap();
-    assert_eq!(store.get(&id(&large)).unwrap().present(), run(9, 12));
+    assert_eq!(store.get(&id(&large)).unwrap().present_chunks(), run(9, 12));
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn space_reserved_for_an_abandoned_download_is_released() {
     let blob = store.reserve_part(&manifest(&long), 0..0).unwrap();
     // These fetches end before anything has come.
     for at in 0..10 {
-        drop(blob.gather(bytes(&(at..at + 3))).unwrap());
+        drop(blob.gather_local(bytes(&(at..at + 3))).unwrap());
     }
     assert!(*fetch(&blob, &long, 9..12) == long[9 * CHUNK..]);
 }
@@ -146,10 +146,10 @@ fn eviction_spares_the_mapped_chunks_of_a_complete_blob() {
     let two = content(2, 4 * CHUNK);
     let map = stored(&store, &one).map(2 * CHUNK_U64..3 * CHUNK_U64).unwrap();
     stored(&store, &two);
-    assert_eq!(store.get(&id(&one)).unwrap().present(), run(2, 3));
+    assert_eq!(store.get(&id(&one)).unwrap().present_chunks(), run(2, 3));
     assert_eq!(*map, one[2 * CHUNK..3 * CHUNK]);
     drop(map);
-    assert!(*fetch(&store.get_part(&id(&one)).unwrap(), &one, 4..6) == one[4 * CHUNK..]);
+    assert!(*fetch(&store.get_partial(&id(&one)).unwrap(), &one, 4..6) == one[4 * CHUNK..]);
 }
 
 /// Two arrays, each longer than the store. What all threads use together fits, so none of them is
@@ -165,7 +165,7 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     let contents = [content(1, 24 * CHUNK), content(2, 24 * CHUNK)];
     let kept: Arc<[Mutex<Option<Map>>; THREADS]> = Arc::default();
     let replica = Arc::clone(&kept);
-    store.set_full_callback(move || {
+    store.set_unmap_callback(move || {
         for kept in replica.iter() {
             drop(kept.lock().unwrap().take());
         }
@@ -195,13 +195,13 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
                     }
                     assert!(*map == *right, "it is as it was");
                     *kept.lock().unwrap() = Some(map);
-                    assert!(store.usage().held_bytes <= quota && on_disk(dir) <= quota + 64 * 1024);
+                    assert!(store.usage().used_bytes <= quota && on_disk(dir) <= quota + 64 * 1024);
                 }
             });
         }
     });
     let held: u64 = store.list().iter().map(|info| info.disk_bytes).sum();
-    assert_eq!(store.usage().held_bytes, held);
+    assert_eq!(store.usage().used_bytes, held);
 }
 
 #[derive(Debug, Clone)]
@@ -239,7 +239,7 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let quota = ROOM as u64 * CHUNK_U64 + 2 * 4096;
         let store = Store::open(dir.path(), CLUSTER, quota).unwrap();
-        store.set_full_callback(|| panic!("it fits"));
+        store.set_unmap_callback(|| panic!("it fits"));
         let contents = [content(1, 13 * CHUNK), content(2, 13 * CHUNK)];
         let blobs = contents.each_ref().map(|all| store.reserve_part(&manifest(all), 0..0).unwrap());
         let mut uses: BTreeMap<usize, (usize, Range<u32>, Use)> = BTreeMap::new();
@@ -252,7 +252,7 @@ proptest! {
                     let all: std::collections::BTreeSet<_> =
                         all.flat_map(|(which, chunks)| chunks.map(move |index| (which, index))).collect();
                     if all.len() <= ROOM {
-                        let in_use = blobs[which].gather(bytes(&chunks)).unwrap();
+                        let in_use = blobs[which].gather_local(bytes(&chunks)).unwrap();
                         uses.insert(who, (which, chunks, Use::Coming(in_use)));
                     }
                 }
@@ -268,12 +268,12 @@ proptest! {
                     Use::Mapped(map) => {
                         let right = chunks.start as usize * CHUNK..chunks.end as usize * CHUNK;
                         prop_assert!(**map == contents[*which][right]);
-                        prop_assert!(blobs[*which].has(bytes(chunks)));
+                        prop_assert!(blobs[*which].has_range(bytes(chunks)));
                     }
                     Use::Coming(in_use) => prop_assert_eq!(in_use.blob().id(), blobs[*which].id()),
                 }
             }
-            prop_assert!(store.usage().held_bytes <= quota);
+            prop_assert!(store.usage().used_bytes <= quota);
             prop_assert!(on_disk(dir.path()) <= quota + 64 * 1024);
         }
     }

@@ -12,7 +12,7 @@ use crate::blobs::*;
 const SIZE: usize = 3 * CHUNK + 5;
 
 fn inode(dir: &Path, id: &BlobId) -> u64 {
-    std::fs::metadata(Layout::new(dir).blob(id).bytes).unwrap().ino()
+    std::fs::metadata(Layout::new(dir).blob_paths(id).data).unwrap().ino()
 }
 
 #[test]
@@ -24,12 +24,12 @@ fn blob_hard_linked_into_a_second_store_survives_removal_from_the_first() {
     let lender = open(&ours);
     let store = open(&theirs);
     let lent = stored(&lender, &content).lend().unwrap().unwrap();
-    let shared = store.share(&manifest(&content), lent.as_fd()).unwrap().unwrap();
+    let shared = store.link_lent_file(&manifest(&content), lent.as_fd()).unwrap().unwrap();
     drop(lent);
     assert_eq!(inode(&ours, &shared.id()), inode(&theirs, &shared.id()));
-    assert_eq!(store.usage().held_bytes, lender.usage().held_bytes);
+    assert_eq!(store.usage().used_bytes, lender.usage().used_bytes);
     assert!(
-        store.share(&manifest(&content), File::open(&theirs).unwrap().as_fd()).unwrap().is_none()
+        store.link_lent_file(&manifest(&content), File::open(&theirs).unwrap().as_fd()).unwrap().is_none()
     );
     assert!(lender.remove(&shared.id()).unwrap().is_some());
     whole(&shared, &content);
@@ -64,13 +64,13 @@ fn recovery_from_damaged_metadata_leaves_a_file_shared_with_another_store_unchan
     let blob = stored(&lender, &content);
     let map = blob.map(0..SIZE as u64).unwrap();
     let lent = blob.lend().unwrap().unwrap();
-    drop(store.share(&manifest(&content), lent.as_fd()).unwrap().unwrap());
+    drop(store.link_lent_file(&manifest(&content), lent.as_fd()).unwrap().unwrap());
     drop((lent, store));
-    let entry = Layout::new(&theirs).blob(&id(&content)).entry;
+    let entry = Layout::new(&theirs).blob_paths(&id(&content)).entry;
     let mut bytes = std::fs::read(&entry).unwrap();
     *bytes.last_mut().unwrap() = 0b010;
     std::fs::write(&entry, bytes).unwrap();
-    assert_eq!(open(&theirs).get_part(&id(&content)).unwrap().present(), run(1, 2));
+    assert_eq!(open(&theirs).get_partial(&id(&content)).unwrap().present_chunks(), run(1, 2));
     assert!(*map == content);
 }
 
@@ -83,15 +83,15 @@ fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_stor
     let other = content(2, SIZE);
     let (tell, full) = mpsc::channel();
     let lender = Store::open(&ours, CLUSTER, taken(SIZE) + taken(CHUNK)).unwrap();
-    lender.set_full_callback(move || _ = tell.send(()));
+    lender.set_unmap_callback(move || _ = tell.send(()));
     drop(stored(&lender, &large));
-    let lent = lender.get_part(&id(&large)).unwrap().lend().unwrap().unwrap();
-    let map = lender.get_part(&id(&large)).unwrap().map(0..5).unwrap();
+    let lent = lender.get_partial(&id(&large)).unwrap().lend().unwrap().unwrap();
+    let map = lender.get_partial(&id(&large)).unwrap().map(0..5).unwrap();
     let store = open(&theirs);
     // A handle would keep it here.
     let here = || {
         let blobs = lender.list();
-        blobs.into_iter().find(|info| info.id == id(&large)).unwrap().present
+        blobs.into_iter().find(|info| info.id == id(&large)).unwrap().present_chunks
     };
     thread::scope(|scope| {
         // The new blob fits as soon as one idle chunk of the large blob is evicted.
@@ -99,7 +99,7 @@ fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_stor
         full.recv().unwrap();
         // It is on its way.
         assert_eq!(here(), run(0, 4));
-        let shared = store.share(&manifest(&large), lent.as_fd()).unwrap().unwrap();
+        let shared = store.link_lent_file(&manifest(&large), lent.as_fd()).unwrap().unwrap();
         drop(lent);
         full.try_iter().for_each(drop);
         for _ in 0..2 {
@@ -124,9 +124,9 @@ fn store_repairs_a_corrupt_hard_linked_blob_in_a_copy_of_its_own() {
     let store = open(&theirs);
     let lent = stored(&lender, &content).lend().unwrap().unwrap();
     flip(&ours, &id(&content), CHUNK as u64 + 7);
-    let shared = store.share(&manifest(&content), lent.as_fd()).unwrap().unwrap();
-    drop(shared.gather(0..SIZE as u64).unwrap());
-    assert_eq!(shared.missing(), run(1, 2));
+    let shared = store.link_lent_file(&manifest(&content), lent.as_fd()).unwrap().unwrap();
+    drop(shared.gather_local(0..SIZE as u64).unwrap());
+    assert_eq!(shared.missing_chunks(), run(1, 2));
     write(&shared, &content, [1]);
     whole(&shared, &content);
     assert_ne!(inode(&ours, &shared.id()), inode(&theirs, &shared.id()));
@@ -146,11 +146,11 @@ fn store_too_small_for_a_blob_copies_only_the_needed_chunks_from_another_store()
     write(&blob, &content, [3]);
     let lent = File::from(blob.lend().unwrap().unwrap());
     let store = Store::open(&theirs, CLUSTER, taken(CHUNK) + taken(5)).unwrap();
-    assert!(store.share(&manifest, lent.as_fd()).is_err());
+    assert!(store.link_lent_file(&manifest, lent.as_fd()).is_err());
     let part = store.reserve_part(&manifest, 0..0).unwrap();
     let range = CHUNK as u64 + 1..CHUNK as u64 + 9;
     drop(part.gather_with_file(range, Some(&lent)).unwrap());
-    assert_eq!(part.present(), run(1, 2));
+    assert_eq!(part.present_chunks(), run(1, 2));
     // Somebody has changed a file that was none of a store: what is not right is not taken.
     content[5] ^= 1;
     let changed = dir.path().join("changed");
@@ -158,7 +158,7 @@ fn store_too_small_for_a_blob_copies_only_the_needed_chunks_from_another_store()
     let other = open(&dir.path().join("other"));
     let blob = other.reserve_part(&manifest, 0..0).unwrap();
     drop(blob.gather_with_file(0..SIZE as u64, Some(&File::open(changed).unwrap())).unwrap());
-    assert_eq!(blob.missing(), run(0, 1));
+    assert_eq!(blob.missing_chunks(), run(0, 1));
 }
 
 /// Another disk, or none that gives files a second name.
@@ -173,7 +173,7 @@ fn store_evicts_no_blob_to_make_room_for_a_file_that_it_cannot_hard_link() {
     std::fs::write(&path, &content).unwrap();
     let nameless = File::open(&path).unwrap();
     std::fs::remove_file(path).unwrap();
-    assert!(store.share(&manifest(&content), nameless.as_fd()).unwrap().is_none());
+    assert!(store.link_lent_file(&manifest(&content), nameless.as_fd()).unwrap().is_none());
     whole(&store.get(&id(&self::content(2, SIZE))).unwrap(), &self::content(2, SIZE));
     assert_eq!(names(dir.path(), "incoming"), [] as [String; 0]);
 }

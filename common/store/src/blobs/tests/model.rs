@@ -270,7 +270,7 @@ impl Model {
                 let wrong = blob.write_chunk(index, b"wrong");
                 assert!(matches!(
                     wrong,
-                    Err(WriteError::Mismatch { .. } | WriteError::OutOfRange { .. })
+                    Err(WriteError::HashMismatch { .. } | WriteError::OutOfRange { .. })
                 ));
             }
             Operation::Put(which) => {
@@ -351,7 +351,7 @@ impl Model {
                         pinned.unwrap();
                         expected.owners.insert(owner);
                     }
-                    None => assert!(matches!(pinned, Err(PinError::Unknown { .. }))),
+                    None => assert!(matches!(pinned, Err(PinError::UnknownBlob { .. }))),
                 }
             }
             Operation::Release(which, owner) => {
@@ -421,7 +421,7 @@ impl Model {
     /// Several damaged chunks can become missing at once: those verified together, though the error
     /// names only one, and the others of a file that was renewed.
     fn forget_spoilt(&mut self, which: usize, blob: &Blob) {
-        let here: BTreeSet<u32> = blob.present().into_iter().flatten().collect();
+        let here: BTreeSet<u32> = blob.present_chunks().into_iter().flatten().collect();
         let expected = self.expected.get_mut(&which).unwrap();
         expected.here.retain(|index| here.contains(index) || !expected.spoilt.remove(index));
     }
@@ -487,13 +487,13 @@ impl Model {
         assert_eq!(list.len(), self.expected.len());
         for (which, expected) in &self.expected {
             let info = list.iter().find(|info| info.id == self.id(*which)).unwrap();
-            let here: BTreeSet<u32> = info.present.iter().cloned().flatten().collect();
+            let here: BTreeSet<u32> = info.present_chunks.iter().cloned().flatten().collect();
             assert_eq!(here, expected.here, "content {which}");
             assert_eq!(info.owners, expected.owners.iter().copied().collect::<Vec<_>>());
         }
         let usage = self.store().usage();
-        assert_eq!(usage.held_bytes, self.held());
-        assert!(usage.held_bytes <= self.quota);
+        assert_eq!(usage.used_bytes, self.held());
+        assert!(usage.used_bytes <= self.quota);
         let stays = |(which, expected): &(&usize, &Expected)| {
             !expected.is_for_the_cache_at_most() || self.handles.contains_key(which)
         };

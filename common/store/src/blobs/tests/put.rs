@@ -32,10 +32,10 @@ fn streaming_bytes_of_any_length_gives_the_same_blob_as_storing_them_at_once() {
             whole(&blob, &content);
         }
     }
-    assert_eq!(store.usage().blobs, 6);
+    assert_eq!(store.usage().blob_count, 6);
     assert_eq!(names(dir.path(), "incoming"), [] as [String; 0]);
-    let held: u64 = store.list().iter().map(|info| taken(info.bytes as usize)).sum();
-    assert_eq!(store.usage().held_bytes, held);
+    let held: u64 = store.list().iter().map(|info| taken(info.size_bytes as usize)).sum();
+    assert_eq!(store.usage().used_bytes, held);
     drop(store);
     let store = open(dir.path());
     whole(&store.get(&id(&content(3, CHUNK + 1))).unwrap(), &content(3, CHUNK + 1));
@@ -69,10 +69,10 @@ fn failing_input_stream_leaves_nothing_in_the_store() {
     let store = open(dir.path());
     let put = store.put(Broken(5));
     assert!(
-        matches!(&put, Err(PutError::Source(error)) if error.kind() == io::ErrorKind::ConnectionReset)
+        matches!(&put, Err(PutError::ReadSource(error)) if error.kind() == io::ErrorKind::ConnectionReset)
     );
     assert_eq!(names(dir.path(), "incoming"), [] as [String; 0]);
-    assert_eq!(store.usage().held_bytes, 0);
+    assert_eq!(store.usage().used_bytes, 0);
 }
 
 #[test]
@@ -82,9 +82,9 @@ fn stream_cannot_exceed_the_quota() {
     let content = content(1, 5 * CHUNK);
     let store = Store::open(dir.path(), CLUSTER, taken(content.len())).unwrap();
     whole(&store.put(&content[..]).unwrap(), &content);
-    assert_eq!(store.usage().held_bytes, taken(content.len()));
+    assert_eq!(store.usage().used_bytes, taken(content.len()));
     let endless = store.put(io::repeat(7));
     assert!(matches!(endless, Err(PutError::Full(_))));
-    assert_eq!(store.usage().held_bytes, 0, "it has evicted what it could");
+    assert_eq!(store.usage().used_bytes, 0, "it has evicted what it could");
     assert_eq!(names(dir.path(), "incoming"), [] as [String; 0]);
 }

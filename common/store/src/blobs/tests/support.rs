@@ -67,7 +67,7 @@ pub(super) fn whole(blob: &Blob, content: &[u8]) {
 
 /// Flips a bit of a blob's file at `at`, as a disk would.
 pub(super) fn flip(dir: &Path, id: &BlobId, at: u64) {
-    let path = Layout::new(dir).blob(id).bytes;
+    let path = Layout::new(dir).blob_paths(id).data;
     // It is sealed against whoever is not root.
     let mode = <fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode(0o600);
     fs::set_permissions(&path, mode).unwrap();

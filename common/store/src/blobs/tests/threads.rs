@@ -80,8 +80,8 @@ fn concurrent_put_read_and_evict_never_corrupt_data() {
     });
     assert_eq!(store.usage().pinned_bytes, 0);
     let held: u64 = store.list().iter().map(|info| info.disk_bytes).sum();
-    assert_eq!(store.usage().held_bytes, held);
-    assert_eq!(names(dir.path(), "blobs").len(), 2 * store.usage().blobs);
+    assert_eq!(store.usage().used_bytes, held);
+    assert_eq!(names(dir.path(), "blobs").len(), 2 * store.usage().blob_count);
 }
 
 #[test]

@@ -17,22 +17,22 @@ use crate::tree::{Listing, PathStyle, error_context, pack, under_root};
 
 /// Fills the empty directory `root` from the unpacked `packs`, and makes it read-only. Returns the
 /// number of its directories.
-pub(super) fn link(
+pub(super) fn link_tree(
     listing: &Listing,
     style: PathStyle,
     packs: &[PathBuf],
     root: &Path,
 ) -> io::Result<u64> {
     let mut directories = TreeDirectories { root, created: BTreeSet::from([root.to_owned()]) };
-    let mut with_paths = Vec::new();
+    let mut to_relocate = Vec::new();
     let is_relocated = style == PathStyle::Relocated;
     for pack in packs {
         for (number, file) in pack::read_index(pack)?.into_iter().enumerate() {
             let from = pack.join(number.to_string());
-            let to = directories.prepare(&file.path)?;
+            let to = directories.prepare_path(&file.path)?;
             let has_paths = || is_path_config(&to) || file.is_executable && is_script(&from, &to);
             if is_relocated && listing.selection.library_path.is_some() && has_paths() {
-                with_paths.push((
+                to_relocate.push((
                     from,
                     file,
                     File::create_new(&to).map_err(error_context("make", &to))?,
@@ -43,22 +43,22 @@ pub(super) fn link(
         }
     }
     for directory in &listing.directories {
-        let directory = directories.prepare(directory)?;
-        directories.make(&directory)?;
+        let directory = directories.prepare_path(directory)?;
+        directories.create_all(&directory)?;
     }
-    let links = listing.links.iter().map(|(link, target)| {
+    let links = listing.symlinks.iter().map(|(link, target)| {
         let target = Path::new(target);
         let moves = target.is_absolute()
             && (is_relocated || listing.must_link_into_copy(link.as_ref(), target));
         Ok((
-            directories.prepare(link)?,
+            directories.prepare_path(link)?,
             if moves { under_root(root, target) } else { target.into() },
         ))
     });
     for (link, target) in links.collect::<io::Result<Vec<_>>>()? {
         symlink(target, &link).map_err(error_context("make", &link))?;
     }
-    for (from, file, mut to) in with_paths {
+    for (from, file, mut to) in to_relocate {
         let text = fs::read(&from)?;
         to.write_all(&match Path::new(&file.path).parent() {
             Some(directory) if directory.ends_with("bin") => {
@@ -68,7 +68,7 @@ pub(super) fn link(
         })?;
         // The text differs between trees, so give the file a different mtime in each. Otherwise
         // Python would reuse the wrong bytecode.
-        let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(bytes(root)) >> 40);
+        let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(path_bytes(root)) >> 40);
         to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
         to.set_permissions(Permissions::from_mode(if file.is_executable { 0o555 } else { 0o444 }))?;
     }
@@ -80,16 +80,16 @@ pub(super) fn link(
 
 /// Makes the tree in `directory` share a bytecode cache under `all` with the other trees of `user`.
 /// After an installation, only the new package is then compiled.
-pub(super) fn share_bytecode(directory: &Path, all: &Path, user: Option<User>) -> io::Result<()> {
-    let shared = &all.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
-    make_directory(all, 0o711)?;
+pub(super) fn share_bytecode(directory: &Path, bytecode_root: &Path, user: Option<User>) -> io::Result<()> {
+    let shared = &bytecode_root.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
+    make_directory(bytecode_root, 0o711)?;
     make_directory(shared, 0o700)?;
     user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
     let mut directories =
         TreeDirectories { root: directory, created: BTreeSet::from([directory.to_owned()]) };
     symlink(
         shared,
-        directories.prepare(under_root("/bytecode".as_ref(), directory.join("root")).as_ref())?,
+        directories.prepare_path(under_root("/bytecode".as_ref(), directory.join("root")).as_ref())?,
     )
 }
 
@@ -100,7 +100,7 @@ struct TreeDirectories<'a> {
 
 impl TreeDirectories<'_> {
     /// The place of `path` in the tree. Makes the directories above it.
-    fn prepare(&mut self, path: &OsStr) -> io::Result<PathBuf> {
+    fn prepare_path(&mut self, path: &OsStr) -> io::Result<PathBuf> {
         if Path::new(path).components().any(|component| component == Component::ParentDir) {
             return Err(error_context("make", path.as_ref())(
                 io::ErrorKind::InvalidFilename.into(),
@@ -108,11 +108,11 @@ impl TreeDirectories<'_> {
         }
         let place = under_root(self.root, path);
         let above = place.parent().filter(|above| above.starts_with(self.root));
-        above.map_or(Ok(()), |above| self.make(above))?;
+        above.map_or(Ok(()), |above| self.create_all(above))?;
         Ok(place)
     }
 
-    fn make(&mut self, directory: &Path) -> io::Result<()> {
+    fn create_all(&mut self, directory: &Path) -> io::Result<()> {
         let missing: Vec<&Path> =
             directory.ancestors().take_while(|one| !self.created.contains(*one)).collect();
         for directory in missing.into_iter().rev() {
@@ -127,7 +127,7 @@ impl TreeDirectories<'_> {
 fn is_path_config(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let is_installed =
-        || path.parent().is_some_and(|directory| bytes(directory).ends_with(b"-packages"));
+        || path.parent().is_some_and(|directory| path_bytes(directory).ends_with(b"-packages"));
     name == "pyvenv.cfg"
         || (name.ends_with(".pth") || name.ends_with(".py") && name.contains("editable"))
             && is_installed()
@@ -145,9 +145,9 @@ fn is_script(file: &Path, place: &Path) -> bool {
 /// `directory`. pip puts a long interpreter path in the second line.
 fn relocate_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
     let head: usize = text.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
-    let directory = [bytes(directory), b"/"].concat();
+    let directory = [path_bytes(directory), b"/"].concat();
     match text[..head].windows(directory.len()).position(|part| part == directory) {
-        Some(at) => [&text[..at], bytes(root), &text[at..]].concat(),
+        Some(at) => [&text[..at], path_bytes(root), &text[at..]].concat(),
         None => text.into(),
     }
 }
@@ -172,7 +172,7 @@ fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
                 && let Some((path, written)) = parse_python_string(from, quote)
                 && is_here(&path)
             {
-                for byte in bytes(root) {
+                for byte in path_bytes(root) {
                     new.extend([b'\\', quote].contains(byte).then_some(b'\\'));
                     new.push(*byte);
                 }
@@ -180,7 +180,7 @@ fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
             } else if matches!(before.trim_ascii_end(), [] | [.., b'='])
                 && is_here(from.trim_ascii_end())
             {
-                new.extend(bytes(root));
+                new.extend(path_bytes(root));
                 length = from.len();
             }
             new.extend(&from[..length]);
@@ -227,7 +227,7 @@ fn parse_python_string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
     }
 }
 
-fn bytes(path: &Path) -> &[u8] {
+fn path_bytes(path: &Path) -> &[u8] {
     path.as_os_str().as_bytes()
 }
 

@@ -106,7 +106,7 @@ impl TestStore {
     }
 
     pub(crate) fn chunks(&self, blob: BlobId) -> Vec<u32> {
-        self.disk.get(&blob).into_iter().flat_map(|blob| blob.present()).flatten().collect()
+        self.disk.get(&blob).into_iter().flat_map(|blob| blob.present_chunks()).flatten().collect()
     }
 
     /// Flips a bit of a blob's file, as a disk would.

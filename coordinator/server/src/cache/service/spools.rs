@@ -28,8 +28,8 @@ impl Service {
     /// Keeps spooled results of `which` from coming back after they were removed from the table.
     pub(super) fn empty_spools(&mut self, which: &CacheSelection) {
         self.recover_spools(None);
-        for (batch, spool) in Spool::all(&self.config.directory) {
-            if spool.batch().is_some_and(|(_, of)| which.includes(&of.namespace, &of.function)) {
+        for (batch, spool) in Spool::open_all(&self.config.directory) {
+            if spool.read_batch_info().is_some_and(|(_, of)| which.includes(&of.namespace, &of.function)) {
                 spool.clear();
                 // This program's running calls began before the request, so their results do not
                 // count either.
@@ -43,8 +43,8 @@ impl Service {
     /// program that is dead.
     pub(super) fn recover_spools(&mut self, wanted: Option<&Caching>) {
         let Some(table) = self.table() else { return };
-        for (batch, spool) in Spool::all(&self.config.directory) {
-            let Some((owner, caching)) = spool.batch() else { continue };
+        for (batch, spool) in Spool::open_all(&self.config.directory) {
+            let Some((owner, caching)) = spool.read_batch_info() else { continue };
             if self.spools.contains_key(&batch) || !spool.is_owned() && wanted != Some(&caching) {
                 continue;
             }
@@ -52,11 +52,11 @@ impl Service {
             let whose = Owner::from_name(&owner);
             self.flush_and_evict();
             let reader = table.read().ok();
-            spool.read(&mut |SpooledResult { key, codec, value, at_ms }| {
+            spool.for_each_result(&mut |SpooledResult { key, codec, value, ended_at_ms }| {
                 let key = whose.table_key(&key);
                 let written = reader.as_ref().and_then(|reader| reader.head(&key));
-                if written.is_none_or(|head| head.at_ms < at_ms) {
-                    let head = Head { at_ms, function, last_used_hour: hour_of(at_ms), task_us: 0 };
+                if written.is_none_or(|head| head.at_ms < ended_at_ms) {
+                    let head = Head { at_ms: ended_at_ms, function, last_used_hour: hour_of(ended_at_ms), task_us: 0 };
                     let outcome = Outcome { tag: DONE, codec, value, names: &[] };
                     self.add(key, Some(entry::encode(&key, &head, outcome)));
                 }

@@ -52,7 +52,7 @@ impl OtherCoordinators {
         };
         let begin = move || Assembly::begin(&dir, id, &manifest, PROGRAM_BYTES_MAX);
         let assembly = Arc::new(run_blocking(begin).await?);
-        for chunk in assembly.missing() {
+        for chunk in assembly.missing_chunks() {
             let bytes = self.fetch_piece(other, id, Piece::Chunk(chunk)).await;
             let Some(bytes) = bytes else { return Ok(None) };
             let assembly = Arc::clone(&assembly);
