@@ -69,7 +69,7 @@ impl DirectLinks {
         let dialler = Dialler { transfer: transfer.clone(), endpoint, events: tell.clone() };
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
-            let mut applicants = transfer.direct_links().await;
+            let mut applicants = transfer.accept_direct_links().await;
             drop(transfer);
             let mut links = JoinSet::new();
             let mut number = 0;

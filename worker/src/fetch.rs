@@ -158,25 +158,25 @@ impl Fetcher {
     pub async fn fetch(
         &self,
         blob: BlobId,
-        length: u64,
+        blob_bytes: u64,
         range: Range<u64>,
     ) -> Result<BlobGuard, FetchError> {
         let fetch = Fetch {
             blob,
-            length,
-            bytes: Some(range.clone()),
+            blob_bytes,
+            byte_range: Some(range.clone()),
             holders: Vec::new(),
             timeout: FETCH_TIMEOUT,
         };
         if self.is_in_store(&fetch).await {
             match self.transfer.fetch(fetch.clone()).await {
-                Ok(fetched) => return Ok(fetched.hold),
+                Ok(fetched) => return Ok(fetched.guard),
                 // The local copy is damaged.
                 Err(Unfetched::BlobLost { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        let reference = BlobRef { id: blob, bytes: length };
+        let reference = BlobRef { id: blob, bytes: blob_bytes };
         if let Some(neighbours) = &self.neighbours
             && let Some(in_use) = neighbours.fetch(reference, range).await
         {
@@ -197,7 +197,7 @@ impl Fetcher {
     async fn is_in_store(&self, fetch: &Fetch) -> bool {
         let store = self.store.clone();
         let blob = fetch.blob;
-        let chunks = chunks_covering(fetch.bytes.clone().unwrap_or(0..fetch.length));
+        let chunks = chunks_covering(fetch.byte_range.clone().unwrap_or(0..fetch.blob_bytes));
         let here = tokio::task::spawn_blocking(move || {
             let Some(blob) = store.get_partial(&blob) else { return false };
             chunks.is_empty()

@@ -100,11 +100,11 @@ impl Inside {
                 let blob = tokio::task::spawn_blocking(put).await??;
                 Ok(Reply::Put { blob: blob.id(), length: bytes })
             }
-            Order::Fetch { blob, length, range, holders } => {
+            Order::Fetch { blob, length: blob_bytes, range, holders } => {
                 let begun = Instant::now();
-                let bytes = range.map(|(start, end)| start..end);
+                let byte_range = range.map(|(start, end)| start..end);
                 let holders = holders.into_iter().map(|holder| (holder, true)).collect();
-                let fetch = Fetch { blob, length, bytes, holders, timeout: FETCH_MAX };
+                let fetch = Fetch { blob, blob_bytes, byte_range, holders, timeout: FETCH_MAX };
                 self.transfer.fetch(fetch).await?;
                 Ok(Reply::Took { seconds: begun.elapsed().as_secs_f64() })
             }

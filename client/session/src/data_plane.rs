@@ -277,7 +277,7 @@ async fn serve(
                 let connection = dials.finish_dial(&worker, dialled);
                 links.on_dial_finished(&worker, connection.as_ref());
                 if let Some(connection) = connection {
-                    transfer.adopt(connection).await;
+                    transfer.add_connection(connection).await;
                 }
             }
             Some(order) = orders.recv() => fetching.handle(order),

@@ -19,7 +19,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_transfer::inquiry::{FETCH_TIMEOUT, HolderUpdates, Inquiry, NoHolder};
+use allhands_transfer::inquiry::{FETCH_TIMEOUT, HolderUpdates, HolderInquiry, NoHolderReason};
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
 use allhands_transfer::obtain::{self, HolderLookup};
@@ -126,7 +126,7 @@ pub(super) struct ResultFetcher {
     whole_fetches: WholeFetches,
     whole_fetch_tasks: JoinSet<(BlobId, Result<Arc<ReceivedBlob>, FetchError>)>,
     /// Fetches of byte ranges. One blob may have several.
-    range_fetches: BTreeMap<(BlobId, u64), Inquiry>,
+    range_fetches: BTreeMap<(BlobId, u64), HolderInquiry>,
     range_fetch_tasks: JoinSet<(BlobId, u64)>,
     next_range_fetch_id: u64,
 }
@@ -180,7 +180,7 @@ impl ResultFetcher {
 
     fn start_whole_fetch(&mut self, reference: BlobRef) {
         let blob = reference.id;
-        let inquiry = Inquiry::default();
+        let inquiry = HolderInquiry::default();
         let responses = inquiry.subscribe();
         let received = self.holdings.receive(blob);
         let sources = self.sources.clone();
@@ -201,7 +201,7 @@ impl ResultFetcher {
     ) {
         let key = (result.id, self.next_range_fetch_id);
         self.next_range_fetch_id += 1;
-        let inquiry = Inquiry::default();
+        let inquiry = HolderInquiry::default();
         let session = Arc::clone(&self.session);
         let responses = inquiry.subscribe();
         let want = HolderQuery { blob: result, session, responses };
@@ -233,7 +233,7 @@ impl ResultFetcher {
 }
 
 /// Results that are being fetched whole.
-type WholeFetches = BTreeMap<BlobId, (Inquiry, AbortHandle)>;
+type WholeFetches = BTreeMap<BlobId, (HolderInquiry, AbortHandle)>;
 
 /// Waits for the end of the fetch of a whole result.
 async fn join_whole_fetches(
@@ -300,18 +300,18 @@ async fn fetch_whole(
 /// holders that the leader names.
 async fn fetch_into_store(
     reference: BlobRef,
-    bytes: Option<Range<u64>>,
+    byte_range: Option<Range<u64>>,
     BlobSources { transfer, neighbours }: BlobSources,
     mut want: HolderQuery,
 ) -> Result<BlobGuard, FetchError> {
-    let BlobRef { id: blob, bytes: length } = reference;
+    let BlobRef { id: blob, bytes: blob_bytes } = reference;
     if let Some(neighbours) = neighbours
-        && let Some(in_use) = neighbours.fetch(reference, bytes.clone().unwrap_or(0..length)).await
+        && let Some(in_use) = neighbours.fetch(reference, byte_range.clone().unwrap_or(0..blob_bytes)).await
     {
         return Ok(BlobGuard::new(in_use));
     }
     want.request_holders(false).await?;
-    let fetch = Fetch { blob, length, bytes, holders: Vec::new(), timeout: FETCH_TIMEOUT };
+    let fetch = Fetch { blob, blob_bytes, byte_range, holders: Vec::new(), timeout: FETCH_TIMEOUT };
     obtain::obtain(&transfer, &fetch, &mut want).await
 }
 
@@ -344,12 +344,12 @@ impl HolderLookup for HolderQuery {
         &mut self.responses
     }
 
-    fn no_holder_error(&self, why: NoHolder) -> FetchError {
+    fn no_holder_error(&self, why: NoHolderReason) -> FetchError {
         let blob = self.blob.id;
         match why {
-            NoHolder::Leaderless(waited) => FetchError::Leaderless { blob, waited },
-            NoHolder::NobodyHasIt(waited) => FetchError::NoHolders { blob, waited },
-            NoHolder::Stopped => FetchError::Stopped { blob },
+            NoHolderReason::Leaderless(waited) => FetchError::Leaderless { blob, waited },
+            NoHolderReason::NobodyHasIt(waited) => FetchError::NoHolders { blob, waited },
+            NoHolderReason::Stopped => FetchError::Stopped { blob },
         }
     }
 }

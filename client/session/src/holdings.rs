@@ -399,28 +399,28 @@ impl ChunkStore for Holdings {
         ChunkStore::manifest(&self.0.store, blob)
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
+    fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         match self.files_with_content(manifest.id()).into_iter().next() {
             Some(file) => Ok(BlobGuard::new(file)),
-            None => ChunkStore::open(&self.0.store, manifest),
+            None => ChunkStore::open_blob(&self.0.store, manifest),
         }
     }
 
-    fn gather(
+    fn prepare_fetch(
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
     ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         match self.chunks_in_file(manifest.id()) {
-            Some(chunks) => Ok((chunks, self.open(manifest)?)),
-            None => ChunkStore::gather(&self.0.store, manifest, bytes),
+            Some(chunks) => Ok((chunks, self.open_blob(manifest)?)),
+            None => ChunkStore::prepare_fetch(&self.0.store, manifest, bytes),
         }
     }
 
-    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+    fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
         match self.chunks_in_file(blob) {
             Some(chunks) => Ok(chunks),
-            None => ChunkStore::present(&self.0.store, blob),
+            None => ChunkStore::present_chunks(&self.0.store, blob),
         }
     }
 
@@ -457,7 +457,7 @@ impl Holdings {
         self.files_with_content(blob).iter().find_map(|file| {
             let manifest = file.manifest().ok().filter(|manifest| manifest.id() == blob)?;
             let FileRange { file, .. } = file.file_range(0..manifest.bytes()).ok()?;
-            Some(LentBlob { manifest, file, stored: false })
+            Some(LentBlob { manifest, file, is_store_file: false })
         })
     }
 

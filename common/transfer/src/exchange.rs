@@ -37,7 +37,7 @@ pub struct WantId(pub u64);
 
 /// Identifies a request from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket {
+pub struct RequestTicket {
     /// The node that asks.
     pub peer: Peer,
     /// That node's id for the request.

@@ -1,6 +1,6 @@
 //! Asking the leader who holds a blob: its response, the timeouts, and when to ask again.
 //!
-//! The code that talks to the leader owns the [`Inquiry`] and feeds it responses. Each waiter has a
+//! The code that talks to the leader owns the [`HolderInquiry`] and feeds it responses. Each waiter has a
 //! [`HolderUpdates`] subscribed to it. Workers and programs ask over different links, but share
 //! this logic. Nothing survives a crash.
 
@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep_until};
 pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_HOLDER_TIMEOUT_MS);
 
 /// How long to wait for a response from a leader. This is longer than any failover.
-pub const LEADERLESS_MAX: Duration = Duration::from_secs(30);
+pub const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit of one fetch, even if it makes progress. A blob of 1 TiB takes 15 minutes at 10
 /// Gbit/s.
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How many sets of holders from the leader are tried before a fetch fails.
-pub const ROUNDS_MAX: u32 = 3;
+pub const FETCH_ROUNDS_MAX: u32 = 3;
 
 /// The interval for repeating the request. The leader reports new holders unasked; repeating covers
 /// a lost request, and a leader that believes that nobody waits any more.
@@ -42,16 +42,16 @@ struct LeaderResponse {
 
 /// The sending side of a request about one blob, owned by the code that talks to the leader.
 #[derive(Debug)]
-pub struct Inquiry(watch::Sender<LeaderResponse>);
+pub struct HolderInquiry(watch::Sender<LeaderResponse>);
 
-/// One waiter's subscription to an [`Inquiry`].
+/// One waiter's subscription to an [`HolderInquiry`].
 #[derive(Debug)]
 pub struct HolderUpdates {
     latest: watch::Receiver<LeaderResponse>,
     /// The last response did not help, so only a newer one counts.
-    stale: bool,
+    is_latest_discarded: bool,
     /// The leader whose last response named no holder, and for how long it has been reporting none.
-    no_holder_for: Option<(u64, Duration)>,
+    no_holder_streak: Option<(u64, Duration)>,
     /// When the last response came, or the wait began.
     last_response_at: Instant,
     resend_at: Instant,
@@ -61,23 +61,23 @@ pub struct HolderUpdates {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NextStep {
     /// Fetch from these holders. The flag says whether a holder has the whole blob.
-    Holders(Vec<(Holder, bool)>),
+    FetchFrom(Vec<(Holder, bool)>),
     /// Ask again, and keep waiting.
     AskAgain,
 }
 
 /// Why the leader named no holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoHolder {
+pub enum NoHolderReason {
     /// No leader answered for this long.
     Leaderless(Duration),
     /// The blob had no holder for this long.
     NobodyHasIt(Duration),
-    /// The [`Inquiry`] was dropped.
+    /// The [`HolderInquiry`] was dropped.
     Stopped,
 }
 
-impl Default for Inquiry {
+impl Default for HolderInquiry {
     /// An inquiry without a response yet.
     fn default() -> Self {
         Self(watch::Sender::new(LeaderResponse {
@@ -88,14 +88,14 @@ impl Default for Inquiry {
     }
 }
 
-impl Inquiry {
+impl HolderInquiry {
     /// Subscribes a waiter.
     pub fn subscribe(&self) -> HolderUpdates {
         let now = Instant::now();
         HolderUpdates {
             latest: self.0.subscribe(),
-            stale: false,
-            no_holder_for: None,
+            is_latest_discarded: false,
+            no_holder_streak: None,
             last_response_at: now,
             resend_at: now + RESEND_INTERVAL,
         }
@@ -120,9 +120,9 @@ impl HolderUpdates {
     pub fn discard_current(&mut self) {
         let now = Instant::now();
         self.latest.borrow_and_update();
-        self.stale = true;
+        self.is_latest_discarded = true;
         self.resend_at = now + RESEND_INTERVAL;
-        self.no_holder_for = None;
+        self.no_holder_streak = None;
         self.last_response_at = now;
     }
 
@@ -130,7 +130,7 @@ impl HolderUpdates {
     ///
     /// # Errors
     /// The wait timed out, or the inquiry was dropped.
-    pub async fn next(&mut self) -> Result<NextStep, NoHolder> {
+    pub async fn next(&mut self) -> Result<NextStep, NoHolderReason> {
         loop {
             if let Some(step) = self.read_response() {
                 return step;
@@ -140,39 +140,39 @@ impl HolderUpdates {
             tokio::select! {
                 biased;
                 changed = self.latest.changed() => {
-                    changed.map_err(|_| NoHolder::Stopped)?;
+                    changed.map_err(|_| NoHolderReason::Stopped)?;
                     self.latest.mark_changed();
                 }
                 () = sleep_until(self.resend_at) => {
                     self.resend_at = Instant::now() + RESEND_INTERVAL;
                     return Ok(NextStep::AskAgain);
                 }
-                () = sleep_until(self.last_response_at + LEADERLESS_MAX) => {
-                    return Err(NoHolder::Leaderless(LEADERLESS_MAX));
+                () = sleep_until(self.last_response_at + LEADER_RESPONSE_TIMEOUT) => {
+                    return Err(NoHolderReason::Leaderless(LEADER_RESPONSE_TIMEOUT));
                 }
             }
         }
     }
 
     /// Reads the latest response, and returns the result if that response ends the wait.
-    fn read_response(&mut self) -> Option<Result<NextStep, NoHolder>> {
+    fn read_response(&mut self) -> Option<Result<NextStep, NoHolderReason>> {
         let latest = self.latest.borrow_and_update();
-        self.stale &= !latest.has_changed();
-        if latest.is_pending || self.stale {
+        self.is_latest_discarded &= !latest.has_changed();
+        if latest.is_pending || self.is_latest_discarded {
             return None;
         }
         if !latest.holders.is_empty() {
-            return Some(Ok(NextStep::Holders(latest.holders.clone())));
+            return Some(Ok(NextStep::FetchFrom(latest.holders.clone())));
         }
         if !latest.has_changed() {
             return None;
         }
         let gap = std::mem::replace(&mut self.last_response_at, Instant::now()).elapsed();
-        let before = self.no_holder_for.filter(|(leader, _)| *leader == latest.leader_generation);
+        let before = self.no_holder_streak.filter(|(leader, _)| *leader == latest.leader_generation);
         let waited =
             before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * RESEND_INTERVAL));
-        self.no_holder_for = Some((latest.leader_generation, waited));
-        (waited >= NO_HOLDER_TIMEOUT).then_some(Err(NoHolder::NobodyHasIt(NO_HOLDER_TIMEOUT)))
+        self.no_holder_streak = Some((latest.leader_generation, waited));
+        (waited >= NO_HOLDER_TIMEOUT).then_some(Err(NoHolderReason::NobodyHasIt(NO_HOLDER_TIMEOUT)))
     }
 
     /// Waits for a further answer that names holders, while a fetch is running.
@@ -205,8 +205,8 @@ mod tests {
 
     /// Waits on a leader that first names no holder, then reacts to each repeated request. Returns
     /// the end, and its second.
-    async fn wait_on(leader: impl Fn(&Inquiry, u64)) -> (Result<NextStep, NoHolder>, u64) {
-        let inquiry = Inquiry::default();
+    async fn wait_on(leader: impl Fn(&HolderInquiry, u64)) -> (Result<NextStep, NoHolderReason>, u64) {
+        let inquiry = HolderInquiry::default();
         let began = Instant::now();
         let mut responses = inquiry.subscribe();
         inquiry.publish(Vec::new());
@@ -220,16 +220,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn blob_is_lost_only_if_one_leader_keeps_saying_so() {
-        let lost = Err(NoHolder::NobodyHasIt(NO_HOLDER_TIMEOUT));
+        let lost = Err(NoHolderReason::NobodyHasIt(NO_HOLDER_TIMEOUT));
         assert_eq!(wait_on(|inquiry, _| inquiry.publish(Vec::new())).await, (lost.clone(), 5));
-        assert_eq!(wait_on(|_, _| {}).await, (Err(NoHolder::Leaderless(LEADERLESS_MAX)), 30));
-        let late = |inquiry: &Inquiry, second| {
+        assert_eq!(wait_on(|_, _| {}).await, (Err(NoHolderReason::Leaderless(LEADER_RESPONSE_TIMEOUT)), 30));
+        let late = |inquiry: &HolderInquiry, second| {
             if second >= 10 {
                 inquiry.publish(Vec::new());
             }
         };
         assert_eq!(wait_on(late).await, (lost.clone(), 13));
-        let replaced = |inquiry: &Inquiry, second| {
+        let replaced = |inquiry: &HolderInquiry, second| {
             if second == 4 {
                 inquiry.on_leader_changed();
             }
@@ -240,7 +240,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn blob_location_request_repeats_until_a_source_is_named() {
-        let inquiry = Inquiry::default();
+        let inquiry = HolderInquiry::default();
         let mut responses = inquiry.subscribe();
         assert_eq!(
             responses.next().await,
@@ -250,23 +250,23 @@ mod tests {
         inquiry.publish(Vec::new());
         assert_eq!(responses.next().await, Ok(NextStep::AskAgain));
         inquiry.publish(holders());
-        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
+        assert_eq!(responses.next().await, Ok(NextStep::FetchFrom(holders())));
         assert_eq!(
             inquiry.subscribe().next().await,
-            Ok(NextStep::Holders(holders())),
+            Ok(NextStep::FetchFrom(holders())),
             "who comes later"
         );
         drop(inquiry);
         responses.discard_current();
-        assert_eq!(responses.next().await, Err(NoHolder::Stopped));
+        assert_eq!(responses.next().await, Err(NoHolderReason::Stopped));
     }
 
     #[tokio::test(start_paused = true)]
     async fn blob_location_is_requested_again_after_all_sources_fail() {
-        let inquiry = Inquiry::default();
+        let inquiry = HolderInquiry::default();
         inquiry.publish(holders());
         let mut responses = inquiry.subscribe();
-        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
+        assert_eq!(responses.next().await, Ok(NextStep::FetchFrom(holders())));
         responses.discard_current();
         assert_eq!(
             responses.next().await,
@@ -275,16 +275,16 @@ mod tests {
         );
         // A repeated response counts too: the same holders may have the blob now.
         inquiry.publish(holders());
-        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
+        assert_eq!(responses.next().await, Ok(NextStep::FetchFrom(holders())));
         inquiry.publish(holders());
         responses.discard_current();
         inquiry.publish(holders());
-        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())), "it came in between");
+        assert_eq!(responses.next().await, Ok(NextStep::FetchFrom(holders())), "it came in between");
     }
 
     #[tokio::test(start_paused = true)]
     async fn download_learns_of_more_sources_from_a_later_reply_of_the_leader() {
-        let inquiry = Inquiry::default();
+        let inquiry = HolderInquiry::default();
         inquiry.publish(Vec::new());
         let mut responses = inquiry.subscribe();
         inquiry.on_leader_changed();

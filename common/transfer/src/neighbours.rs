@@ -41,13 +41,13 @@ const NEIGHBOURS_TRIED_MAX: usize = 64;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a silent neighbour is not asked again.
-const SILENT_BACKOFF: Duration = Duration::from_secs(60);
+const UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How long a neighbour may take for the next bytes.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The size of a response's header: the `stored` flag and the blob's length.
-const HEAD_BYTES: usize = 9;
+const RESPONSE_HEADER_BYTES: usize = 9;
 
 const CHUNK_ID_BYTES: usize = 32;
 
@@ -58,7 +58,7 @@ pub struct LentBlob {
     /// Open for reading. Its content is not evicted while it is open.
     pub file: OwnedFd,
     /// Whether the file belongs to a store, and so is never written again.
-    pub stored: bool,
+    pub is_store_file: bool,
 }
 
 /// A source of blobs that other processes on this machine may read.
@@ -74,7 +74,7 @@ impl Lender for Store {
             tracing::warn!(blob = %blob.id(), error = chain(&error), "cannot share a blob's file with another allhands process on this machine");
             None
         })?;
-        Some(LentBlob { manifest: Arc::clone(blob.manifest()), file, stored: true })
+        Some(LentBlob { manifest: Arc::clone(blob.manifest()), file, is_store_file: true })
     }
 }
 
@@ -84,11 +84,11 @@ impl Lender for Store {
 pub struct Neighbours {
     store: Store,
     directory: PathBuf,
-    socket: String,
+    socket_name: String,
     /// [`RESPONSE_TIMEOUT`], except in tests.
     response_timeout: Duration,
     /// Neighbours that did not respond, and when each was tried.
-    silent: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
+    unresponsive: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     _lending_task: Arc<JoinSet<()>>,
 }
 
@@ -107,19 +107,19 @@ impl Neighbours {
     ) -> io::Result<Self> {
         // A socket's path has to be short.
         let [a, b, c, d, e, f, g, h, ..] = cluster.0;
-        let socket = format!("blobs-{:016x}", u64::from_le_bytes([a, b, c, d, e, f, g, h]));
-        let listener = UnixListener::bind(directory.join(&socket))?;
+        let socket_name = format!("blobs-{:016x}", u64::from_le_bytes([a, b, c, d, e, f, g, h]));
+        let listener = UnixListener::bind(directory.join(&socket_name))?;
         let mut lends = JoinSet::new();
         lends.spawn(serve_neighbours(listener, lender));
         let directory = directory.to_owned();
-        let silent = Arc::default();
+        let unresponsive = Arc::default();
         let response_timeout = RESPONSE_TIMEOUT;
         Ok(Self {
             store,
             directory,
-            socket,
+            socket_name,
             response_timeout,
-            silent,
+            unresponsive,
             _lending_task: Arc::new(lends),
         })
     }
@@ -133,9 +133,9 @@ impl Neighbours {
     }
 
     fn fetch_blocking(&self, blob: BlobRef, bytes: Range<u64>) -> Option<InUse> {
-        let mut others = scratch::find_in_siblings(&self.directory, &self.socket);
-        let mut silent = self.silent();
-        silent.retain(|_, asked| asked.elapsed() < SILENT_BACKOFF);
+        let mut others = scratch::find_in_siblings(&self.directory, &self.socket_name);
+        let mut silent = self.lock_unresponsive();
+        silent.retain(|_, asked| asked.elapsed() < UNRESPONSIVE_BACKOFF);
         others.retain(|socket| !silent.contains_key(socket));
         drop(silent);
         others.iter().take(NEIGHBOURS_TRIED_MAX).find_map(|socket| {
@@ -143,7 +143,7 @@ impl Neighbours {
                 // Its process may have ended in this moment.
                 tracing::debug!(?socket, %error, "another allhands process on this machine does not answer a request for a blob");
                 if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
-                    self.silent().insert(socket.clone(), Instant::now());
+                    self.lock_unresponsive().insert(socket.clone(), Instant::now());
                 }
                 None
             })?;
@@ -151,8 +151,8 @@ impl Neighbours {
         })
     }
 
-    fn silent(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Instant>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_unresponsive(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Instant>> {
+        self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Shares the lent file, or copies `bytes` out of it. Returns `None` if some of them are still
@@ -160,7 +160,7 @@ impl Neighbours {
     fn import(&self, lent: &LentBlob, bytes: Range<u64>) -> Option<InUse> {
         let manifest = &*lent.manifest;
         let id = lent.manifest.id();
-        let _shared = match lent.stored {
+        let _shared = match lent.is_store_file {
             // If the whole file does not fit, the wanted part still may.
             true => self.store.link_lent_file(manifest, lent.file.as_fd()).ok().flatten(),
             false => None,
@@ -209,8 +209,8 @@ fn respond(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
     }
     let mut blob = BlobId([0; 32]);
     requester.read_exact(&mut blob.0)?;
-    let Some(LentBlob { manifest, file, stored }) = lender.lend(blob) else { return Ok(()) };
-    let mut head = [u8::from(stored); HEAD_BYTES];
+    let Some(LentBlob { manifest, file, is_store_file }) = lender.lend(blob) else { return Ok(()) };
+    let mut head = [u8::from(is_store_file); RESPONSE_HEADER_BYTES];
     head[1..].copy_from_slice(&manifest.bytes().to_le_bytes());
     fd_passing::send(&requester, &head, &[file.as_fd()])?;
     requester.write_all(&manifest.chunks().iter().flat_map(|chunk| chunk.0).collect::<Vec<_>>())
@@ -225,7 +225,7 @@ fn request_blob(
     let wrong = || io::Error::from(io::ErrorKind::InvalidData);
     let mut lender = connect(socket, response_timeout)?;
     lender.write_all(&blob.id.0)?;
-    let (head, files) = fd_passing::receive(&lender, HEAD_BYTES)?;
+    let (head, files) = fd_passing::receive(&lender, RESPONSE_HEADER_BYTES)?;
     set_timeouts(&lender)?;
     let Some((stored, bytes)) = head.split_first() else { return Ok(None) };
     let is_right = bytes == blob.bytes.to_le_bytes();
@@ -236,7 +236,7 @@ fn request_blob(
     let (ids, _) = ids.as_chunks::<CHUNK_ID_BYTES>();
     let manifest = Manifest::new(blob.bytes, ids.iter().map(|id| ChunkId(*id)).collect());
     let manifest = manifest.ok().filter(|manifest| manifest.id() == blob.id).ok_or_else(wrong)?;
-    Ok(Some(LentBlob { manifest: Arc::new(manifest), file, stored: *stored != 0 }))
+    Ok(Some(LentBlob { manifest: Arc::new(manifest), file, is_store_file: *stored != 0 }))
 }
 
 /// Connects with `response_timeout` as the timeout of every operation, including the connect: a

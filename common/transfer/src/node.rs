@@ -47,19 +47,19 @@ use crate::exchange::{Config, WantId};
 use crate::store::{BlobGuard, ChunkStore};
 
 /// The capacity of the loop's input queue. Each input may hold a chunk, so this is at most 32 MiB.
-const INPUTS_MAX: usize = 32;
+const QUEUED_INPUTS_MAX: usize = 32;
 
 /// The capacity of the report queue. Further reports are only logged.
-const REPORTS_MAX: usize = 64;
+const QUEUED_REPORTS_MAX: usize = 64;
 
 /// Most direct links that wait to be served. Further ones are refused.
 const PENDING_DIRECT_LINKS_MAX: usize = 64;
 
-const NETWORK_THREAD: &str = "allhands-chunks";
-const DISK_THREAD: &str = "allhands-disk";
+const NETWORK_THREAD_NAME: &str = "allhands-chunks";
+const DISK_THREAD_NAME: &str = "allhands-disk";
 
 /// Release of this node, for the other side's log.
-const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+const RELEASE_NAME: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// The settings of a node.
 #[derive(Debug, Clone, Default)]
@@ -77,9 +77,9 @@ pub struct Fetch {
     pub blob: BlobId,
     /// The blob's length according to its handle. It bounds the size of the manifest that is
     /// accepted.
-    pub length: u64,
+    pub blob_bytes: u64,
     /// The wanted bytes; `None` for all.
-    pub bytes: Option<Range<u64>>,
+    pub byte_range: Option<Range<u64>>,
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Holder, bool)>,
     /// The time limit.
@@ -91,7 +91,7 @@ pub struct Fetch {
 pub struct CompletedFetch {
     pub manifest: Arc<Manifest>,
     /// Keeps the bytes in the store. Drop it once they are pinned otherwise, or no longer needed.
-    pub hold: BlobGuard,
+    pub guard: BlobGuard,
 }
 
 /// A problem that the leader should know about.
@@ -104,7 +104,7 @@ pub enum Report {
         node: Node,
         blob: BlobId,
         /// The length according to `node`.
-        bytes: u64,
+        reported_bytes: u64,
     },
     /// A local chunk is damaged on disk. This node tries to get it back from the peer that
     /// requested it. A reader of this report that knows other holders should fetch it from them.
@@ -113,9 +113,9 @@ pub enum Report {
 
 /// Generates unique ids for wants.
 #[derive(Debug, Clone, Default)]
-struct WantIds(Arc<AtomicU64>);
+struct WantIdGenerator(Arc<AtomicU64>);
 
-impl WantIds {
+impl WantIdGenerator {
     fn next(&self) -> WantId {
         WantId(self.0.fetch_add(1, Ordering::Relaxed))
     }
@@ -127,8 +127,8 @@ impl WantIds {
 pub struct Transfer {
     inputs: mpsc::Sender<Input>,
     store: DynStore,
-    want_ids: WantIds,
-    counter: TrafficCounter,
+    want_ids: WantIdGenerator,
+    traffic_counter: TrafficCounter,
     _stop: Arc<DropGuard>,
 }
 
@@ -145,11 +145,11 @@ impl core::fmt::Debug for DynStore {
 /// two cores: the rest is for tasks and hashing.
 pub fn runtime_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
-    builder.worker_threads(network_threads()).thread_name(NETWORK_THREAD).enable_all();
+    builder.worker_threads(network_thread_count()).thread_name(NETWORK_THREAD_NAME).enable_all();
     builder
 }
 
-fn network_threads() -> usize {
+fn network_thread_count() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2).min(BULK_SOCKETS_MAX)
 }
 
@@ -163,13 +163,13 @@ pub fn runtime() -> io::Result<Runtime> {
     // Tokio has one naming hook for both kinds of thread. It names the network threads first, while
     // it builds the runtime.
     let named = AtomicUsize::new(0);
-    let network = network_threads();
+    let network = network_thread_count();
     let name = move || match named.fetch_add(1, Ordering::Relaxed) < network {
-        true => NETWORK_THREAD.into(),
-        false => DISK_THREAD.into(),
+        true => NETWORK_THREAD_NAME.into(),
+        false => DISK_THREAD_NAME.into(),
     };
     let start = || {
-        if thread::current().name() == Some(DISK_THREAD) {
+        if thread::current().name() == Some(DISK_THREAD_NAME) {
             allhands_os::priority::lower();
         }
     };
@@ -208,20 +208,20 @@ impl Transfer {
         serve_from: Arc<dyn ChunkStore>,
         options: Options,
     ) -> (Self, mpsc::Receiver<Report>) {
-        let (inputs, queue) = mpsc::channel(INPUTS_MAX);
-        let (reports, reported) = mpsc::channel(REPORTS_MAX);
+        let (inputs, queue) = mpsc::channel(QUEUED_INPUTS_MAX);
+        let (reports, reported) = mpsc::channel(QUEUED_REPORTS_MAX);
         let stop = CancellationToken::new();
-        let want_ids = WantIds::default();
-        let counter = TrafficCounter::default();
+        let want_ids = WantIdGenerator::default();
+        let traffic_counter = TrafficCounter::default();
         let handles = NodeHandles {
             inputs: inputs.clone(),
             want_ids: want_ids.clone(),
-            counter: counter.clone(),
+            traffic_counter: traffic_counter.clone(),
         };
         let shell = Shell::new(endpoint, options, Arc::clone(&store), serve_from, reports, handles);
         tokio::spawn(shell.run(queue, stop.clone()));
         let guard = Arc::new(stop.drop_guard());
-        (Self { inputs, store: DynStore(store), want_ids, counter, _stop: guard }, reported)
+        (Self { inputs, store: DynStore(store), want_ids, traffic_counter, _stop: guard }, reported)
     }
 
     /// Waits until the wanted bytes are in the store. Dropping the future cancels the fetch.
@@ -229,7 +229,7 @@ impl Transfer {
     /// # Errors
     /// No holder is left, the length differs, the time is up, or the store cannot keep the bytes.
     pub async fn fetch(&self, fetch: Fetch) -> Result<CompletedFetch, FetchError> {
-        self.want(fetch, false).await
+        self.submit_and_wait(fetch, false).await
     }
 
     /// As [`Self::fetch`], from holders that may still be fetching the blob themselves. All of them
@@ -239,18 +239,18 @@ impl Transfer {
     /// # Errors
     /// As [`Self::fetch`].
     pub async fn fetch_pipelined(&self, fetch: Fetch) -> Result<CompletedFetch, FetchError> {
-        self.want(fetch, true).await
+        self.submit_and_wait(fetch, true).await
     }
 
-    async fn want(&self, fetch: Fetch, is_pipelined: bool) -> Result<CompletedFetch, FetchError> {
+    async fn submit_and_wait(&self, fetch: Fetch, is_pipelined: bool) -> Result<CompletedFetch, FetchError> {
         let blob = fetch.blob;
-        let local = store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
+        let local_blob = store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.byte_range.clone())
             .await
             .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
         let want = self.want_ids.next();
-        let (done, outcome) = oneshot::channel();
+        let (result_sender, outcome) = oneshot::channel();
         let (mut reply, replied) = oneshot::channel();
-        let new = NewWant { want, fetch, local, repair: false, is_pipelined, done };
+        let new = NewWant { want, fetch, local_blob, is_repair: false, is_pipelined, result_sender };
         let stopped = |_| FetchError::Stopped { blob };
         self.inputs
             .send(Input::Want(Box::new(new)))
@@ -265,7 +265,7 @@ impl Transfer {
                 }
                 () = reply.closed() => {
                     // Fails only if the loop has ended.
-                    let _ = inputs.send(Input::Unwant(want)).await;
+                    let _ = inputs.send(Input::CancelWant(want)).await;
                 }
             }
         });
@@ -274,13 +274,13 @@ impl Transfer {
 
     /// What has gone over this node's links since its start.
     pub fn traffic(&self) -> Traffic {
-        self.counter.traffic()
+        self.traffic_counter.snapshot()
     }
 
     /// Adds holders that the leader has named, if the blob is being fetched.
     pub async fn add_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
         // Fails only if the loop has ended.
-        let _ = self.inputs.send(Input::Holders { blob, holders }).await;
+        let _ = self.inputs.send(Input::AddHolders { blob, holders }).await;
     }
 
     /// Dials a node that wants chunks from this one, but cannot dial it.
@@ -293,28 +293,28 @@ impl Transfer {
         holder: &Holder,
     ) -> Result<Connection, ConnectError> {
         let connection = holder_link::dial(endpoint, &holder.node, &holder.addresses).await?;
-        self.adopt(connection.clone()).await;
+        self.add_connection(connection.clone()).await;
         Ok(connection)
     }
 
     /// Receives the direct links that clients open on this node's connections. Until this is
     /// called, they are refused.
-    pub async fn direct_links(&self) -> mpsc::Receiver<IncomingLink> {
+    pub async fn accept_direct_links(&self) -> mpsc::Receiver<IncomingLink> {
         let (applicants, receiver) = mpsc::channel(PENDING_DIRECT_LINKS_MAX);
         // Fails only if the loop has ended.
-        let _ = self.inputs.send(Input::AcceptDirect(applicants)).await;
+        let _ = self.inputs.send(Input::AcceptDirectLinks(applicants)).await;
         receiver
     }
 
     /// The open connection with a worker or a coordinator, if there is one.
-    pub async fn connection(&self, node: Node) -> Option<Connection> {
+    pub async fn connection_to(&self, node: Node) -> Option<Connection> {
         let (response, responded) = oneshot::channel();
-        self.inputs.send(Input::Connection { node, response }).await.ok()?;
+        self.inputs.send(Input::GetConnection { node, response }).await.ok()?;
         responded.await.ok()?
     }
 
     /// Serves and requests chunks on a connection that was established elsewhere.
-    pub async fn adopt(&self, connection: Connection) {
+    pub async fn add_connection(&self, connection: Connection) {
         // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::Connected(connection)).await;
     }

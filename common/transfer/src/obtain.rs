@@ -4,7 +4,7 @@
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 
-use crate::inquiry::{HolderUpdates, NextStep, NoHolder, ROUNDS_MAX};
+use crate::inquiry::{HolderUpdates, NextStep, NoHolderReason, FETCH_ROUNDS_MAX};
 use crate::node::{Fetch, FetchError, Transfer};
 use crate::store::BlobGuard;
 
@@ -27,7 +27,7 @@ pub trait HolderLookup {
     fn responses(&mut self) -> &mut HolderUpdates;
 
     /// Builds the error for a blob without a named holder.
-    fn no_holder_error(&self, why: NoHolder) -> Self::Error;
+    fn no_holder_error(&self, why: NoHolderReason) -> Self::Error;
 }
 
 /// Fetches from the holders that the leader names. The caller has already asked once; this asks
@@ -46,12 +46,12 @@ pub async fn obtain<A: HolderLookup>(
         let holders = wait_for_holders(lookup, use_relay).await?;
         match fetch_from(transfer, fetch, holders, lookup.responses()).await {
             Ok(hold) => return Ok(hold),
-            Err(error @ FetchError::BlobLost { is_cut_off, .. }) if round < ROUNDS_MAX => {
+            Err(error @ FetchError::BlobLost { has_unreachable_holder, .. }) if round < FETCH_ROUNDS_MAX => {
                 let blob = fetch.blob;
                 let error = chain(&error);
                 tracing::debug!(%blob, error, "fetch failed; asking the leader for the blob's locations again");
                 round += 1;
-                use_relay |= is_cut_off;
+                use_relay |= has_unreachable_holder;
                 lookup.responses().discard_current();
                 lookup.request_holders(use_relay).await?;
             }
@@ -67,7 +67,7 @@ async fn wait_for_holders<A: HolderLookup>(
 ) -> Result<Vec<(Holder, bool)>, A::Error> {
     loop {
         match lookup.responses().next().await {
-            Ok(NextStep::Holders(holders)) => return Ok(holders),
+            Ok(NextStep::FetchFrom(holders)) => return Ok(holders),
             Ok(NextStep::AskAgain) => lookup.request_holders(use_relay).await?,
             Err(why) => return Err(lookup.no_holder_error(why)),
         }
@@ -84,7 +84,7 @@ async fn fetch_from(
     let mut fetching = std::pin::pin!(transfer.fetch(Fetch { holders, ..fetch.clone() }));
     loop {
         tokio::select! {
-            fetched = &mut fetching => return fetched.map(|fetched| fetched.hold),
+            fetched = &mut fetching => return fetched.map(|fetched| fetched.guard),
             more = responses.next_holders() => transfer.add_holders(fetch.blob, more).await,
         }
     }

@@ -32,7 +32,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// There is no room, or the store cannot be written.
-    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError>;
+    fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError>;
 
     /// Prepares `bytes` of a blob for fetching, and returns the chunks that are present. Within
     /// `bytes`, stored chunks are checked, chunks that other blobs contain are copied, and room is
@@ -40,7 +40,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// There is no room, or the store cannot be read, or written.
-    fn gather(
+    fn prepare_fetch(
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
@@ -50,7 +50,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// The store cannot be read.
-    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError>;
+    fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError>;
 
     /// Reads a chunk, if it is present and intact.
     ///

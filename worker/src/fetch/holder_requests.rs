@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::FromWorker;
-use allhands_transfer::inquiry::{HolderUpdates, Inquiry, NoHolder};
+use allhands_transfer::inquiry::{HolderUpdates, HolderInquiry, NoHolderReason};
 use allhands_transfer::obtain::HolderLookup;
 use tokio::sync::{mpsc, watch};
 
@@ -29,7 +29,7 @@ struct OpenRequest {
     bytes: u64,
     /// The number of waiters.
     waiting: usize,
-    inquiry: Inquiry,
+    inquiry: HolderInquiry,
     /// Set to the path of the blob's source file, if that has changed.
     changed: watch::Sender<Option<String>>,
 }
@@ -144,12 +144,12 @@ impl HolderLookup for BlobWaiter {
         &mut self.responses
     }
 
-    fn no_holder_error(&self, why: NoHolder) -> FetchError {
+    fn no_holder_error(&self, why: NoHolderReason) -> FetchError {
         let blob = self.blob.id;
         match why {
-            NoHolder::Leaderless(waited) => FetchError::Leaderless { blob, waited },
-            NoHolder::NobodyHasIt(waited) => FetchError::NobodyHasIt { blob, waited },
-            NoHolder::Stopped => FetchError::Stopped { blob },
+            NoHolderReason::Leaderless(waited) => FetchError::Leaderless { blob, waited },
+            NoHolderReason::NobodyHasIt(waited) => FetchError::NobodyHasIt { blob, waited },
+            NoHolderReason::Stopped => FetchError::Stopped { blob },
         }
     }
 }

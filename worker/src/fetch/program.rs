@@ -26,7 +26,7 @@ impl Fetcher {
         let blob = BlobRef { id: assembly.manifest().id(), bytes: assembly.manifest().bytes() };
         // Register before checking for a data fetch of the same blob. That fetch does the same, so
         // at least one of the two yields.
-        let _arrival = self.programs.receive(Arc::clone(assembly));
+        let _arrival = self.programs.register_assembly(Arc::clone(assembly));
         let transfer = self.transfer.clone();
         (!self.requests.has(blob.id)).then_some(ProgramFetch { transfer, blob, _arrival })
     }
@@ -36,9 +36,9 @@ impl ProgramFetch {
     /// Fetches the missing chunks from `holder`, which may still be fetching them itself.
     pub(crate) async fn fetch_from(&self, holder: Holder) -> Result<(), FetchError> {
         let blob = self.blob.id;
-        let length = self.blob.bytes;
+        let blob_bytes = self.blob.bytes;
         let holders = vec![(holder, true)];
-        let fetch = Fetch { blob, length, bytes: None, holders, timeout: FETCH_TIMEOUT };
+        let fetch = Fetch { blob, blob_bytes, byte_range: None, holders, timeout: FETCH_TIMEOUT };
         self.transfer.fetch_pipelined(fetch).await.map(drop)
     }
 }

@@ -103,9 +103,9 @@ impl Download {
             let Err(error) = fetched else { break };
             let cause = chain(&error);
             tracing::info!(program = %self.id, %node, cause, "cannot fetch a program from a peer");
-            let FetchError::BlobLost { is_cut_off, .. } = error else { break };
+            let FetchError::BlobLost { has_unreachable_holder, .. } = error else { break };
             failures = if came > 0 { 0 } else { failures + 1 };
-            if is_cut_off && came == 0 {
+            if has_unreachable_holder && came == 0 {
                 self.reachability.mark_unreachable(node.role, Instant::now());
             }
             (_, holders) = self.request_piece(Piece::Manifest).await?;

@@ -137,7 +137,7 @@ fn shared_file_is_served_without_being_copied() {
     let blob = Manifest::from_data(&bytes).unwrap().id();
     assert_eq!((offered.blob(), offered.stored_blob().is_none()), (blob, true));
     assert_eq!(read(&holdings, blob), Some(bytes.clone()));
-    assert_eq!(ChunkStore::present(&holdings, blob).unwrap().len(), 4);
+    assert_eq!(ChunkStore::present_chunks(&holdings, blob).unwrap().len(), 4);
     assert!(holdings.0.store.list().is_empty(), "nothing was copied");
 
     let twice = holdings.offer_file(file).unwrap();
@@ -159,7 +159,7 @@ fn shared_file_that_changed_is_reported_and_no_longer_served() {
     assert_eq!(told(&session), [(offered.blob(), true)]);
     fs::write(&path, vec![2; 2 * MIB + 1]).unwrap();
     assert!(matches!(ChunkStore::read(&holdings, offered.blob(), 0).unwrap(), ChunkLookup::Absent));
-    assert!(ChunkStore::present(&holdings, offered.blob()).unwrap().is_empty());
+    assert!(ChunkStore::present_chunks(&holdings, offered.blob()).unwrap().is_empty());
     assert_eq!(read(&holdings, offered.blob()), None);
     let offers = std::mem::take(&mut session.state().offer_changes);
     let [(blob, Some(Offer { changed_path: Some(changed), .. }))] = &offers[..] else {

@@ -3,7 +3,7 @@
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::ChunkRange;
 
-use super::{FetchRequestId, Peer, Ticket, WantFailure, WantId};
+use super::{FetchRequestId, Peer, RequestTicket, WantFailure, WantId};
 
 /// An instruction for the shell. Actions are carried out in order; failures are reported as events.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum Action {
         blob: BlobId,
         chunk: u32,
         /// Peers that failed to deliver the chunk.
-        failed: Vec<Peer>,
+        failed_peers: Vec<Peer>,
     },
     /// Tell `peer` that a response is not needed any more.
     Cancel { peer: Peer, request: FetchRequestId },
@@ -34,19 +34,19 @@ pub enum Action {
     /// leader.
     ReportCorruption { peer: Peer, blob: BlobId },
     /// A want has been met, or has failed.
-    Finish { want: WantId, result: Result<(), WantFailure> },
+    FinishWant { want: WantId, result: Result<(), WantFailure> },
 
     /// Read a chunk and send it; then [`Event::Served`](super::Event::Served).
     Serve {
         /// The request to respond to.
-        ticket: Ticket,
+        ticket: RequestTicket,
         blob: BlobId,
         chunk: u32,
     },
     /// Redirect the request to the peer `to`, which has the chunk.
-    Redirect { ticket: Ticket, to: Peer },
+    Redirect { ticket: RequestTicket, to: Peer },
     /// Respond that the chunk will not be sent.
-    Refuse { ticket: Ticket, reason: super::RefusalReason },
+    Refuse { ticket: RequestTicket, reason: super::RefusalReason },
     /// Find out which chunks of a blob are here; then [`Event::Present`](super::Event::Present).
     LookUp {
         blob: BlobId,
@@ -59,6 +59,6 @@ pub enum Action {
         blob: BlobId,
         chunks: Vec<ChunkRange>,
         /// Nodes that want the blob too.
-        others: Vec<Peer>,
+        other_requesters: Vec<Peer>,
     },
 }

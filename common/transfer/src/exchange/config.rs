@@ -23,16 +23,16 @@ pub struct Config {
     pub response_timeout: Duration,
     /// How long a chunk may have no known holder before it counts as lost: adverts and redirects
     /// may be in flight.
-    pub grace: Duration,
+    pub no_holder_timeout: Duration,
     /// The first delay before retrying a chunk that all holders failed to deliver. Doubles with
     /// each round.
-    pub backoff: Duration,
+    pub initial_backoff: Duration,
     /// How many rounds all holders may fail before a chunk counts as lost.
-    pub rounds_max: u32,
+    pub retry_rounds_max: u32,
     /// How often a holder that the leader named is redialled after its link was lost.
     pub redials_max: u32,
     /// How many redirects a request follows before the last holder must serve it.
-    pub hops_max: u32,
+    pub redirects_max: u32,
     /// How often a peer that is not a source may respond that it is busy or still fetching the
     /// chunk (each time after `park_timeout`) before another peer is tried.
     pub busy_retries_max: u32,
@@ -65,11 +65,11 @@ impl Default for Config {
             total_chunks_max: 64,
             silence_timeout: Duration::from_secs(5),
             response_timeout: Duration::from_secs(30),
-            grace: Duration::from_secs(2),
-            backoff: Duration::from_millis(100),
-            rounds_max: 4,
+            no_holder_timeout: Duration::from_secs(2),
+            initial_backoff: Duration::from_millis(100),
+            retry_rounds_max: 4,
             redials_max: 2,
-            hops_max: 4,
+            redirects_max: 4,
             busy_retries_max: 8,
             holders_max: 32,
             redirect_window: Duration::from_secs(1),

@@ -3,7 +3,7 @@
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
-use super::{FetchRequestId, Peer, Ticket, WantId, WantSpec};
+use super::{FetchRequestId, Peer, RequestTicket, WantId, WantSpec};
 
 /// Why a holder did not send a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,9 +21,9 @@ pub enum Event {
     Tick,
 
     /// A local caller wants chunks.
-    Want { want: WantId, wanted: WantSpec },
+    Want { want: WantId, spec: WantSpec },
     /// The caller has given up its want.
-    Unwant { want: WantId },
+    CancelWant { want: WantId },
     /// The leader knows more holders of a blob that may be being fetched.
     Holders {
         blob: BlobId,
@@ -38,7 +38,7 @@ pub enum Event {
         request: FetchRequestId,
         blob: BlobId,
         /// The blob's length.
-        bytes: u64,
+        blob_bytes: u64,
     },
     /// The store has made room for a want.
     Reserved {
@@ -64,7 +64,7 @@ pub enum Event {
         blob: BlobId,
         /// Chunks in addition to those of earlier adverts.
         chunks: Vec<ChunkRange>,
-        others: Vec<Peer>,
+        other_requesters: Vec<Peer>,
     },
     /// Part of a response has arrived from `peer`.
     PartialResponse { peer: Peer },
@@ -81,17 +81,17 @@ pub enum Event {
     RequesterGone { peer: Peer },
     /// A requester requests a chunk.
     ChunkRequested {
-        ticket: Ticket,
+        ticket: RequestTicket,
         blob: BlobId,
         chunk: u32,
         /// Peers that failed to deliver the chunk.
-        failed: Vec<Peer>,
+        failed_peers: Vec<Peer>,
     },
     /// A requester has cancelled a request.
-    Withdrawn { ticket: Ticket },
+    RequestCancelled { ticket: RequestTicket },
     /// A chunk was read and handed to the transport, or it was not here.
     Served {
-        ticket: Ticket,
+        ticket: RequestTicket,
         /// Whether the chunk was here.
         found: bool,
     },

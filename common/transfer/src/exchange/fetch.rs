@@ -29,7 +29,7 @@ use super::{Action, Config, FetchRequestId, Peer};
 pub struct WantSpec {
     pub blob: BlobId,
     /// The wanted bytes; `None` for all. Only the chunks that cover them are transferred.
-    pub bytes: Option<Range<u64>>,
+    pub byte_range: Option<Range<u64>>,
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Peer, bool)>,
     /// What the store already has, if it has the manifest. In that case room for the rest is
@@ -39,7 +39,7 @@ pub struct WantSpec {
     pub deadline: Instant,
     /// Whether the want replaces a damaged chunk. Requests for that chunk are not parked, because
     /// it may have to come from their senders.
-    pub repair: bool,
+    pub is_repair: bool,
     /// The named holders may be fetching the blob themselves. Chunks are then requested from front
     /// to back, as they arrive there, and from no other node.
     pub is_pipelined: bool,
@@ -49,7 +49,7 @@ pub struct WantSpec {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalChunks {
     /// The blob's length.
-    pub bytes: u64,
+    pub blob_bytes: u64,
     /// Which of its chunks are there.
     pub present: ChunkSet,
 }
@@ -65,10 +65,10 @@ pub enum WantFailure {
     /// Its deadline has passed.
     TimedOut {
         /// The number of missing chunks; `None` if the manifest is missing.
-        missing: Option<u32>,
+        missing_chunks: Option<u32>,
     },
     /// The store cannot keep it.
-    Store,
+    StoreFailed,
 }
 
 /// The piece of a blob that a request asks for.
@@ -80,7 +80,7 @@ enum BlobPiece {
 
 /// A request that is not answered yet.
 #[derive(Debug)]
-struct InFlight {
+struct InFlightRequest {
     blob: BlobId,
     peer: Peer,
     piece: BlobPiece,
@@ -95,7 +95,7 @@ struct InFlight {
 struct PeerLoad {
     requests: u32,
     /// How many of the requests have a response that is not stored yet.
-    storing: u32,
+    unstored_responses: u32,
     /// When any bytes last arrived from the peer.
     last_bytes_at: Instant,
     /// When a complete answer last arrived.
@@ -104,8 +104,8 @@ struct PeerLoad {
 
 impl PeerLoad {
     /// When the peer will count as silent. `None` if no response from it is outstanding.
-    fn silent_at(&self, config: &Config) -> Option<Instant> {
-        (self.requests > self.storing).then(|| self.last_bytes_at + config.silence_timeout)
+    fn silence_deadline(&self, config: &Config) -> Option<Instant> {
+        (self.requests > self.unstored_responses).then(|| self.last_bytes_at + config.silence_timeout)
     }
 }
 
@@ -113,11 +113,11 @@ impl PeerLoad {
 pub(super) struct Fetcher {
     /// Blobs, least recently requested first, so that a small blob does not wait for the end of a
     /// large one.
-    order: BTreeMap<u64, BlobId>,
+    blob_queue: BTreeMap<u64, BlobId>,
     blobs: BTreeMap<BlobId, BlobFetch>,
-    requests: BTreeMap<FetchRequestId, InFlight>,
-    loads: BTreeMap<Peer, PeerLoad>,
-    next: u64,
+    requests: BTreeMap<FetchRequestId, InFlightRequest>,
+    peer_loads: BTreeMap<Peer, PeerLoad>,
+    next_number: u64,
     wake_at: Option<Instant>,
 }
 
@@ -140,7 +140,7 @@ impl Fetcher {
         blob: BlobId,
         chunk: u32,
     ) -> bool {
-        let hangs = |request: &InFlight| {
+        let hangs = |request: &InFlightRequest| {
             request.received_at.is_some_and(|came| came + config.park_timeout <= now)
         };
         self.blobs.get(&blob).is_some_and(|blob| blob.may_park_for(chunk))
@@ -159,33 +159,33 @@ impl Fetcher {
     /// Handles timeouts, issues all requests that the limits allow, and computes the next deadline.
     pub(super) fn pump(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
         self.handle_timeouts(config, now, out);
-        let order: Vec<BlobId> = self.order.values().copied().collect();
+        let order: Vec<BlobId> = self.blob_queue.values().copied().collect();
         for id in order {
             self.issue_requests(config, now, id, out);
             self.fail_if_unavailable(config, now, id, out);
         }
-        self.wake_at = self.wake_after(config, now);
+        self.wake_at = self.earliest_deadline_after(config, now);
     }
 
     /// Removes a request, and updates the counts of its peer and blob.
-    fn remove_request(&mut self, request: FetchRequestId) -> Option<InFlight> {
+    fn remove_request(&mut self, request: FetchRequestId) -> Option<InFlightRequest> {
         let taken = self.requests.remove(&request)?;
-        if let Some(load) = self.loads.get_mut(&taken.peer) {
+        if let Some(load) = self.peer_loads.get_mut(&taken.peer) {
             load.requests -= 1;
-            load.storing -= u32::from(taken.received_at.is_some());
+            load.unstored_responses -= u32::from(taken.received_at.is_some());
             if load.requests == 0 {
-                self.loads.remove(&taken.peer);
+                self.peer_loads.remove(&taken.peer);
             }
         }
         if let Some(blob) = self.blobs.get_mut(&taken.blob) {
-            blob.in_flight -= 1;
+            blob.requests_in_flight -= 1;
         }
         Some(taken)
     }
 
     /// Records a complete answer from `peer`.
     fn record_response(&mut self, peer: Peer, now: Instant) {
-        if let Some(load) = self.loads.get_mut(&peer) {
+        if let Some(load) = self.peer_loads.get_mut(&peer) {
             load.last_bytes_at = now;
             load.last_response_at = now;
         }
@@ -194,9 +194,9 @@ impl Fetcher {
     /// Records that a response has arrived and is being stored.
     pub(super) fn on_response_received(&mut self, now: Instant, request: FetchRequestId) {
         let Some(asked) = self.requests.get_mut(&request) else { return };
-        if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| asked.received_at.is_none())
+        if let Some(load) = self.peer_loads.get_mut(&asked.peer).filter(|_| asked.received_at.is_none())
         {
-            load.storing += 1;
+            load.unstored_responses += 1;
         }
         asked.received_at.get_or_insert(now);
         let peer = asked.peer;
@@ -205,30 +205,30 @@ impl Fetcher {
 
     /// Records a partial answer from `peer`.
     pub(super) fn on_partial_response(&mut self, now: Instant, peer: Peer) {
-        if let Some(load) = self.loads.get_mut(&peer) {
+        if let Some(load) = self.peer_loads.get_mut(&peer) {
             load.last_bytes_at = now;
         }
     }
 
     /// When a request times out; `None` if its response has arrived.
-    fn overdue_at(&self, config: &Config, request: &InFlight) -> Option<Instant> {
+    fn overdue_at(&self, config: &Config, request: &InFlightRequest) -> Option<Instant> {
         if request.received_at.is_some() {
             return None;
         }
         let responded =
-            self.loads.get(&request.peer).map_or(request.sent_at, |load| load.last_response_at);
+            self.peer_loads.get(&request.peer).map_or(request.sent_at, |load| load.last_response_at);
         let last = request.sent_at + config.response_timeout * config.peer_chunks_max;
         Some((request.sent_at.max(responded) + config.response_timeout).min(last))
     }
 
-    fn wake_after(&self, config: &Config, now: Instant) -> Option<Instant> {
-        let silences = self.loads.values().filter_map(|load| load.silent_at(config));
+    fn earliest_deadline_after(&self, config: &Config, now: Instant) -> Option<Instant> {
+        let silences = self.peer_loads.values().filter_map(|load| load.silence_deadline(config));
         let replies = self.requests.values().filter_map(|request| self.overdue_at(config, request));
         let blobs = self.blobs.values().flat_map(|blob| blob.deadlines(config));
         silences.chain(replies).chain(blobs).filter(|at| *at > now).min()
     }
 
-    pub(super) fn check(&self, config: &Config) -> Result<(), Violation> {
+    pub(super) fn check_invariants(&self, config: &Config) -> Result<(), Violation> {
         let wrong = |what: String| Err(Violation(what));
         if self.requests.len() > config.total_chunks_max as usize {
             return wrong(format!(
@@ -236,11 +236,11 @@ impl Fetcher {
                 self.requests.len()
             ));
         }
-        if self.order.len() != self.blobs.len() {
+        if self.blob_queue.len() != self.blobs.len() {
             return wrong(format!(
                 "the download queue must have one entry per blob being fetched, but has {} \
                  entries for {} blobs",
-                self.order.len(),
+                self.blob_queue.len(),
                 self.blobs.len()
             ));
         }
@@ -271,14 +271,14 @@ impl Fetcher {
         }
         if let Some((peer, load)) = loads.iter().find(|(peer, load)| {
             load.0 > config.peer_chunks_max
-                || self.loads.get(peer).is_none_or(|held| (held.requests, held.storing) != **load)
+                || self.peer_loads.get(peer).is_none_or(|held| (held.requests, held.unstored_responses) != **load)
         }) {
             return wrong(format!(
                 "too many requests to {peer:?} are in flight, or their counters are wrong: a \
                  recount gives {load:?} (requests, answers not yet stored)"
             ));
         }
-        if loads.len() != self.loads.len() {
+        if loads.len() != self.peer_loads.len() {
             return wrong(
                 "a request counter is still kept for a peer that has no requests in flight"
                     .to_owned(),
@@ -286,7 +286,7 @@ impl Fetcher {
         }
         self.blobs.values().try_for_each(|blob| {
             let in_flight = pieces.keys().filter(|(id, _)| *id == blob.id).count();
-            blob.check(in_flight, config)
+            blob.check_invariants(in_flight, config)
         })
     }
 }

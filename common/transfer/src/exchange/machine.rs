@@ -33,11 +33,11 @@ impl Exchange {
         let server = &mut self.server;
         match event {
             Event::Tick => {}
-            Event::Want { want, wanted } => fetcher.add_want(config, want, wanted, out),
-            Event::Unwant { want } => fetcher.cancel_want(want, out),
+            Event::Want { want, spec } => fetcher.add_want(config, want, spec, out),
+            Event::CancelWant { want } => fetcher.cancel_want(want, out),
             Event::Holders { blob, holders } => fetcher.add_holders(config, blob, &holders),
-            Event::ManifestStored { request, blob, bytes } => {
-                fetcher.on_manifest_stored(config, now, request, blob, bytes, out);
+            Event::ManifestStored { request, blob, blob_bytes } => {
+                fetcher.on_manifest_stored(config, now, request, blob, blob_bytes, out);
             }
             Event::Reserved { want, present } => fetcher.on_reserved(want, &present, out),
             Event::ResponseReceived { request } => fetcher.on_response_received(now, request),
@@ -51,18 +51,18 @@ impl Exchange {
             }
             Event::Redirected { request, to } => fetcher.on_redirected(config, now, request, to),
             Event::Refused { request, reason } => fetcher.on_refused(config, now, request, reason),
-            Event::StoreFailed { blob } => fetcher.store_failed(blob, out),
-            Event::Have { peer, blob, chunks, others } => {
-                fetcher.on_advert(config, now, peer, blob, &chunks, &others);
+            Event::StoreFailed { blob } => fetcher.on_store_failed(blob, out),
+            Event::Have { peer, blob, chunks, other_requesters } => {
+                fetcher.on_advert(config, now, peer, blob, &chunks, &other_requesters);
             }
             Event::PartialResponse { peer } => fetcher.on_partial_response(now, peer),
             Event::HolderGone { peer } => fetcher.on_holder_gone(config, now, peer),
             Event::RequesterConnected { peer, reachable } => server.on_connected(peer, reachable),
             Event::RequesterGone { peer } => server.on_disconnected(peer),
-            Event::ChunkRequested { ticket, blob, chunk, failed } => {
-                server.on_request(config, now, ticket, (blob, chunk), failed, out);
+            Event::ChunkRequested { ticket, blob, chunk, failed_peers } => {
+                server.on_request(config, now, ticket, (blob, chunk), failed_peers, out);
             }
-            Event::Withdrawn { ticket } => server.on_withdrawn(ticket),
+            Event::RequestCancelled { ticket } => server.on_request_cancelled(ticket),
             Event::Served { ticket, found } => {
                 let may_park = |blob, chunk| fetcher.may_park_for(config, now, blob, chunk);
                 server.on_served(config, now, ticket, found, &may_park, out);
@@ -70,7 +70,7 @@ impl Exchange {
             Event::Followed { peer, blob } => server.add_follower(config, now, peer, blob, out),
             Event::Unfollowed { peer, blob } => server.remove_follower(peer, blob),
             Event::Present { peer, blob, chunks } => {
-                server.advertise_present(config, now, peer, blob, &chunks);
+                server.advertise_stored_chunks(config, now, peer, blob, &chunks);
             }
         }
         self.fetcher.pump(&self.config, now, out);
@@ -92,8 +92,8 @@ impl Exchange {
     ///
     /// # Errors
     /// The first invariant that is broken.
-    pub fn check(&self) -> Result<(), Violation> {
-        self.fetcher.check(&self.config)?;
-        self.server.check(&self.config)
+    pub fn check_invariants(&self) -> Result<(), Violation> {
+        self.fetcher.check_invariants(&self.config)?;
+        self.server.check_invariants(&self.config)
     }
 }

@@ -18,7 +18,7 @@ use allhands_common::time::Instant;
 use self::adverts::Adverts;
 use self::redirects::RecentSends;
 use super::machine::Violation;
-use super::{Action, Config, Peer, RefusalReason, Ticket};
+use super::{Action, Config, Peer, RefusalReason, RequestTicket};
 
 /// One chunk of one blob.
 type ChunkKey = (BlobId, u32);
@@ -40,13 +40,13 @@ struct Requester {
 struct ActiveSend {
     key: ChunkKey,
     /// Whether the chunk has arrived since the read began.
-    has_arrived: bool,
+    arrived_during_read: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct ParkedRequest {
     key: ChunkKey,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl Requester {
@@ -64,10 +64,10 @@ pub(super) struct Server {
     /// Requesters with queued requests, in round-robin order.
     round_robin: VecDeque<Peer>,
     /// Parked requests, by the chunk that they wait for.
-    parked: BTreeMap<ChunkKey, BTreeSet<Ticket>>,
-    recent: RecentSends,
+    parked: BTreeMap<ChunkKey, BTreeSet<RequestTicket>>,
+    recent_sends: RecentSends,
     adverts: Adverts,
-    sending: u32,
+    active_send_count: u32,
     wake_at: Option<Instant>,
 }
 
@@ -92,16 +92,16 @@ impl Server {
         self.adverts.remove_peer(peer);
         let Some(requester) = self.requesters.remove(&peer) else { return };
         self.round_robin.retain(|other| *other != peer);
-        self.sending -= u32::try_from(requester.sending.len()).unwrap_or(u32::MAX);
+        self.active_send_count -= u32::try_from(requester.sending.len()).unwrap_or(u32::MAX);
         for (request, parked) in &requester.parked {
-            unpark(&mut self.parked, parked.key, Ticket { peer, request: *request });
+            unpark(&mut self.parked, parked.key, RequestTicket { peer, request: *request });
         }
         let queued = requester.queue.into_iter().map(|(_, key)| key);
         let sending = requester.sending.into_values().map(|sending| sending.key);
         let parked = requester.parked.into_values().map(|parked| parked.key);
         let waiting = queued.chain(sending).chain(parked);
         for key in waiting {
-            self.recent.withdraw(key, peer);
+            self.recent_sends.remove_requester(key, peer);
         }
     }
 
@@ -109,7 +109,7 @@ impl Server {
         &mut self,
         config: &Config,
         now: Instant,
-        ticket: Ticket,
+        ticket: RequestTicket,
         key: ChunkKey,
         failed: Vec<Peer>,
         out: &mut Vec<Action>,
@@ -124,7 +124,7 @@ impl Server {
             !failed.contains(&peer)
                 && requesters.get(&peer).is_some_and(|requester| requester.reachable)
         };
-        if let Some(to) = self.recent.redirect_target(now, key, ticket.peer, &usable) {
+        if let Some(to) = self.recent_sends.redirect_target(now, key, ticket.peer, &usable) {
             out.push(Action::Redirect { ticket, to });
             return;
         }
@@ -133,12 +133,12 @@ impl Server {
             return;
         }
         if config.redirect_window > core::time::Duration::ZERO {
-            self.recent.accept(key, ticket.peer);
+            self.recent_sends.record_accepted(key, ticket.peer);
         }
-        self.queue(ticket, key);
+        self.enqueue(ticket, key);
     }
 
-    fn queue(&mut self, ticket: Ticket, key: ChunkKey) {
+    fn enqueue(&mut self, ticket: RequestTicket, key: ChunkKey) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
         requester.queue.push_back((ticket.request, key));
         if !self.round_robin.contains(&ticket.peer) {
@@ -146,17 +146,17 @@ impl Server {
         }
     }
 
-    pub(super) fn on_withdrawn(&mut self, ticket: Ticket) {
+    pub(super) fn on_request_cancelled(&mut self, ticket: RequestTicket) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
         if let Some(parked) = requester.parked.remove(&ticket.request) {
             unpark(&mut self.parked, parked.key, ticket);
-            self.recent.withdraw(parked.key, ticket.peer);
+            self.recent_sends.remove_requester(parked.key, ticket.peer);
         }
         // A send that has already started is not cancelled.
         if let Some(at) = requester.queue.iter().position(|(request, _)| *request == ticket.request)
             && let Some((_, key)) = requester.queue.remove(at)
         {
-            self.recent.withdraw(key, ticket.peer);
+            self.recent_sends.remove_requester(key, ticket.peer);
             if requester.queue.is_empty() {
                 self.round_robin.retain(|peer| *peer != ticket.peer);
             }
@@ -167,27 +167,27 @@ impl Server {
         &mut self,
         config: &Config,
         now: Instant,
-        ticket: Ticket,
+        ticket: RequestTicket,
         found: bool,
         may_park: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
-        let Some(ActiveSend { key, has_arrived }) = requester.sending.remove(&ticket.request)
+        let Some(ActiveSend { key, arrived_during_read }) = requester.sending.remove(&ticket.request)
         else {
             return;
         };
-        self.sending -= 1;
+        self.active_send_count -= 1;
         if found {
-            self.recent.served(key, ticket.peer, now + config.redirect_window);
-        } else if has_arrived {
-            self.queue(ticket, key);
+            self.recent_sends.record_served(key, ticket.peer, now + config.redirect_window);
+        } else if arrived_during_read {
+            self.enqueue(ticket, key);
         } else if may_park(key.0, key.1) {
-            let until = now + config.park_timeout;
-            requester.parked.insert(ticket.request, ParkedRequest { key, until });
+            let expires_at = now + config.park_timeout;
+            requester.parked.insert(ticket.request, ParkedRequest { key, expires_at });
             self.parked.entry(key).or_default().insert(ticket);
         } else {
-            self.recent.withdraw(key, ticket.peer);
+            self.recent_sends.remove_requester(key, ticket.peer);
             out.push(Action::Refuse { ticket, reason: RefusalReason::NotHere });
         }
     }
@@ -206,13 +206,13 @@ impl Server {
         let sending =
             self.requesters.values_mut().flat_map(|requester| requester.sending.values_mut());
         for one in sending.filter(|one| one.key == (blob, chunk)) {
-            one.has_arrived = true;
+            one.arrived_during_read = true;
         }
         for ticket in self.parked.remove(&(blob, chunk)).unwrap_or_default() {
             if let Some(requester) = self.requesters.get_mut(&ticket.peer) {
                 requester.parked.remove(&ticket.request);
             }
-            self.queue(ticket, (blob, chunk));
+            self.enqueue(ticket, (blob, chunk));
         }
     }
 
@@ -237,7 +237,7 @@ impl Server {
         self.adverts.remove_follower(peer, blob);
     }
 
-    pub(super) fn advertise_present(
+    pub(super) fn advertise_stored_chunks(
         &mut self,
         config: &Config,
         now: Instant,
@@ -245,7 +245,7 @@ impl Server {
         blob: BlobId,
         chunks: &allhands_common::wire::data::ChunkSet,
     ) {
-        self.adverts.advertise_present(now + config.advert_delay, peer, blob, chunks);
+        self.adverts.advertise_stored_chunks(now + config.advert_delay, peer, blob, chunks);
     }
 
     /// Starts as many sends as the limits allow, round robin, and emits the adverts and refusals
@@ -257,11 +257,11 @@ impl Server {
         may_park: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
-        self.recent.remove_expired(now);
-        self.unpark_overdue(now, may_park, out);
+        self.recent_sends.remove_expired(now);
+        self.refuse_overdue_parked(now, may_park, out);
         self.adverts.send_due(now, out);
         let mut skipped = 0;
-        while self.sending < config.total_sends_max && skipped < self.round_robin.len() {
+        while self.active_send_count < config.total_sends_max && skipped < self.round_robin.len() {
             let Some(peer) = self.round_robin.pop_front() else { break };
             let Some(requester) = self.requesters.get_mut(&peer) else { continue };
             if requester.sending.len() >= config.requester_sends_max as usize {
@@ -271,37 +271,37 @@ impl Server {
             }
             skipped = 0;
             let Some((request, key)) = requester.queue.pop_front() else { continue };
-            requester.sending.insert(request, ActiveSend { key, has_arrived: false });
-            self.sending += 1;
-            let ticket = Ticket { peer, request };
+            requester.sending.insert(request, ActiveSend { key, arrived_during_read: false });
+            self.active_send_count += 1;
+            let ticket = RequestTicket { peer, request };
             out.push(Action::Serve { ticket, blob: key.0, chunk: key.1 });
             if !requester.queue.is_empty() {
                 self.round_robin.push_back(peer);
             }
         }
         let parked = self.requesters.values().flat_map(|requester| requester.parked.values());
-        let parked = parked.map(|parked| parked.until);
-        self.wake_at = parked.chain(self.adverts.due()).min();
+        let parked = parked.map(|parked| parked.expires_at);
+        self.wake_at = parked.chain(self.adverts.next_send_at()).min();
     }
 
     /// Refuses requests that were parked for too long, because the requester would take further
     /// silence for a failure. If the chunk is still being fetched, the response is `Busy`, and the
     /// requester tries again.
-    fn unpark_overdue(
+    fn refuse_overdue_parked(
         &mut self,
         now: Instant,
         may_park: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
         for (peer, requester) in &mut self.requesters {
-            let over = requester.parked.iter().filter(|(_, parked)| parked.until <= now);
+            let over = requester.parked.iter().filter(|(_, parked)| parked.expires_at <= now);
             let over: Vec<(u64, ChunkKey)> =
                 over.map(|(request, parked)| (*request, parked.key)).collect();
             for (request, key) in over {
                 requester.parked.remove(&request);
-                let ticket = Ticket { peer: *peer, request };
+                let ticket = RequestTicket { peer: *peer, request };
                 unpark(&mut self.parked, key, ticket);
-                self.recent.withdraw(key, *peer);
+                self.recent_sends.remove_requester(key, *peer);
                 let reason = if may_park(key.0, key.1) {
                     RefusalReason::Busy
                 } else {
@@ -312,11 +312,11 @@ impl Server {
         }
     }
 
-    pub(super) fn check(&self, config: &Config) -> Result<(), Violation> {
+    pub(super) fn check_invariants(&self, config: &Config) -> Result<(), Violation> {
         let wrong = |what: &str| Err(Violation(what.to_owned()));
         let sending: usize =
             self.requesters.values().map(|requester| requester.sending.len()).sum();
-        if sending != self.sending as usize || self.sending > config.total_sends_max {
+        if sending != self.active_send_count as usize || self.active_send_count > config.total_sends_max {
             return wrong(
                 "the counter of chunks being sent differs from their actual number, or exceeds \
                  the limit",
@@ -344,7 +344,7 @@ impl Server {
     }
 }
 
-fn unpark(parked: &mut BTreeMap<ChunkKey, BTreeSet<Ticket>>, key: ChunkKey, ticket: Ticket) {
+fn unpark(parked: &mut BTreeMap<ChunkKey, BTreeSet<RequestTicket>>, key: ChunkKey, ticket: RequestTicket) {
     if let Some(tickets) = parked.get_mut(&key) {
         tickets.remove(&ticket);
         if tickets.is_empty() {

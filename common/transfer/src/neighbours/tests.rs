@@ -51,7 +51,7 @@ struct InPlace(File);
 impl Lender for InPlace {
     fn lend(&self, _: BlobId) -> Option<LentBlob> {
         let manifest = Arc::new(Manifest::from_data(&content()).unwrap());
-        Some(LentBlob { manifest, file: self.0.try_clone().unwrap().into(), stored: false })
+        Some(LentBlob { manifest, file: self.0.try_clone().unwrap().into(), is_store_file: false })
     }
 }
 
@@ -101,7 +101,7 @@ async fn unresponsive_store_on_the_same_machine_is_asked_only_once() {
     // The kernel still accepts connections for a stopped process, but no response comes.
     let stopped = [(); 2].map(|()| {
         let directory = Directory::temporary_in(machine.path()).unwrap();
-        let socket = directory.path().join(&requester.neighbours.socket);
+        let socket = directory.path().join(&requester.neighbours.socket_name);
         (std::os::unix::net::UnixListener::bind(socket).unwrap(), directory)
     });
     let unknown = BlobRef { id: BlobId([1; 32]), bytes: 3 };

@@ -21,7 +21,7 @@ pub enum FetchError {
         /// Addresses of other named holders, at which nothing answers.
         closed: Vec<SocketAddr>,
         /// Whether a named holder was unreachable from here. Other nodes may still reach it.
-        is_cut_off: bool,
+        has_unreachable_holder: bool,
     },
     #[error(
         "blob {blob} is {bytes} bytes long, but the handle says {expected}; use the handle that \

@@ -15,13 +15,13 @@ use std::net::SocketAddr;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::BUILD;
+use super::RELEASE_NAME;
 use super::shell::Input;
 use super::traffic::TrafficCounter;
 use crate::exchange::{Event, Peer};
 
 /// How long connecting to one address may take. A live node takes a few milliseconds.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow
 /// peer does not count as silent.
@@ -39,7 +39,7 @@ pub(super) struct Route {
     pub(super) addresses: Vec<SocketAddr>,
     /// An existing connection, if any.
     pub(super) connection: Option<Connection>,
-    pub(super) counter: TrafficCounter,
+    pub(super) traffic_counter: TrafficCounter,
 }
 
 /// A response from a holder.
@@ -77,15 +77,15 @@ pub(super) async fn run(
     requests: mpsc::Receiver<DataRequest>,
     inputs: mpsc::Sender<Input>,
 ) {
-    let why = match serve(peer, link, route, own_addresses, requests, &inputs).await {
+    let cause = match connect_and_run(peer, link, route, own_addresses, requests, &inputs).await {
         Ok(()) => HolderLinkError::Ended,
         Err(why) => why,
     };
     // Fails only if the loop has ended.
-    let _ = inputs.send(Input::HolderLinkEnded { peer, link, why }).await;
+    let _ = inputs.send(Input::HolderLinkEnded { peer, link, cause }).await;
 }
 
-async fn serve(
+async fn connect_and_run(
     peer: Peer,
     number: u64,
     route: Route,
@@ -103,12 +103,12 @@ async fn serve(
         }
     };
     let (link, _): (Link<DataRequest, DataResponse>, _) =
-        open_link(&connection, Purpose::Chunks, BUILD).await?;
+        open_link(&connection, Purpose::Chunks, RELEASE_NAME).await?;
     let (mut sender, receiver) = link.split();
     sender.feed_message(DataRequest::Hello { addresses: own_addresses }).await?;
     tokio::select! {
-        written = write(sender, requests) => written,
-        read = read(peer, number, receiver, &route.counter, inputs) => read,
+        written = write_requests(sender, requests) => written,
+        read = read_responses(peer, number, receiver, &route.traffic_counter, inputs) => read,
     }
 }
 
@@ -121,7 +121,7 @@ pub(super) async fn dial(
     let expected = ExpectedPeer { role: node.role, name: Some(&node.name) };
     let mut last = ConnectError::NoAddress;
     for address in addresses {
-        match endpoint.connect(*address, expected, CONNECT_DEADLINE).await {
+        match endpoint.connect(*address, expected, CONNECT_TIMEOUT).await {
             Ok(connection) => return Ok(connection),
             Err(error) => last = error,
         }
@@ -129,7 +129,7 @@ pub(super) async fn dial(
     Err(last)
 }
 
-async fn write(
+async fn write_requests(
     mut sender: LinkSender<DataRequest>,
     mut requests: mpsc::Receiver<DataRequest>,
 ) -> Result<(), HolderLinkError> {
@@ -142,7 +142,7 @@ async fn write(
     Ok(())
 }
 
-async fn read(
+async fn read_responses(
     peer: Peer,
     link: u64,
     mut receiver: LinkReceiver<DataResponse>,
@@ -160,7 +160,7 @@ async fn read(
             continue;
         };
         let Some((response, pieces)) = heard? else { break };
-        counter.received(pieces.iter().map(Bytes::len).sum());
+        counter.record_received(pieces.iter().map(Bytes::len).sum());
         let response = match response {
             // Within one process, the chunk is in the message itself, in one piece.
             DataResponse::Chunk { request, bytes } if pieces.is_empty() => {

@@ -28,7 +28,7 @@ struct PeerEntry {
 
 /// Whether `node` is a client of this name. Admins count as clients, because the node that names
 /// one may not know its role.
-pub(super) fn is_client(node: &Node, name: &str) -> bool {
+pub(super) fn is_client_named(node: &Node, name: &str) -> bool {
     matches!(node.role, Role::Client | Role::Admin) && node.name == name
 }
 
@@ -36,7 +36,7 @@ pub(super) fn is_client(node: &Node, name: &str) -> bool {
 pub(super) struct Peers {
     entries: BTreeMap<Peer, PeerEntry>,
     by_node: BTreeMap<Node, Peer>,
-    next: u32,
+    next_number: u32,
 }
 
 impl Peers {
@@ -61,7 +61,7 @@ impl Peers {
                 let named = self
                     .entries
                     .iter()
-                    .filter(|(_, entry)| is_client(&entry.node, &holder.node.name));
+                    .filter(|(_, entry)| is_client_named(&entry.node, &holder.node.name));
                 return named.map(|(peer, _)| *peer).collect();
             }
         }
@@ -96,7 +96,7 @@ impl Peers {
 
     /// Whether a client of that name is connected.
     pub(super) fn is_client_connected(&self, client: &Node) -> bool {
-        self.entries.values().any(|entry| is_client(&entry.node, &client.name))
+        self.entries.values().any(|entry| is_client_named(&entry.node, &client.name))
     }
 
     fn get_or_add(&mut self, node: Node) -> Peer {
@@ -109,14 +109,14 @@ impl Peers {
     }
 
     fn add(&mut self, node: Node) -> Peer {
-        let peer = Peer(self.next);
-        self.next += 1;
+        let peer = Peer(self.next_number);
+        self.next_number += 1;
         self.entries.insert(peer, PeerEntry { node, addresses: Vec::new(), connection: None });
         peer
     }
 
     /// A connection has ended.
-    pub(super) fn disconnected(&mut self, peer: Peer) {
+    pub(super) fn on_disconnected(&mut self, peer: Peer) {
         if let Some(entry) = self.entries.get_mut(&peer)
             && entry.connection.as_ref().is_some_and(|held| held.close_cause().is_some())
         {

@@ -10,7 +10,7 @@ use crate::exchange::{FetchRequestId, Peer};
 
 /// The most cancelled requests whose answer is still accepted: twice the limit of requests in
 /// flight.
-const CANCELLED_MAX: usize = 128;
+const CANCELLED_REQUESTS_MAX: usize = 128;
 
 /// One request.
 #[derive(Debug)]
@@ -29,37 +29,37 @@ pub(super) enum ExpectedPart {
 /// A partly received manifest.
 #[derive(Debug, Default)]
 pub(super) struct PartialManifest {
-    bytes: Option<u64>,
-    ids: Vec<ChunkId>,
+    blob_bytes: Option<u64>,
+    chunk_ids: Vec<ChunkId>,
 }
 
 /// The state of a manifest after a page was added.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ManifestProgress {
     /// The next page starts here.
-    More(u32),
+    NeedsPage(u32),
     Complete(u64, Vec<ChunkId>),
     /// The page does not fit the earlier ones.
     Invalid,
 }
 
 impl PartialManifest {
-    pub(super) fn add(&mut self, bytes: u64, first: u32, page: &Bytes) -> ManifestProgress {
+    pub(super) fn add_page(&mut self, bytes: u64, first: u32, page: &Bytes) -> ManifestProgress {
         let wanted = bytes.div_ceil(allhands_common::blob::CHUNK_BYTES.into());
-        let fits = *self.bytes.get_or_insert(bytes) == bytes
-            && self.ids.len() == first as usize
+        let fits = *self.blob_bytes.get_or_insert(bytes) == bytes
+            && self.chunk_ids.len() == first as usize
             && page.len().is_multiple_of(32)
-            && (self.ids.len() + page.len() / 32) as u64 <= wanted
+            && (self.chunk_ids.len() + page.len() / 32) as u64 <= wanted
             && (wanted == 0 || !page.is_empty());
         if !fits {
             return ManifestProgress::Invalid;
         }
         let (ids, _) = page.as_chunks::<32>();
-        self.ids.extend(ids.iter().map(|id| ChunkId(*id)));
-        if self.ids.len() as u64 == wanted {
-            return ManifestProgress::Complete(bytes, core::mem::take(&mut self.ids));
+        self.chunk_ids.extend(ids.iter().map(|id| ChunkId(*id)));
+        if self.chunk_ids.len() as u64 == wanted {
+            return ManifestProgress::Complete(bytes, core::mem::take(&mut self.chunk_ids));
         }
-        u32::try_from(self.ids.len()).map_or(ManifestProgress::Invalid, ManifestProgress::More)
+        u32::try_from(self.chunk_ids.len()).map_or(ManifestProgress::Invalid, ManifestProgress::NeedsPage)
     }
 }
 
@@ -84,7 +84,7 @@ impl Requests {
     /// Marks a request as cancelled. If its response still arrives, it is used.
     pub(super) fn cancel(&mut self, request: FetchRequestId) {
         self.cancelled.push_back(request);
-        if self.cancelled.len() > CANCELLED_MAX
+        if self.cancelled.len() > CANCELLED_REQUESTS_MAX
             && let Some(oldest) = self.cancelled.pop_front()
         {
             self.pending.remove(&oldest);
@@ -110,14 +110,14 @@ mod tests {
     #[test]
     fn blob_manifest_is_assembled_from_its_pages() {
         let mut pages = PartialManifest::default();
-        assert_eq!(pages.add(3 * MIB, 0, &ids(2)), ManifestProgress::More(2));
+        assert_eq!(pages.add_page(3 * MIB, 0, &ids(2)), ManifestProgress::NeedsPage(2));
         let whole = ManifestProgress::Complete(
             3 * MIB,
             vec![ChunkId([0; 32]), ChunkId([1; 32]), ChunkId([0; 32])],
         );
-        assert_eq!(pages.add(3 * MIB, 2, &ids(1)), whole);
+        assert_eq!(pages.add_page(3 * MIB, 2, &ids(1)), whole);
         assert_eq!(
-            PartialManifest::default().add(0, 0, &Bytes::new()),
+            PartialManifest::default().add_page(0, 0, &Bytes::new()),
             ManifestProgress::Complete(0, Vec::new())
         );
     }
@@ -126,8 +126,8 @@ mod tests {
     fn inconsistent_pages_of_a_blob_manifest_are_rejected() {
         let after_two = |bytes, first, page: Bytes| {
             let mut pages = PartialManifest::default();
-            assert_eq!(pages.add(3 * MIB, 0, &ids(2)), ManifestProgress::More(2));
-            pages.add(bytes, first, &page)
+            assert_eq!(pages.add_page(3 * MIB, 0, &ids(2)), ManifestProgress::NeedsPage(2));
+            pages.add_page(bytes, first, &page)
         };
         for (bytes, first, page) in [
             (3 * MIB, 2, ids(2)),

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::shell::{Input, NewWant};
 use super::store_io::{self, Store};
-use super::{Fetch, WantIds};
+use super::{Fetch, WantIdGenerator};
 
 /// The most concurrent repairs. Other damaged chunks are repaired when they are requested again.
 const REPAIRS_MAX: usize = 64;
@@ -23,7 +23,7 @@ const REPAIRS_MAX: usize = 64;
 /// How often the chunk is requested, a second apart: the requester has to get it first.
 const TRIES_MAX: u32 = 10;
 
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long one try may take.
 const TRY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,11 +49,11 @@ pub(super) async fn run(
     chunk: u32,
     holder: Holder,
     store: Store,
-    want_ids: WantIds,
+    want_ids: WantIdGenerator,
     inputs: mpsc::Sender<Input>,
 ) {
     for _ in 0..TRIES_MAX {
-        match fetch(blob, chunk, holder.clone(), store.clone(), &want_ids, &inputs).await {
+        match refetch_chunk(blob, chunk, holder.clone(), store.clone(), &want_ids, &inputs).await {
             Ok(()) => {
                 tracing::info!(%blob, chunk, "a damaged chunk was fetched again");
                 break;
@@ -63,28 +63,28 @@ pub(super) async fn run(
                 tracing::warn!(%blob, chunk, error, "cannot refetch a damaged chunk");
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
     // Fails only if the loop has ended.
-    let _ = inputs.send(Input::Repaired { blob, chunk }).await;
+    let _ = inputs.send(Input::RepairEnded { blob, chunk }).await;
 }
 
-async fn fetch(
+async fn refetch_chunk(
     blob: BlobId,
     chunk: u32,
     holder: Holder,
     store: Store,
-    want_ids: &WantIds,
+    want_ids: &WantIdGenerator,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let Some(manifest) = store_io::manifest(Arc::clone(&store), blob).await? else { return Ok(()) };
-    let bytes = manifest.chunk_byte_range(chunk);
-    let local = store_io::open_existing(store, blob, bytes.clone()).await?;
-    let (done, outcome) = oneshot::channel();
-    let length = manifest.bytes();
-    let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], timeout: TRY_TIMEOUT };
+    let byte_range = manifest.chunk_byte_range(chunk);
+    let local_blob = store_io::open_existing(store, blob, byte_range.clone()).await?;
+    let (result_sender, outcome) = oneshot::channel();
+    let blob_bytes = manifest.bytes();
+    let fetch = Fetch { blob, blob_bytes, byte_range, holders: vec![(holder, false)], timeout: TRY_TIMEOUT };
     let new =
-        NewWant { want: want_ids.next(), fetch, local, repair: true, is_pipelined: false, done };
+        NewWant { want: want_ids.next(), fetch, local_blob, is_repair: true, is_pipelined: false, result_sender };
     inputs.send(Input::Want(Box::new(new))).await?;
     outcome.await??;
     Ok(())

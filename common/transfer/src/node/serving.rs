@@ -11,14 +11,14 @@ use allhands_common::wire::data::{DataRequest, DataResponse};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::BUILD;
+use super::RELEASE_NAME;
 use super::shell::Input;
 use super::traffic::TrafficCounter;
-use crate::exchange::{Event, Peer, Ticket};
+use crate::exchange::{Event, Peer, RequestTicket};
 
 /// The capacity of a link's response queue. The exchange bounds chunks; adverts, redirects and
 /// refusals come on top. A requester that lets the queue fill up is dropped.
-pub(super) const RESPONSES_MAX: usize = 1024;
+pub(super) const QUEUED_RESPONSES_MAX: usize = 1024;
 
 /// The most links per connection: one, and its replacement.
 const LINKS_MAX: usize = 2;
@@ -27,11 +27,11 @@ const LINKS_MAX: usize = 2;
 #[derive(Debug)]
 pub(super) struct OutgoingResponse {
     pub(super) response: DataResponse,
-    pub(super) completes: Option<Ticket>,
+    pub(super) completed_request: Option<RequestTicket>,
 }
 
 /// Accepts connections until the endpoint is closed.
-pub(super) async fn accept(endpoint: Endpoint, inputs: mpsc::Sender<Input>) {
+pub(super) async fn accept_connections(endpoint: Endpoint, inputs: mpsc::Sender<Input>) {
     let mut arriving = JoinSet::new();
     loop {
         tokio::select! {
@@ -64,7 +64,7 @@ pub(super) async fn serve_connection(
         match accept_link(&connection).await {
             Ok(Some(applicant)) if applicant.hello().purpose == Purpose::Direct => {
                 // Fails only if the loop has ended.
-                let _ = inputs.send(Input::Direct(Box::new(applicant))).await;
+                let _ = inputs.send(Input::IncomingDirectLink(Box::new(applicant))).await;
             }
             Ok(Some(applicant)) => {
                 while links.try_join_next().is_some() {}
@@ -107,14 +107,14 @@ async fn serve_link(
     counter: &TrafficCounter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let link: Link<DataResponse, DataRequest> = applicant.accept(BUILD).await?;
+    let link: Link<DataResponse, DataRequest> = applicant.accept(RELEASE_NAME).await?;
     let (sender, receiver) = link.split();
-    let (responses, queue) = mpsc::channel(RESPONSES_MAX);
+    let (responses, queue) = mpsc::channel(QUEUED_RESPONSES_MAX);
     // The queue identifies the link. It stays open as long as the loop holds its sender.
     let name = responses.downgrade();
     let ended = tokio::select! {
-        ended = write(sender, queue, counter, inputs) => ended,
-        ended = read(peer, receiver, responses, inputs) => ended,
+        ended = write_responses(sender, queue, counter, inputs) => ended,
+        ended = read_requests(peer, receiver, responses, inputs) => ended,
     };
     if let Some(responses) = name.upgrade() {
         // Fails only if the loop has ended.
@@ -123,7 +123,7 @@ async fn serve_link(
     ended.map_err(Into::into)
 }
 
-async fn read(
+async fn read_requests(
     peer: Peer,
     mut receiver: LinkReceiver<DataRequest>,
     responses: mpsc::Sender<OutgoingResponse>,
@@ -142,19 +142,19 @@ async fn read(
     Ok(())
 }
 
-async fn write(
+async fn write_responses(
     mut sender: LinkSender<DataResponse>,
     mut queue: mpsc::Receiver<OutgoingResponse>,
     counter: &TrafficCounter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), LinkError> {
-    while let Some(OutgoingResponse { response, completes }) = queue.recv().await {
-        counter.sent(&response);
+    while let Some(OutgoingResponse { response, completed_request }) = queue.recv().await {
+        counter.record_sent(&response);
         sender.feed_message(response).await?;
-        if queue.is_empty() || completes.is_some() {
+        if queue.is_empty() || completed_request.is_some() {
             sender.flush().await?;
         }
-        if let Some(ticket) = completes {
+        if let Some(ticket) = completed_request {
             let served = Input::ExchangeEvent(Event::Served { ticket, found: true });
             if inputs.send(served).await.is_err() {
                 break;

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::expected_clients::ExpectedClients;
-use self::idle::Sweeper;
+use self::idle::IdleSweeper;
 use super::error::FetchError;
 use super::holder_link::{HolderLinkError, HolderResponse};
 use super::peers::Peers;
@@ -32,49 +32,49 @@ use super::repair::Repairs;
 use super::serving::{self, OutgoingResponse};
 use super::store_io::{OpenedBlob, Store, WriteResult};
 use super::traffic::TrafficCounter;
-use super::{CompletedFetch, Fetch, Options, Report, WantIds};
-use crate::exchange::{Action, Event, Exchange, FetchRequestId, Peer, Ticket, WantId};
+use super::{CompletedFetch, Fetch, Options, Report, WantIdGenerator};
+use crate::exchange::{Action, Event, Exchange, FetchRequestId, Peer, RequestTicket, WantId};
 use crate::store::{BlobGuard, ChunkLookup, StoreError};
 
-type Outcome = Result<CompletedFetch, FetchError>;
+type FetchResult = Result<CompletedFetch, FetchError>;
 
 /// A new want, with the channel for its result.
 #[derive(Debug)]
 pub(super) struct NewWant {
     pub(super) want: WantId,
     pub(super) fetch: Fetch,
-    pub(super) local: Option<OpenedBlob>,
+    pub(super) local_blob: Option<OpenedBlob>,
     /// Whether the want replaces a damaged chunk.
-    pub(super) repair: bool,
+    pub(super) is_repair: bool,
     /// See [`Transfer::fetch_pipelined`](super::Transfer::fetch_pipelined).
     pub(super) is_pipelined: bool,
-    pub(super) done: oneshot::Sender<Outcome>,
+    pub(super) result_sender: oneshot::Sender<FetchResult>,
 }
 
 /// A message to the loop.
 #[derive(Debug)]
 pub(super) enum Input {
     Want(Box<NewWant>),
-    Unwant(WantId),
-    Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
+    CancelWant(WantId),
+    AddHolders { blob: BlobId, holders: Vec<(Holder, bool)> },
     Connected(Connection),
     Disconnected(Peer),
-    Connection { node: Node, response: oneshot::Sender<Option<Connection>> },
-    AcceptDirect(mpsc::Sender<IncomingLink>),
-    Direct(Box<IncomingLink>),
+    GetConnection { node: Node, response: oneshot::Sender<Option<Connection>> },
+    AcceptDirectLinks(mpsc::Sender<IncomingLink>),
+    IncomingDirectLink(Box<IncomingLink>),
 
     ResponseReceived { peer: Peer, link: u64, response: HolderResponse },
-    HolderLinkEnded { peer: Peer, link: u64, why: HolderLinkError },
+    HolderLinkEnded { peer: Peer, link: u64, cause: HolderLinkError },
     ChunkStored { request: FetchRequestId, blob: BlobId, chunk: u32, result: WriteResult<()> },
     ManifestStored { request: FetchRequestId, blob: BlobId, result: WriteResult<CompletedFetch> },
-    Reserved { want: WantId, blob: BlobId, reserved: Result<OpenedBlob, StoreError> },
+    SpaceReserved { want: WantId, blob: BlobId, reserved: Result<OpenedBlob, StoreError> },
 
     RequestReceived { peer: Peer, message: DataRequest, responses: mpsc::Sender<OutgoingResponse> },
     RequesterLinkEnded { peer: Peer, responses: mpsc::Sender<OutgoingResponse> },
-    ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: ChunkLookup },
-    ManifestRead { ticket: Ticket, link: ReplyLink, first: u32, page: Option<(u64, Bytes)> },
-    Repaired { blob: BlobId, chunk: u32 },
-    LookedUp { blob: BlobId, peer: Peer, chunks: ChunkSet },
+    ChunkRead { ticket: RequestTicket, link: ReplyLink, blob: BlobId, chunk: u32, found: ChunkLookup },
+    ManifestRead { ticket: RequestTicket, link: ReplyLink, first_chunk: u32, page: Option<(u64, Bytes)> },
+    RepairEnded { blob: BlobId, chunk: u32 },
+    StoredChunksListed { blob: BlobId, peer: Peer, chunks: ChunkSet },
     ExchangeEvent(Event),
 }
 
@@ -85,7 +85,7 @@ type ReplyLink = mpsc::WeakSender<OutgoingResponse>;
 /// An open link to a holder.
 #[derive(Debug)]
 struct HolderLink {
-    link: u64,
+    link_id: u64,
     requests: mpsc::Sender<DataRequest>,
     task: AbortHandle,
 }
@@ -94,31 +94,31 @@ struct HolderLink {
 #[derive(Debug, Default)]
 struct BlobWaiters {
     /// The manifest, kept in the store while there are waiters.
-    fetched: Option<CompletedFetch>,
+    stored_manifest: Option<CompletedFetch>,
     waiters: BTreeMap<WantId, Waiter>,
     /// Peers that report a length which no waiter expects, and that length.
     mismatched_lengths: BTreeMap<Peer, u64>,
     /// The error, if the store has failed to keep the blob.
-    failure: Option<Arc<StoreError>>,
+    store_error: Option<Arc<StoreError>>,
     /// Clients that were named as holders, and may still connect.
-    expected: ExpectedClients,
+    expected_clients: ExpectedClients,
 }
 
 /// One local waiter for a blob.
 #[derive(Debug)]
 struct Waiter {
     /// The blob's length according to the waiter's handle.
-    length: u64,
-    bytes: Option<Range<u64>>,
+    blob_bytes: u64,
+    byte_range: Option<Range<u64>>,
     /// Keeps the wanted bytes in the store, once room is reserved.
-    hold: Option<BlobGuard>,
-    done: oneshot::Sender<Outcome>,
+    guard: Option<BlobGuard>,
+    result_sender: oneshot::Sender<FetchResult>,
 }
 
 impl BlobWaiters {
     /// All chunks that the blob can have, by the greatest length that a waiter expects.
     fn all_chunks(&self) -> ChunkRange {
-        let bytes = self.waiters.values().map(|waiter| waiter.length).max();
+        let bytes = self.waiters.values().map(|waiter| waiter.blob_bytes).max();
         let chunks = chunks_covering(0..bytes.unwrap_or(0));
         ChunkRange::new(chunks.start, chunks.end)
     }
@@ -126,7 +126,7 @@ impl BlobWaiters {
     /// Whether any waiter needs this chunk.
     fn needs(&self, chunk: u32) -> bool {
         self.waiters.values().any(|waiter| {
-            let bytes = waiter.bytes.clone().unwrap_or(0..waiter.length);
+            let bytes = waiter.byte_range.clone().unwrap_or(0..waiter.blob_bytes);
             chunks_covering(bytes).contains(&chunk)
         })
     }
@@ -136,8 +136,8 @@ impl BlobWaiters {
 #[derive(Debug)]
 pub(super) struct NodeHandles {
     pub(super) inputs: mpsc::Sender<Input>,
-    pub(super) want_ids: WantIds,
-    pub(super) counter: TrafficCounter,
+    pub(super) want_ids: WantIdGenerator,
+    pub(super) traffic_counter: TrafficCounter,
 }
 
 #[derive(Debug)]
@@ -149,29 +149,29 @@ pub(super) struct Shell {
     options: Options,
     inputs: mpsc::Sender<Input>,
     reports: mpsc::Sender<Report>,
-    start: Instant,
+    started_at: Instant,
     exchange: Exchange,
     peers: Peers,
-    sweeper: Sweeper,
+    idle_sweeper: IdleSweeper,
     requests: Requests,
-    blobs: BTreeMap<BlobId, BlobWaiters>,
+    waiters_by_blob: BTreeMap<BlobId, BlobWaiters>,
     holder_links: BTreeMap<Peer, HolderLink>,
     /// Peers whose last dial failed.
     failed_dials: BTreeSet<Peer>,
     requesters: BTreeMap<Peer, mpsc::Sender<OutgoingResponse>>,
     last_link_id: u64,
     /// Receives the direct links that peers open.
-    direct: Option<mpsc::Sender<IncomingLink>>,
+    direct_link_sender: Option<mpsc::Sender<IncomingLink>>,
     repairs: Repairs,
-    want_ids: WantIds,
-    counter: TrafficCounter,
+    want_ids: WantIdGenerator,
+    traffic_counter: TrafficCounter,
     /// The number of manifest pages being read for requesters.
     manifest_reads: usize,
     /// Running [`Action::LookUp`]s.
-    look_ups: BTreeSet<(Peer, BlobId)>,
+    pending_lookups: BTreeSet<(Peer, BlobId)>,
     tasks: JoinSet<()>,
     /// The buffer for the exchange's actions. Empty between steps.
-    out: Vec<Action>,
+    actions: Vec<Action>,
 }
 
 impl Shell {
@@ -183,7 +183,7 @@ impl Shell {
         reports: mpsc::Sender<Report>,
         handles: NodeHandles,
     ) -> Self {
-        let NodeHandles { inputs, want_ids, counter } = handles;
+        let NodeHandles { inputs, want_ids, traffic_counter } = handles;
         Self {
             exchange: Exchange::new(options.config.clone()),
             endpoint,
@@ -192,23 +192,23 @@ impl Shell {
             options,
             inputs,
             reports,
-            start: Instant::now(),
+            started_at: Instant::now(),
             peers: Peers::default(),
-            sweeper: Sweeper::default(),
+            idle_sweeper: IdleSweeper::default(),
             requests: Requests::default(),
-            blobs: BTreeMap::new(),
+            waiters_by_blob: BTreeMap::new(),
             holder_links: BTreeMap::new(),
             failed_dials: BTreeSet::new(),
             requesters: BTreeMap::new(),
             last_link_id: 0,
-            direct: None,
+            direct_link_sender: None,
             repairs: Repairs::default(),
             want_ids,
-            counter,
+            traffic_counter,
             manifest_reads: 0,
-            look_ups: BTreeSet::new(),
+            pending_lookups: BTreeSet::new(),
             tasks: JoinSet::new(),
-            out: Vec::new(),
+            actions: Vec::new(),
         }
     }
 
@@ -216,21 +216,21 @@ impl Shell {
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Input>, stop: CancellationToken) {
         // A node without addresses accepts no connections.
         if !self.options.addresses.is_empty() {
-            self.tasks.spawn(serving::accept(self.endpoint.clone(), self.inputs.clone()));
+            self.tasks.spawn(serving::accept_connections(self.endpoint.clone(), self.inputs.clone()));
         }
         loop {
             let due = self.exchange.next_deadline();
-            let due = due.map(|due| self.start + due.since(time::Instant(0)));
-            let sweep = self.sweeper.due;
+            let due = due.map(|due| self.started_at + due.since(time::Instant(0)));
+            let sweep = self.idle_sweeper.next_sweep_at;
             tokio::select! {
                 input = queue.recv() => match input {
                     Some(input) => self.handle_input(input),
                     None => break,
                 },
-                () = sleep_until(due.unwrap_or(self.start)), if due.is_some() => {
+                () = sleep_until(due.unwrap_or(self.started_at)), if due.is_some() => {
                     self.handle_event(Event::Tick);
                 }
-                () = sleep_until(sweep.unwrap_or(self.start)), if sweep.is_some() => {
+                () = sleep_until(sweep.unwrap_or(self.started_at)), if sweep.is_some() => {
                     self.close_idle_connections();
                 }
                 () = stop.cancelled() => break,
@@ -247,16 +247,16 @@ impl Shell {
     }
 
     fn now(&self) -> time::Instant {
-        time::Instant(0) + self.start.elapsed()
+        time::Instant(0) + self.started_at.elapsed()
     }
 
     /// Passes an event to the exchange, and carries out the resulting actions.
     fn handle_event(&mut self, event: Event) {
         let now = self.now();
-        self.exchange.handle(now, event, &mut self.out);
+        self.exchange.handle(now, event, &mut self.actions);
         // Failures are fed back only after all actions of this step have been carried out.
         let mut failed = Vec::new();
-        for action in core::mem::take(&mut self.out) {
+        for action in core::mem::take(&mut self.actions) {
             self.perform(action, &mut failed);
         }
         for event in failed {
@@ -265,7 +265,7 @@ impl Shell {
     }
 
     fn on_holder_link_ended(&mut self, peer: Peer, link: u64, why: &HolderLinkError) {
-        if self.holder_links.get(&peer).is_some_and(|asking| asking.link == link) {
+        if self.holder_links.get(&peer).is_some_and(|asking| asking.link_id == link) {
             let node = self.peers.node(peer).map(ToString::to_string).unwrap_or_default();
             tracing::debug!(node, why = chain(why), "cannot request chunks from a peer");
             self.holder_links.remove(&peer);

@@ -20,19 +20,19 @@ pub(super) type Store = Arc<dyn ChunkStore>;
 #[derive(Debug)]
 pub(super) struct OpenedBlob {
     pub(super) manifest: Arc<Manifest>,
-    pub(super) present: ChunkSet,
+    pub(super) present_chunks: ChunkSet,
     /// Keeps the wanted bytes in the store.
-    pub(super) hold: BlobGuard,
+    pub(super) guard: BlobGuard,
 }
 
-fn open(
+fn open_blob(
     store: &dyn ChunkStore,
     manifest: Arc<Manifest>,
     bytes: Option<Range<u64>>,
 ) -> Result<OpenedBlob, StoreError> {
     let bytes = bytes.unwrap_or_else(|| 0..manifest.bytes());
-    let (present, hold) = store.gather(&manifest, bytes)?;
-    Ok(OpenedBlob { manifest, present, hold })
+    let (present_chunks, guard) = store.prepare_fetch(&manifest, bytes)?;
+    Ok(OpenedBlob { manifest, present_chunks, guard })
 }
 
 /// The result of verifying and storing a chunk or manifest.
@@ -44,7 +44,7 @@ pub(super) enum WriteResult<T> {
     Failed(StoreError),
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     tokio::task::spawn_blocking(job).await.unwrap_or_else(|error| {
@@ -62,7 +62,7 @@ pub(super) async fn manifest(
     store: Store,
     blob: BlobId,
 ) -> Result<Option<Arc<Manifest>>, StoreError> {
-    blocking(move || store.manifest(blob)).await
+    run_blocking(move || store.manifest(blob)).await
 }
 
 /// Opens a blob and reserves room for `bytes`. Returns `None` if the store lacks the manifest.
@@ -71,9 +71,9 @@ pub(super) async fn open_existing(
     blob: BlobId,
     bytes: Option<Range<u64>>,
 ) -> Result<Option<OpenedBlob>, StoreError> {
-    blocking(move || {
+    run_blocking(move || {
         let Some(manifest) = store.manifest(blob)? else { return Ok(None) };
-        open(&*store, manifest, bytes).map(Some)
+        open_blob(&*store, manifest, bytes).map(Some)
     })
     .await
 }
@@ -86,7 +86,7 @@ pub(super) async fn store_chunk(
     id: ChunkId,
     pieces: Vec<Bytes>,
 ) -> WriteResult<()> {
-    let kept = blocking(move || match VerifiedChunk::from_pieces(&pieces, &id) {
+    let kept = run_blocking(move || match VerifiedChunk::from_pieces(&pieces, &id) {
         Some(verified) => store.write(blob, chunk, &verified).map(Some),
         None => Ok(None),
     });
@@ -103,7 +103,7 @@ pub(super) async fn reserve(
     manifest: Arc<Manifest>,
     bytes: Option<Range<u64>>,
 ) -> Result<OpenedBlob, StoreError> {
-    blocking(move || open(&*store, manifest, bytes)).await
+    run_blocking(move || open_blob(&*store, manifest, bytes)).await
 }
 
 /// Verifies a manifest and keeps it.
@@ -113,13 +113,13 @@ pub(super) async fn store_manifest(
     bytes: u64,
     ids: Vec<ChunkId>,
 ) -> WriteResult<CompletedFetch> {
-    let kept = blocking(move || {
+    let kept = run_blocking(move || {
         let Ok(manifest) = Manifest::new(bytes, ids) else { return Ok(None) };
         if manifest.id() != blob {
             return Ok(None);
         }
-        let hold = store.open(&manifest)?;
-        Ok(Some(CompletedFetch { manifest: Arc::new(manifest), hold }))
+        let guard = store.open_blob(&manifest)?;
+        Ok(Some(CompletedFetch { manifest: Arc::new(manifest), guard }))
     });
     match kept.await {
         Ok(Some(kept)) => WriteResult::Written(kept),
@@ -130,7 +130,7 @@ pub(super) async fn store_manifest(
 
 /// Reads a chunk for a requester. A read error counts as absent.
 pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> ChunkLookup {
-    let read = blocking(move || store.read(blob, chunk)).await;
+    let read = run_blocking(move || store.read(blob, chunk)).await;
     read.unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET, %blob, chunk, error = chain(&error), "cannot send a chunk to a peer");
         ChunkLookup::Absent
@@ -139,7 +139,7 @@ pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> ChunkL
 
 /// The chunks of a blob that this node can serve.
 pub(super) async fn present_chunks(store: Store, blob: BlobId) -> ChunkSet {
-    blocking(move || store.present(blob)).await.unwrap_or_else(|error| {
+    run_blocking(move || store.present_chunks(blob)).await.unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET, %blob, error = chain(&error), "cannot list the stored chunks of a blob");
         ChunkSet::new()
     })
@@ -147,7 +147,7 @@ pub(super) async fn present_chunks(store: Store, blob: BlobId) -> ChunkSet {
 
 /// Reads a page of a manifest for a requester: the blob's length, and chunk ids from `first` on.
 pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Option<(u64, Bytes)> {
-    let page = blocking(move || {
+    let page = run_blocking(move || {
         let Some(manifest) = store.manifest(blob)? else { return Ok(None) };
         let ids = manifest.chunks().get(first as usize..).unwrap_or_default();
         let ids = &ids[..ids.len().min(MANIFEST_PAGE_IDS_MAX as usize)];

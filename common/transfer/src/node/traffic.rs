@@ -16,16 +16,16 @@ pub struct Traffic {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct TrafficCounter(Arc<Counts>);
+pub(super) struct TrafficCounter(Arc<ByteCounts>);
 
 #[derive(Debug, Default)]
-struct Counts {
+struct ByteCounts {
     sent: AtomicU64,
     received: AtomicU64,
 }
 
 impl TrafficCounter {
-    pub(super) fn sent(&self, response: &DataResponse) {
+    pub(super) fn record_sent(&self, response: &DataResponse) {
         let bytes = match response {
             DataResponse::Manifest { ids, .. } => ids.bytes.len(),
             DataResponse::Chunk { bytes, .. } => bytes.bytes.len(),
@@ -37,11 +37,11 @@ impl TrafficCounter {
         self.0.sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn received(&self, bytes: usize) {
+    pub(super) fn record_received(&self, bytes: usize) {
         self.0.received.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn traffic(&self) -> Traffic {
+    pub(super) fn snapshot(&self) -> Traffic {
         Traffic {
             sent_bytes: self.0.sent.load(Ordering::Relaxed),
             received_bytes: self.0.received.load(Ordering::Relaxed),

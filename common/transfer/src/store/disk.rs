@@ -13,22 +13,22 @@ use super::{BlobGuard, ChunkLookup, ChunkStore, StoreError};
 
 /// The message of write errors. The caller adds the blob's id, and the error's source gives the
 /// cause.
-const NOT_STORED: &str = "cannot store the data";
+const WRITE_ERROR_MESSAGE: &str = "cannot store the data";
 
 impl ChunkStore for Store {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         Ok(self.get_partial(&blob).map(|blob| Arc::clone(blob.manifest())))
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
+    fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         // Space is reserved later, by `gather`.
         let blob = self
             .reserve_part(manifest, 0..0)
-            .map_err(|source| store_error(NOT_STORED, true, source))?;
+            .map_err(|source| store_error(WRITE_ERROR_MESSAGE, true, source))?;
         Ok(BlobGuard::new(blob))
     }
 
-    fn gather(
+    fn prepare_fetch(
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
@@ -36,11 +36,11 @@ impl ChunkStore for Store {
         let held = self.reserve_part(manifest, 0..0).map_err(GatherError::NoSpace);
         let in_use = held
             .and_then(|held| held.gather_local(bytes))
-            .map_err(|source| store_error(NOT_STORED, true, source))?;
+            .map_err(|source| store_error(WRITE_ERROR_MESSAGE, true, source))?;
         Ok((present_chunks(in_use.blob()), BlobGuard::new(in_use)))
     }
 
-    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+    fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
         Ok(self.get_partial(&blob).as_ref().map(present_chunks).unwrap_or_default())
     }
 
@@ -59,7 +59,7 @@ impl ChunkStore for Store {
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
-        let gone = || store_error(NOT_STORED, true, WriteError::Gone { id: blob });
+        let gone = || store_error(WRITE_ERROR_MESSAGE, true, WriteError::Gone { id: blob });
         let held = self.get_partial(&blob).ok_or_else(gone)?;
         let written = held.write_verified(chunk, bytes);
         written.map(drop).map_err(|source| {
@@ -67,7 +67,7 @@ impl ChunkStore for Store {
                 WriteError::Gone { .. } | WriteError::NoSpace(_) | WriteError::Io { .. } => true,
                 WriteError::OutOfRange { .. } | WriteError::HashMismatch { .. } => false,
             };
-            store_error(NOT_STORED, retry_can_help, source)
+            store_error(WRITE_ERROR_MESSAGE, retry_can_help, source)
         })
     }
 }

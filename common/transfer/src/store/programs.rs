@@ -23,8 +23,8 @@ use super::{BlobGuard, ChunkLookup, ChunkStore, StoreError, VerifiedChunk};
 /// store.
 pub struct ProgramOverlay {
     directory: Option<PathBuf>,
-    arriving: watch::Sender<BTreeMap<BlobId, Arc<Assembly>>>,
-    data: Arc<dyn ChunkStore>,
+    assemblies: watch::Sender<BTreeMap<BlobId, Arc<Assembly>>>,
+    data_store: Arc<dyn ChunkStore>,
 }
 
 /// While this exists, fetched chunks of one blob go into a program's file.
@@ -36,14 +36,14 @@ pub struct AssemblyGuard {
 
 impl ProgramOverlay {
     /// Serves the programs in `directory`, if there is one.
-    pub fn new(directory: Option<PathBuf>, data: Arc<dyn ChunkStore>) -> Arc<Self> {
-        Arc::new(Self { directory, arriving: watch::Sender::default(), data })
+    pub fn new(directory: Option<PathBuf>, data_store: Arc<dyn ChunkStore>) -> Arc<Self> {
+        Arc::new(Self { directory, assemblies: watch::Sender::default(), data_store })
     }
 
     /// Starts to keep and serve the chunks of a program that is being assembled.
-    pub fn receive(self: &Arc<Self>, assembly: Arc<Assembly>) -> AssemblyGuard {
+    pub fn register_assembly(self: &Arc<Self>, assembly: Arc<Assembly>) -> AssemblyGuard {
         let blob = assembly.manifest().id();
-        self.arriving.send_modify(|arriving| _ = arriving.insert(blob, assembly));
+        self.assemblies.send_modify(|arriving| _ = arriving.insert(blob, assembly));
         AssemblyGuard { store: Arc::clone(self), blob }
     }
 
@@ -51,15 +51,15 @@ impl ProgramOverlay {
     /// to the data store. A program's file may be used as data too.
     pub async fn wait_until_not_assembling(&self, blob: BlobId) {
         // This cannot fail: `self` holds the sender.
-        _ = self.arriving.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;
+        _ = self.assemblies.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;
     }
 
     fn assembly(&self, blob: BlobId) -> Option<Arc<Assembly>> {
-        self.arriving.borrow().get(&blob).cloned()
+        self.assemblies.borrow().get(&blob).cloned()
     }
 
     /// A complete program, and its number of chunks. It is not hashed here: the receiver does that.
-    fn file(&self, blob: BlobId) -> Option<(File, u32)> {
+    fn open_program(&self, blob: BlobId) -> Option<(File, u32)> {
         let file = File::open(program::path(self.directory.as_ref()?, ProgramId(blob.0))).ok()?;
         let chunks = chunks_covering(0..file.metadata().ok()?.len()).end;
         Some((file, chunks))
@@ -71,42 +71,42 @@ impl ChunkStore for ProgramOverlay {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         match self.assembly(blob) {
             Some(assembly) => Ok(Some(Arc::clone(assembly.manifest()))),
-            None => self.data.manifest(blob),
+            None => self.data_store.manifest(blob),
         }
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
+    fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         match self.assembly(manifest.id()) {
             Some(assembly) => Ok(BlobGuard::new(assembly)),
-            None => self.data.open(manifest),
+            None => self.data_store.open_blob(manifest),
         }
     }
 
-    fn gather(
+    fn prepare_fetch(
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
     ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         match self.assembly(manifest.id()) {
-            Some(assembly) => Ok((present(&assembly), BlobGuard::new(assembly))),
-            None => self.data.gather(manifest, bytes),
+            Some(assembly) => Ok((assembled_chunks(&assembly), BlobGuard::new(assembly))),
+            None => self.data_store.prepare_fetch(manifest, bytes),
         }
     }
 
-    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+    fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
         if let Some(assembly) = self.assembly(blob) {
-            return Ok(present(&assembly));
+            return Ok(assembled_chunks(&assembly));
         }
-        match self.file(blob) {
+        match self.open_program(blob) {
             Some((_, chunks)) => Ok(first_chunks(chunks)),
-            None => self.data.present(blob),
+            None => self.data_store.present_chunks(blob),
         }
     }
 
     fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
         let read = match self.assembly(blob) {
             Some(assembly) => assembly.read_chunk(chunk),
-            None => match self.file(blob) {
+            None => match self.open_program(blob) {
                 Some((file, chunks)) if chunk < chunks => {
                     program::read_chunk(&file, chunk).map(Some)
                 }
@@ -115,13 +115,13 @@ impl ChunkStore for ProgramOverlay {
         };
         match read.map_err(|source| store_error("read", blob, chunk, source))? {
             Some(bytes) => Ok(ChunkLookup::Intact(bytes)),
-            None => self.data.read(blob, chunk),
+            None => self.data_store.read(blob, chunk),
         }
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         let Some(assembly) = self.assembly(blob) else {
-            return self.data.write(blob, chunk, bytes);
+            return self.data_store.write(blob, chunk, bytes);
         };
         assembly.add_verified_chunk(chunk, bytes).map_err(|source| store_error("write", blob, chunk, source))
     }
@@ -135,7 +135,7 @@ impl fmt::Debug for ProgramOverlay {
 
 impl Drop for AssemblyGuard {
     fn drop(&mut self) {
-        self.store.arriving.send_modify(|arriving| _ = arriving.remove(&self.blob));
+        self.store.assemblies.send_modify(|arriving| _ = arriving.remove(&self.blob));
     }
 }
 
@@ -143,7 +143,7 @@ fn first_chunks(chunks: u32) -> ChunkSet {
     (chunks > 0).then(|| ChunkRange::new(0, chunks)).into_iter().collect()
 }
 
-fn present(assembly: &Assembly) -> ChunkSet {
+fn assembled_chunks(assembly: &Assembly) -> ChunkSet {
     let mut present = first_chunks(chunks_covering(0..assembly.manifest().bytes()).end);
     for chunk in assembly.missing_chunks() {
         present.remove(ChunkRange::new(chunk, chunk + 1));
@@ -190,12 +190,12 @@ mod tests {
             store.write(blob, chunk as u32, &verified.unwrap()).unwrap();
         };
 
-        let arrival = store.receive(Arc::clone(&assembly));
+        let arrival = store.register_assembly(Arc::clone(&assembly));
         let mut as_data = pin!(store.wait_until_not_assembling(blob));
         let mut context = Context::from_waker(Waker::noop());
         assert!(as_data.as_mut().poll(&mut context).is_pending());
         write(0);
-        assert_eq!(store.gather(&manifest, 0..manifest.bytes()).unwrap().0, first_chunks(1));
+        assert_eq!(store.prepare_fetch(&manifest, 0..manifest.bytes()).unwrap().0, first_chunks(1));
         assert_eq!(store.read(blob, 0).unwrap(), ChunkLookup::Intact(chunks[0].clone()));
         assert_eq!(store.read(blob, 1).unwrap(), ChunkLookup::Absent);
         write(1);
@@ -203,7 +203,7 @@ mod tests {
         drop(arrival);
 
         assert!(as_data.poll(&mut context).is_ready());
-        assert_eq!(store.present(blob).unwrap(), first_chunks(2));
+        assert_eq!(store.present_chunks(blob).unwrap(), first_chunks(2));
         assert_eq!(store.read(blob, 1).unwrap(), ChunkLookup::Intact(chunks[1].clone()));
         assert_eq!(store.read(blob, 2).unwrap(), ChunkLookup::Absent);
         assert!(data.list().is_empty());

@@ -99,10 +99,10 @@ impl Cluster {
         let addresses = vec![endpoint.local_address().unwrap()];
         let ms = Duration::from_millis;
         let silence_timeout = DEADLINE;
-        let grace = ms(50);
-        let backoff = ms(10);
+        let no_holder_timeout = ms(50);
+        let initial_backoff = ms(10);
         let config =
-            Config { silence_timeout, grace, backoff, redials_max: 0, ..Config::default() };
+            Config { silence_timeout, no_holder_timeout, initial_backoff, redials_max: 0, ..Config::default() };
         let options = Options { addresses: addresses.clone(), config };
         let (transfer, _) = Transfer::start(endpoint, Arc::new(store.clone()), options);
         let node = Node { role: Role::Worker, name: name.to_owned() };
@@ -151,12 +151,12 @@ impl Honest {
     async fn fetch_bytes(
         &self,
         put: Put,
-        bytes: Option<std::ops::Range<u64>>,
+        byte_range: Option<std::ops::Range<u64>>,
         from: &[Holder],
     ) -> Result<CompletedFetch, FetchError> {
         let holders = from.iter().map(|holder| (holder.clone(), true)).collect();
-        let Put { blob, length } = put;
-        self.transfer.fetch(Fetch { blob, length, bytes, holders, timeout: DEADLINE }).await
+        let Put { blob, length: blob_bytes } = put;
+        self.transfer.fetch(Fetch { blob, blob_bytes, byte_range, holders, timeout: DEADLINE }).await
     }
 
     /// A connection that somebody else has made to it.

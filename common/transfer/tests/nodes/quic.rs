@@ -50,7 +50,7 @@ async fn only_the_chunks_of_the_requested_byte_range_are_transferred() {
     let from = cluster.worker("source", &source);
     let to = cluster.worker("sink", &sink);
     let blob = source.put(&content(10 * MIB));
-    let fetch = |bytes| Fetch { bytes: Some(bytes), ..blob.fetch(&[&from]) };
+    let fetch = |bytes| Fetch { byte_range: Some(bytes), ..blob.fetch(&[&from]) };
     to.transfer.fetch(fetch(3 * MIB as u64 + 1..5 * MIB as u64)).await.unwrap();
     assert_eq!(sink.chunks(blob.blob), [3, 4]);
     to.transfer.fetch(fetch(4 * MIB as u64..6 * MIB as u64)).await.unwrap();
@@ -129,7 +129,7 @@ async fn fetch_fails_when_the_only_source_sends_wrong_bytes() {
     let liar = TestStore::with(Fault { lies: true, ..Fault::default() });
     let sink = TestStore::new();
     let bad = cluster.worker("bad", &liar);
-    let config = Config { grace: Duration::from_millis(50), ..Config::default() };
+    let config = Config { no_holder_timeout: Duration::from_millis(50), ..Config::default() };
     let to = cluster.node(Role::Worker, "sink", &sink, config);
     let blob = liar.put(&content(3 * MIB));
     let error = to.fetch(blob, &[&bad]).await.unwrap_err();
@@ -259,8 +259,8 @@ async fn blob_without_a_reachable_source_is_reported_lost() {
     let cluster = Cluster::new();
     let store = TestStore::new();
     let config = Config {
-        grace: Duration::from_millis(50),
-        backoff: Duration::from_millis(10),
+        no_holder_timeout: Duration::from_millis(50),
+        initial_backoff: Duration::from_millis(10),
         ..Config::default()
     };
     let to = cluster.node(Role::Worker, "sink", &store, config);
@@ -294,7 +294,7 @@ async fn client_serves_blobs_over_the_connection_that_it_opened() {
     let expected = ExpectedPeer { role: Role::Worker, name: Some("sink") };
     let address = to.holder.addresses[0];
     let connection = client.endpoint.connect(address, expected, DEADLINE).await.unwrap();
-    client.transfer.adopt(connection).await;
+    client.transfer.add_connection(connection).await;
     // The client asks for something too, so that the worker surely knows it by now.
     let other = sink.put(&support::content(2 * MIB + 1));
     client.fetch(other, &[&to]).await.unwrap();
@@ -328,7 +328,7 @@ async fn fetch_waits_for_a_client_that_connects_late() {
         let client = cluster.node(Role::Client, "alice", &source, Config::default());
         let address = to.holder.addresses[0];
         let connection = client.endpoint.connect(address, expected, DEADLINE).await.unwrap();
-        client.transfer.adopt(connection).await;
+        client.transfer.add_connection(connection).await;
         eventually_async("enough is written", async || {
             sink.writes.load(Ordering::SeqCst) >= stop_at
         })
@@ -346,7 +346,7 @@ async fn fetch_waits_for_a_client_that_connects_late() {
 async fn error_names_a_client_that_never_connects() {
     let cluster = Cluster::new();
     let sink = TestStore::new();
-    let config = Config { grace: Duration::from_millis(50), ..Config::default() };
+    let config = Config { no_holder_timeout: Duration::from_millis(50), ..Config::default() };
     let to = cluster.node(Role::Worker, "sink", &sink, config);
     let node = Node { role: Role::Client, name: "alice".to_owned() };
     let holder = (Holder { node: node.clone(), addresses: Vec::new() }, true);

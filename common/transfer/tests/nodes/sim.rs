@@ -247,7 +247,7 @@ fn fetch_fails_at_its_deadline() {
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want_within(1, None, &[0], Duration::from_millis(700));
     world.run();
-    assert_eq!(world.results(1), [Err(WantFailure::TimedOut { missing: None })]);
+    assert_eq!(world.results(1), [Err(WantFailure::TimedOut { missing_chunks: None })]);
 }
 
 #[test]

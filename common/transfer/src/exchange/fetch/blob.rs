@@ -13,46 +13,46 @@ use super::Violation;
 /// One want for the blob.
 #[derive(Debug)]
 pub(super) struct Waiter {
-    pub(super) bytes: Option<Range<u64>>,
+    pub(super) byte_range: Option<Range<u64>>,
     pub(super) deadline: Instant,
     /// Whether the store has made room for the wanted bytes.
     pub(super) reserved: bool,
     /// The chunks that were stored while the reservation was in progress. Its result may not list
     /// them.
-    pub(super) arrived: ChunkSet,
+    pub(super) arrived_while_reserving: ChunkSet,
     /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,
     /// How many of `chunks` are missing.
     pub(super) missing_count: u32,
-    pub(super) repair: bool,
+    pub(super) is_repair: bool,
 }
 
 /// The retry state of a chunk or manifest that was requested and did not arrive.
 #[derive(Debug, Default, Clone)]
 pub(super) struct RetryState {
     /// Peers that failed to deliver it in this round.
-    pub(super) tried: Vec<Peer>,
+    pub(super) failed_peers: Vec<Peer>,
     /// The peer to which we were redirected.
     pub(super) redirected_to: Option<Peer>,
     /// Redirects since the last failure.
-    pub(super) hops: u32,
+    pub(super) redirects: u32,
     /// `Busy` answers since the last failure.
     pub(super) busy_count: u32,
     /// Rounds in which all holders failed.
-    pub(super) rounds: u32,
+    pub(super) failed_rounds: u32,
     /// The earliest time of the next request.
     pub(super) not_before: Instant,
 }
 
 impl RetryState {
     pub(super) fn record_failure(&mut self, peer: Peer) {
-        if !self.tried.contains(&peer) {
-            self.tried.push(peer);
+        if !self.failed_peers.contains(&peer) {
+            self.failed_peers.push(peer);
         }
         if self.redirected_to == Some(peer) {
             self.redirected_to = None;
         }
-        self.hops = 0;
+        self.redirects = 0;
         self.busy_count = 0;
     }
 }
@@ -63,11 +63,11 @@ pub(super) struct HolderState {
     /// The chunks that the holder has advertised. A source has all chunks, whatever this says.
     pub(super) advertised: ChunkSet,
     pub(super) is_source: bool,
-    pub(super) followed: bool,
+    pub(super) is_followed: bool,
 }
 
 impl HolderState {
-    pub(super) fn has(&self, chunk: u32) -> bool {
+    pub(super) fn has_chunk(&self, chunk: u32) -> bool {
         self.is_source || self.advertised.contains(chunk)
     }
 }
@@ -78,7 +78,7 @@ pub(super) struct BlobFetch {
     /// The blob's key in the fetcher's `order`.
     pub(super) order_key: u64,
     /// The blob's length; `None` until the manifest is known.
-    pub(super) bytes: Option<u64>,
+    pub(super) blob_bytes: Option<u64>,
     pub(super) waiters: BTreeMap<WantId, Waiter>,
     pub(super) wanted: ChunkSet,
     pub(super) stored: ChunkSet,
@@ -87,15 +87,15 @@ pub(super) struct BlobFetch {
     /// Missing chunks that wait for a retry.
     pub(super) retries: BTreeMap<u32, RetryState>,
     /// The retry state of the manifest.
-    pub(super) manifest: RetryState,
+    pub(super) manifest_retry: RetryState,
     pub(super) holders: BTreeMap<Peer, HolderState>,
     /// Chunks that secondaries have, that is, holders other than sources. They are not requested
     /// from a source.
-    pub(super) at_secondaries: ChunkSet,
+    pub(super) secondary_chunks: ChunkSet,
     /// When to redial each source whose link was lost.
     pub(super) redial_at: BTreeMap<Peer, Instant>,
-    pub(super) redials: BTreeMap<Peer, u32>,
-    pub(super) quarantined: BTreeSet<Peer>,
+    pub(super) redial_counts: BTreeMap<Peer, u32>,
+    pub(super) banned_peers: BTreeSet<Peer>,
     /// Every peer that ever was a holder, for the error message.
     pub(super) past_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
@@ -103,7 +103,7 @@ pub(super) struct BlobFetch {
     /// Whether chunks are requested from front to back, and only from the named holders. The blob's
     /// first want decides.
     pub(super) is_pipelined: bool,
-    pub(super) in_flight: u32,
+    pub(super) requests_in_flight: u32,
     /// Since when no holder has had the missing chunks.
     pub(super) unavailable_since: Option<Instant>,
 }
@@ -113,28 +113,28 @@ impl BlobFetch {
         Self {
             id,
             order_key,
-            bytes: None,
+            blob_bytes: None,
             waiters: BTreeMap::new(),
             wanted: ChunkSet::new(),
             stored: ChunkSet::new(),
             unrequested: ChunkSet::new(),
             retries: BTreeMap::new(),
-            manifest: RetryState::default(),
+            manifest_retry: RetryState::default(),
             holders: BTreeMap::new(),
-            at_secondaries: ChunkSet::new(),
+            secondary_chunks: ChunkSet::new(),
             redial_at: BTreeMap::new(),
-            redials: BTreeMap::new(),
-            quarantined: BTreeSet::new(),
+            redial_counts: BTreeMap::new(),
+            banned_peers: BTreeSet::new(),
             past_holders: BTreeSet::new(),
             cursor: 0,
             is_pipelined: false,
-            in_flight: 0,
+            requests_in_flight: 0,
             unavailable_since: None,
         }
     }
 
     pub(super) fn is_missing(&self, chunk: u32) -> bool {
-        match self.bytes {
+        match self.blob_bytes {
             Some(_) => self.wanted.contains(chunk) && !self.stored.contains(chunk),
             // Without the manifest, any chunk may turn out to be wanted.
             None => true,
@@ -144,13 +144,13 @@ impl BlobFetch {
     /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the
     /// requester itself.
     pub(super) fn may_park_for(&self, chunk: u32) -> bool {
-        let promised = |waiter: &Waiter| !waiter.repair && waiter.chunks.contains(chunk);
-        self.is_missing(chunk) && (self.bytes.is_none() || self.waiters.values().any(promised))
+        let promised = |waiter: &Waiter| !waiter.is_repair && waiter.chunks.contains(chunk);
+        self.is_missing(chunk) && (self.blob_bytes.is_none() || self.waiters.values().any(promised))
     }
 
     /// Adds a holder, or promotes an existing one to a source.
     pub(super) fn add_holder(&mut self, config: &Config, peer: Peer, source: bool) {
-        if self.quarantined.contains(&peer) {
+        if self.banned_peers.contains(&peer) {
             return;
         }
         if self.holders.len() >= config.holders_max && !self.holders.contains_key(&peer) {
@@ -175,7 +175,7 @@ impl BlobFetch {
     /// Recomputes `at_secondaries`, after a secondary has gone or turned out to lack a chunk.
     pub(super) fn update_secondary_chunks(&mut self) {
         let secondaries = self.holders.values().filter(|holder| !holder.is_source);
-        self.at_secondaries = secondaries.flat_map(|holder| holder.advertised.iter()).collect();
+        self.secondary_chunks = secondaries.flat_map(|holder| holder.advertised.iter()).collect();
     }
 
     /// Recomputes `wanted` and `unrequested`, after the manifest has arrived or the wants have
@@ -197,7 +197,7 @@ impl BlobFetch {
     }
 
     fn chunks_for(&self, range: Option<Range<u64>>) -> Option<ChunkRange> {
-        let bytes = self.bytes?;
+        let bytes = self.blob_bytes?;
         let range = range.unwrap_or(0..bytes);
         let chunks = chunks_covering(range.start.min(bytes)..range.end.min(bytes));
         Some(ChunkRange::new(chunks.start, chunks.end))
@@ -205,7 +205,7 @@ impl BlobFetch {
 
     /// Whether the store's `present` set lacks a chunk in `bytes` that this fetch believes to be
     /// stored.
-    pub(super) fn contradicts(&self, bytes: Option<Range<u64>>, present: &ChunkSet) -> bool {
+    pub(super) fn has_lost_chunks(&self, bytes: Option<Range<u64>>, present: &ChunkSet) -> bool {
         let chunks = self.chunks_for(bytes).unwrap_or_default();
         self.stored.intersection(chunks).any(|run| present.gaps(run).next().is_some())
     }
@@ -213,7 +213,7 @@ impl BlobFetch {
     /// Records that room is reserved for `want`, and that the store has `present`. Chunks that were
     /// here before may have been evicted or damaged since.
     pub(super) fn on_reserved(&mut self, want: WantId, present: &ChunkSet) {
-        let bytes = self.waiters.get(&want).map(|waiter| waiter.bytes.clone());
+        let bytes = self.waiters.get(&want).map(|waiter| waiter.byte_range.clone());
         let Some(chunks) = bytes.and_then(|bytes| self.chunks_for(bytes)) else { return };
         let before = self.stored.clone();
         self.stored.remove(chunks);
@@ -225,7 +225,7 @@ impl BlobFetch {
             waiter.chunks = chunks;
             // A chunk that arrived meanwhile counts only if another want has protected it from
             // eviction.
-            let held = waiter.arrived.iter().flat_map(|run| self.wanted.intersection(run));
+            let held = waiter.arrived_while_reserving.iter().flat_map(|run| self.wanted.intersection(run));
             for run in held.flat_map(|run| before.intersection(run)) {
                 self.stored.insert(run);
             }
@@ -266,8 +266,8 @@ impl BlobFetch {
     pub(super) fn deadlines(&self, config: &Config) -> impl Iterator<Item = Instant> + '_ {
         let waiters = self.waiters.values().map(|waiter| waiter.deadline);
         let retries = self.retries.values().map(|retry| retry.not_before);
-        let starved = self.unavailable_since.map(|since| since + config.grace);
-        let manifest = core::iter::once(self.manifest.not_before);
+        let starved = self.unavailable_since.map(|since| since + config.no_holder_timeout);
+        let manifest = core::iter::once(self.manifest_retry.not_before);
         waiters
             .chain(retries)
             .chain(self.redial_at.values().copied())
@@ -275,9 +275,9 @@ impl BlobFetch {
             .chain(manifest)
     }
 
-    pub(super) fn check(&self, in_flight: usize, config: &Config) -> Result<(), Violation> {
+    pub(super) fn check_invariants(&self, in_flight: usize, config: &Config) -> Result<(), Violation> {
         let wrong = |what: &str| Err(Violation(format!("{}: {what}", self.id)));
-        if self.in_flight as usize != in_flight {
+        if self.requests_in_flight as usize != in_flight {
             return wrong(
                 "the blob's counter of requests in flight differs from their actual number",
             );
@@ -288,7 +288,7 @@ impl BlobFetch {
         if self.holders.len() > config.holders_max {
             return wrong("too many peers are recorded as sources of one blob");
         }
-        if self.holders.keys().any(|peer| self.quarantined.contains(peer)) {
+        if self.holders.keys().any(|peer| self.banned_peers.contains(peer)) {
             return wrong(
                 "a peer that was banned for sending bad data is still listed as a source of the \
                  blob",

@@ -8,12 +8,12 @@ use allhands_common::wire::data::ChunkRange;
 
 use super::super::{Action, Config, FetchRequestId, Peer};
 use super::blob::{BlobFetch, RetryState, single_chunk};
-use super::{BlobPiece, Fetcher, InFlight, PeerLoad, WantFailure};
+use super::{BlobPiece, Fetcher, InFlightRequest, PeerLoad, WantFailure};
 
 /// The decision for a chunk that needs a retry.
 #[derive(Debug, PartialEq, Eq)]
 enum RetryDecision {
-    Ask(Peer),
+    RequestFrom(Peer),
     /// Every suitable holder is at its request limit.
     Wait,
     /// Every holder of the chunk has failed to deliver it.
@@ -23,7 +23,7 @@ enum RetryDecision {
 
 /// The blob, and the piece of it, that a new request asks for.
 struct RequestTarget {
-    id: BlobId,
+    blob_id: BlobId,
     piece: BlobPiece,
 }
 
@@ -37,12 +37,12 @@ impl Fetcher {
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         for (peer, holder) in &mut blob.holders {
-            if !holder.followed {
-                holder.followed = true;
+            if !holder.is_followed {
+                holder.is_followed = true;
                 out.push(Action::Follow { peer: *peer, blob: id });
             }
         }
-        if blob.bytes.is_none() {
+        if blob.blob_bytes.is_none() {
             self.request_manifest(config, now, id, out);
             return;
         }
@@ -55,45 +55,45 @@ impl Fetcher {
         &mut self,
         config: &Config,
         now: Instant,
-        id: BlobId,
+        blob_id: BlobId,
         out: &mut Vec<Action>,
     ) {
-        let Some(blob) = self.blobs.get_mut(&id) else { return };
+        let Some(blob) = self.blobs.get_mut(&blob_id) else { return };
         let is_full = self.requests.len() >= config.total_chunks_max as usize;
-        if is_full || blob.in_flight > 0 || blob.manifest.not_before > now {
+        if is_full || blob.requests_in_flight > 0 || blob.manifest_retry.not_before > now {
             return;
         }
-        let tried = &blob.manifest.tried;
+        let tried = &blob.manifest_retry.failed_peers;
         let usable = blob.holders.iter().filter(|(peer, _)| !tried.contains(peer));
         let pick =
-            usable.min_by_key(|(peer, holder)| (!holder.is_source, load(&self.loads, **peer)));
+            usable.min_by_key(|(peer, holder)| (!holder.is_source, outstanding_requests(&self.peer_loads, **peer)));
         match pick.map(|(peer, _)| *peer) {
-            Some(peer) if load(&self.loads, peer) < config.peer_chunks_max => {
-                let retry = core::mem::take(&mut blob.manifest);
+            Some(peer) if outstanding_requests(&self.peer_loads, peer) < config.peer_chunks_max => {
+                let retry = core::mem::take(&mut blob.manifest_retry);
                 self.send_request(
                     config,
                     now,
-                    RequestTarget { id, piece: BlobPiece::Manifest },
+                    RequestTarget { blob_id, piece: BlobPiece::Manifest },
                     peer,
                     retry,
                     out,
                 );
             }
             Some(_) => {}
-            None if !blob.holders.is_empty() => next_round(config, now, &mut blob.manifest),
+            None if !blob.holders.is_empty() => start_next_round(config, now, &mut blob.manifest_retry),
             None => {}
         }
     }
 
-    fn retry_chunks(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
-        let Some(blob) = self.blobs.get_mut(&id) else { return };
+    fn retry_chunks(&mut self, config: &Config, now: Instant, blob_id: BlobId, out: &mut Vec<Action>) {
+        let Some(blob) = self.blobs.get_mut(&blob_id) else { return };
         let due = blob.retries.iter().filter(|(_, retry)| retry.not_before <= now);
         let due: Vec<u32> = due.map(|(chunk, _)| *chunk).collect();
         for chunk in due {
-            let Some(blob) = self.blobs.get_mut(&id) else { return };
+            let Some(blob) = self.blobs.get_mut(&blob_id) else { return };
             let Some(retry) = blob.retries.get(&chunk) else { continue };
-            match decide_retry(blob, &self.loads, config, chunk, retry) {
-                RetryDecision::Ask(peer) => {
+            match decide_retry(blob, &self.peer_loads, config, chunk, retry) {
+                RetryDecision::RequestFrom(peer) => {
                     if self.requests.len() >= config.total_chunks_max as usize {
                         return;
                     }
@@ -101,7 +101,7 @@ impl Fetcher {
                     self.send_request(
                         config,
                         now,
-                        RequestTarget { id, piece: BlobPiece::Chunk(chunk) },
+                        RequestTarget { blob_id, piece: BlobPiece::Chunk(chunk) },
                         peer,
                         retry,
                         out,
@@ -109,7 +109,7 @@ impl Fetcher {
                 }
                 RetryDecision::AllFailed => {
                     if let Some(retry) = blob.retries.get_mut(&chunk) {
-                        next_round(config, now, retry);
+                        start_next_round(config, now, retry);
                     }
                 }
                 RetryDecision::Wait | RetryDecision::NoHolder => {}
@@ -134,11 +134,11 @@ impl Fetcher {
             }
             let sources = blob.holders.iter().filter(|(_, holder)| holder.is_source);
             let idle = sources
-                .map(|(peer, _)| (load(&self.loads, *peer), *peer))
+                .map(|(peer, _)| (outstanding_requests(&self.peer_loads, *peer), *peer))
                 .filter(|(load, _)| *load < config.peer_chunks_max)
                 .min();
             let chunk =
-                blob.unrequested_in(&ranges).find_map(|run| blob.at_secondaries.gaps(run).next());
+                blob.unrequested_in(&ranges).find_map(|run| blob.secondary_chunks.gaps(run).next());
             let (Some((_, peer)), Some(ChunkRange { start: chunk, .. })) = (idle, chunk) else {
                 return;
             };
@@ -161,7 +161,7 @@ impl Fetcher {
             }
             let secondaries = blob.holders.iter().filter(|(_, holder)| !holder.is_source);
             let next = secondaries
-                .map(|(peer, holder)| (load(&self.loads, *peer), *peer, holder))
+                .map(|(peer, holder)| (outstanding_requests(&self.peer_loads, *peer), *peer, holder))
                 .filter(|(load, _, _)| *load < config.peer_chunks_max)
                 .filter_map(|(load, peer, holder)| {
                     let chunk = blob
@@ -179,18 +179,18 @@ impl Fetcher {
         &mut self,
         config: &Config,
         now: Instant,
-        id: BlobId,
+        blob_id: BlobId,
         chunk: u32,
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
-        if let Some(blob) = self.blobs.get_mut(&id) {
+        if let Some(blob) = self.blobs.get_mut(&blob_id) {
             blob.unrequested.remove(single_chunk(chunk));
         }
         self.send_request(
             config,
             now,
-            RequestTarget { id, piece: BlobPiece::Chunk(chunk) },
+            RequestTarget { blob_id, piece: BlobPiece::Chunk(chunk) },
             peer,
             RetryState::default(),
             out,
@@ -201,37 +201,37 @@ impl Fetcher {
         &mut self,
         config: &Config,
         now: Instant,
-        RequestTarget { id, piece }: RequestTarget,
+        RequestTarget { blob_id, piece }: RequestTarget,
         peer: Peer,
         retry: RetryState,
         out: &mut Vec<Action>,
     ) {
         debug_assert!(self.requests.len() < config.total_chunks_max as usize);
-        let request = FetchRequestId(self.next);
-        self.next += 1;
+        let request = FetchRequestId(self.next_number);
+        self.next_number += 1;
         out.push(match piece {
-            BlobPiece::Manifest => Action::RequestManifest { peer, request, blob: id },
+            BlobPiece::Manifest => Action::RequestManifest { peer, request, blob: blob_id },
             BlobPiece::Chunk(chunk) => {
-                Action::RequestChunk { peer, request, blob: id, chunk, failed: retry.tried.clone() }
+                Action::RequestChunk { peer, request, blob: blob_id, chunk, failed_peers: retry.failed_peers.clone() }
             }
         });
         let load =
-            || PeerLoad { requests: 0, storing: 0, last_bytes_at: now, last_response_at: now };
-        let load = self.loads.entry(peer).or_insert_with(load);
-        if load.requests == load.storing {
+            || PeerLoad { requests: 0, unstored_responses: 0, last_bytes_at: now, last_response_at: now };
+        let load = self.peer_loads.entry(peer).or_insert_with(load);
+        if load.requests == load.unstored_responses {
             // No response from the peer was outstanding until now, so its timeouts start here.
             load.last_bytes_at = now;
             load.last_response_at = now;
         }
         load.requests += 1;
-        if let Some(blob) = self.blobs.get_mut(&id) {
-            blob.in_flight += 1;
+        if let Some(blob) = self.blobs.get_mut(&blob_id) {
+            blob.requests_in_flight += 1;
             blob.unavailable_since = None;
-            self.order.remove(&blob.order_key);
+            self.blob_queue.remove(&blob.order_key);
             blob.order_key = request.0;
-            self.order.insert(blob.order_key, id);
+            self.blob_queue.insert(blob.order_key, blob_id);
         }
-        let asked = InFlight { blob: id, peer, piece, sent_at: now, received_at: None, retry };
+        let asked = InFlightRequest { blob: blob_id, peer, piece, sent_at: now, received_at: None, retry };
         self.requests.insert(request, asked);
     }
 
@@ -244,22 +244,22 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        let may_progress = blob.in_flight > 0
+        let may_progress = blob.requests_in_flight > 0
             || !blob.redial_at.is_empty()
-            || (blob.bytes.is_some() && blob.waiters.values().any(|waiter| !waiter.reserved))
-            || match blob.bytes {
-                None => !blob.holders.is_empty() && blob.manifest.rounds <= config.rounds_max,
+            || (blob.blob_bytes.is_some() && blob.waiters.values().any(|waiter| !waiter.reserved))
+            || match blob.blob_bytes {
+                None => !blob.holders.is_empty() && blob.manifest_retry.failed_rounds <= config.retry_rounds_max,
                 Some(_) => {
                     // While retries fill the limit, `request_from_sources` requests no further
                     // chunk.
                     let source = blob.holders.values().any(|holder| holder.is_source)
                         && blob.retries.len() < config.total_chunks_max as usize;
                     let open = blob.unrequested.iter().any(|run| {
-                        source || blob.at_secondaries.intersection(run).next().is_some()
+                        source || blob.secondary_chunks.intersection(run).next().is_some()
                     });
                     open || blob.retries.iter().any(|(chunk, retry)| {
                         retry.not_before > now
-                            || decide_retry(blob, &self.loads, config, *chunk, retry)
+                            || decide_retry(blob, &self.peer_loads, config, *chunk, retry)
                                 != RetryDecision::NoHolder
                     })
                 }
@@ -270,9 +270,9 @@ impl Fetcher {
         }
         let since = *blob.unavailable_since.get_or_insert(now);
         // A pipelined fetch ignores adverts, so waiting cannot bring it another holder.
-        if blob.is_pipelined || since + config.grace <= now {
+        if blob.is_pipelined || since + config.no_holder_timeout <= now {
             let holders = blob.past_holders.iter().copied().collect();
-            self.fail_all(id, &WantFailure::Lost { holders }, out);
+            self.fail_all_wants(id, &WantFailure::Lost { holders }, out);
         }
     }
 }
@@ -284,20 +284,20 @@ fn decide_retry(
     chunk: u32,
     retry: &RetryState,
 ) -> RetryDecision {
-    let free = |peer: Peer| load(loads, peer) < config.peer_chunks_max;
+    let free = |peer: Peer| outstanding_requests(loads, peer) < config.peer_chunks_max;
     let via = retry.redirected_to.filter(|peer| blob.holders.contains_key(peer));
     if let Some(via) = via.filter(|peer| free(*peer)) {
-        return RetryDecision::Ask(via);
+        return RetryDecision::RequestFrom(via);
     }
-    let having = || blob.holders.iter().filter(|(_, holder)| holder.has(chunk));
-    let fit = || having().filter(|(peer, _)| !retry.tried.contains(peer));
+    let having = || blob.holders.iter().filter(|(_, holder)| holder.has_chunk(chunk));
+    let fit = || having().filter(|(peer, _)| !retry.failed_peers.contains(peer));
     let best = fit()
         .filter(|(peer, holder)| free(**peer) && !(via.is_some() && holder.is_source))
-        .min_by_key(|(peer, holder)| (holder.is_source, load(loads, **peer)));
+        .min_by_key(|(peer, holder)| (holder.is_source, outstanding_requests(loads, **peer)));
     match best {
-        Some((peer, _)) => RetryDecision::Ask(*peer),
+        Some((peer, _)) => RetryDecision::RequestFrom(*peer),
         None if via.is_some() || fit().next().is_some() => RetryDecision::Wait,
-        None if having().next().is_some() && retry.rounds <= config.rounds_max => {
+        None if having().next().is_some() && retry.failed_rounds <= config.retry_rounds_max => {
             RetryDecision::AllFailed
         }
         None => RetryDecision::NoHolder,
@@ -306,15 +306,15 @@ fn decide_retry(
 
 /// Starts another round after all holders failed: each may be asked again after a backoff, up to
 /// `rounds_max` times.
-fn next_round(config: &Config, now: Instant, retry: &mut RetryState) {
-    if retry.rounds > config.rounds_max {
+fn start_next_round(config: &Config, now: Instant, retry: &mut RetryState) {
+    if retry.failed_rounds > config.retry_rounds_max {
         return;
     }
-    retry.not_before = now + config.backoff * (1 << retry.rounds.min(8));
-    retry.rounds += 1;
-    retry.tried.clear();
+    retry.not_before = now + config.initial_backoff * (1 << retry.failed_rounds.min(8));
+    retry.failed_rounds += 1;
+    retry.failed_peers.clear();
 }
 
-fn load(loads: &BTreeMap<Peer, PeerLoad>, peer: Peer) -> u32 {
+fn outstanding_requests(loads: &BTreeMap<Peer, PeerLoad>, peer: Peer) -> u32 {
     loads.get(&peer).map_or(0, |load| load.requests)
 }

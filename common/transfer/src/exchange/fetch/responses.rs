@@ -7,7 +7,7 @@ use allhands_common::wire::data::{ChunkRange, HAVE_RANGES_MAX};
 use super::super::{Action, Config, FetchRequestId, Peer, RefusalReason};
 use super::blob::single_chunk;
 use super::wants::random_below;
-use super::{BlobPiece, Fetcher, InFlight};
+use super::{BlobPiece, Fetcher, InFlightRequest};
 
 impl Fetcher {
     pub(in super::super) fn on_manifest_stored(
@@ -22,8 +22,8 @@ impl Fetcher {
         if let Some(taken) = self.remove_request(request) {
             self.record_response(taken.peer, now);
         }
-        if self.blobs.get(&id).is_some_and(|blob| blob.bytes.is_none()) {
-            self.set_length(config, id, bytes, out);
+        if self.blobs.get(&id).is_some_and(|blob| blob.blob_bytes.is_none()) {
+            self.set_blob_length(config, id, bytes, out);
         }
     }
 
@@ -57,7 +57,7 @@ impl Fetcher {
         blob.retries.remove(&chunk);
         blob.unavailable_since = None;
         for peer in &from {
-            blob.redials.remove(peer);
+            blob.redial_counts.remove(peer);
         }
         let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
         for waiter in waiters {
@@ -65,9 +65,9 @@ impl Fetcher {
         }
         let unreserved = blob.waiters.values_mut().filter(|waiter| !waiter.reserved);
         for waiter in unreserved {
-            waiter.arrived.insert(single_chunk(chunk));
+            waiter.arrived_while_reserving.insert(single_chunk(chunk));
         }
-        if blob.bytes.is_some() {
+        if blob.blob_bytes.is_some() {
             self.finish_satisfied_wants(id, out);
         }
     }
@@ -90,22 +90,22 @@ impl Fetcher {
         request: FetchRequestId,
         out: &mut Vec<Action>,
     ) {
-        let Some(InFlight { blob: id, peer, .. }) = self.requests.get(&request) else { return };
+        let Some(InFlightRequest { blob: id, peer, .. }) = self.requests.get(&request) else { return };
         let id = *id;
         let peer = *peer;
         self.record_response(peer, now);
         out.push(Action::ReportCorruption { peer, blob: id });
         if let Some(blob) = self.blobs.get_mut(&id) {
-            blob.quarantined.insert(peer);
-            if blob.remove_holder(peer).is_some_and(|holder| holder.followed) {
+            blob.banned_peers.insert(peer);
+            if blob.remove_holder(peer).is_some_and(|holder| holder.is_followed) {
                 out.push(Action::Unfollow { peer, blob: id });
             }
         }
-        for other in self.requests_of(peer, Some(id)) {
+        for other in self.requests_sent_to(peer, Some(id)) {
             if other != request {
                 out.push(Action::Cancel { peer, request: other });
             }
-            self.fail(other);
+            self.fail_request(other);
         }
     }
 
@@ -116,7 +116,7 @@ impl Fetcher {
         request: FetchRequestId,
         to: Peer,
     ) {
-        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
+        let Some(InFlightRequest { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
         else {
             return;
         };
@@ -128,9 +128,9 @@ impl Fetcher {
             return self.requeue(id, piece, retry);
         }
         blob.add_holder(config, to, false);
-        retry.hops += 1;
+        retry.redirects += 1;
         let is_holder = blob.holders.contains_key(&to);
-        if is_holder && !retry.tried.contains(&to) && retry.hops <= config.hops_max {
+        if is_holder && !retry.failed_peers.contains(&to) && retry.redirects <= config.redirects_max {
             retry.redirected_to = Some(to);
         } else {
             retry.record_failure(to);
@@ -150,7 +150,7 @@ impl Fetcher {
         request: FetchRequestId,
         why: RefusalReason,
     ) {
-        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
+        let Some(InFlightRequest { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request)
         else {
             return;
         };
@@ -159,11 +159,11 @@ impl Fetcher {
         // A source is busy because it has many requests. A secondary may itself be waiting for the
         // chunk, even from this node, if it has lost the chunk or another holder has failed.
         let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.is_source);
-        let may_be_in_a_circle = retry.redirected_to == Some(peer) && !retry.tried.is_empty();
+        let may_be_in_a_circle = retry.redirected_to == Some(peer) && !retry.failed_peers.is_empty();
         let waits =
             is_source || (retry.busy_count < config.busy_retries_max && !may_be_in_a_circle);
         if why == RefusalReason::Busy && waits {
-            retry.not_before = now + config.backoff;
+            retry.not_before = now + config.initial_backoff;
             retry.busy_count += 1;
         } else {
             retry.record_failure(peer);
@@ -196,7 +196,7 @@ impl Fetcher {
             }
             if !holder.is_source {
                 for run in runs() {
-                    blob.at_secondaries.insert(run);
+                    blob.secondary_chunks.insert(run);
                 }
             }
         }
@@ -208,10 +208,10 @@ impl Fetcher {
     pub(in super::super) fn on_holder_gone(&mut self, config: &Config, now: Instant, peer: Peer) {
         for blob in self.blobs.values_mut() {
             let Some(holder) = blob.remove_holder(peer) else { continue };
-            let redials = blob.redials.entry(peer).or_default();
+            let redials = blob.redial_counts.entry(peer).or_default();
             if holder.is_source && *redials < config.redials_max {
                 *redials += 1;
-                blob.redial_at.insert(peer, now + config.backoff * *redials);
+                blob.redial_at.insert(peer, now + config.initial_backoff * *redials);
             }
         }
         // Answers that have arrived are stored even though their sender is gone.
@@ -219,9 +219,9 @@ impl Fetcher {
             self.requests.get(request).is_some_and(|asked| asked.received_at.is_none())
         };
         let outstanding: Vec<FetchRequestId> =
-            self.requests_of(peer, None).into_iter().filter(is_outstanding).collect();
+            self.requests_sent_to(peer, None).into_iter().filter(is_outstanding).collect();
         for request in outstanding {
-            self.fail(request);
+            self.fail_request(request);
         }
     }
 
@@ -229,9 +229,9 @@ impl Fetcher {
     pub(super) fn handle_timeouts(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
         self.fail_expired_wants(now, out);
         let silent: Vec<Peer> = self
-            .loads
+            .peer_loads
             .iter()
-            .filter(|(_, load)| load.silent_at(config).is_some_and(|at| at <= now))
+            .filter(|(_, load)| load.silence_deadline(config).is_some_and(|at| at <= now))
             .map(|(peer, _)| *peer)
             .collect();
         for peer in silent {
@@ -239,7 +239,7 @@ impl Fetcher {
             // The peer's disk may hang. A pipelined fetch has other holders to try, so it does not
             // redial and risk another timeout.
             for blob in self.blobs.values_mut().filter(|blob| blob.is_pipelined) {
-                blob.redials.insert(peer, config.redials_max);
+                blob.redial_counts.insert(peer, config.redials_max);
             }
             self.on_holder_gone(config, now, peer);
         }
@@ -251,7 +251,7 @@ impl Fetcher {
             .collect();
         for (request, peer) in slow {
             out.push(Action::Cancel { peer, request });
-            self.fail(request);
+            self.fail_request(request);
         }
         for blob in self.blobs.values_mut() {
             let due: Vec<Peer> = blob
@@ -262,15 +262,15 @@ impl Fetcher {
                 .collect();
             for peer in due {
                 blob.add_holder(config, peer, true);
-                blob.manifest.tried.retain(|tried| *tried != peer);
+                blob.manifest_retry.failed_peers.retain(|tried| *tried != peer);
                 for retry in blob.retries.values_mut() {
-                    retry.tried.retain(|tried| *tried != peer);
+                    retry.failed_peers.retain(|tried| *tried != peer);
                 }
             }
         }
     }
 
-    fn requests_of(&self, peer: Peer, id: Option<BlobId>) -> Vec<FetchRequestId> {
+    fn requests_sent_to(&self, peer: Peer, id: Option<BlobId>) -> Vec<FetchRequestId> {
         let of = self
             .requests
             .iter()
@@ -279,8 +279,8 @@ impl Fetcher {
     }
 
     /// Marks a request as failed at its peer, and queues it for a retry.
-    fn fail(&mut self, request: FetchRequestId) {
-        let Some(InFlight { blob, peer, piece, mut retry, .. }) = self.remove_request(request)
+    fn fail_request(&mut self, request: FetchRequestId) {
+        let Some(InFlightRequest { blob, peer, piece, mut retry, .. }) = self.remove_request(request)
         else {
             return;
         };
@@ -291,7 +291,7 @@ impl Fetcher {
     fn requeue(&mut self, id: BlobId, piece: BlobPiece, retry: super::RetryState) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         match piece {
-            BlobPiece::Manifest if blob.bytes.is_none() => blob.manifest = retry,
+            BlobPiece::Manifest if blob.blob_bytes.is_none() => blob.manifest_retry = retry,
             BlobPiece::Chunk(chunk) if blob.is_missing(chunk) => {
                 blob.retries.insert(chunk, retry);
             }

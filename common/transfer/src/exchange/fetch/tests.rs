@@ -9,7 +9,7 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
 use super::LocalChunks;
 use crate::exchange::{
-    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, Ticket, WantFailure,
+    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, RequestTicket, WantFailure,
     WantId, WantSpec,
 };
 
@@ -23,19 +23,19 @@ struct Wants(Exchange);
 impl Wants {
     fn chunks(chunks: u64) -> Self {
         let mut wants = Self(Exchange::new(Config::default()));
-        let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
+        let local = Some(LocalChunks { blob_bytes: chunks << 20, present: ChunkSet::new() });
         let holders = vec![(SECONDARY, false)];
         let deadline = Instant(u64::MAX);
-        let wanted = WantSpec {
+        let spec = WantSpec {
             blob: BLOB,
-            bytes: None,
+            byte_range: None,
             holders,
             local,
             deadline,
-            repair: false,
+            is_repair: false,
             is_pipelined: false,
         };
-        wants.hears(0, Event::Want { want: WantId(0), wanted });
+        wants.hears(0, Event::Want { want: WantId(0), spec });
         wants
     }
 
@@ -43,7 +43,7 @@ impl Wants {
     fn hears(&mut self, now_ms: u64, event: Event) -> Vec<(Peer, Option<FetchRequestId>)> {
         let mut out = Vec::new();
         self.0.handle(Instant(now_ms * 1000), event, &mut out);
-        self.0.check().unwrap();
+        self.0.check_invariants().unwrap();
         let asked = out.into_iter().filter_map(|action| match action {
             Action::RequestChunk { peer, request, .. }
             | Action::RequestManifest { peer, request, .. } => Some((peer, Some(request))),
@@ -55,8 +55,8 @@ impl Wants {
 
     fn secondary_has(&mut self, now_ms: u64, chunks: u32) -> Vec<(Peer, Option<FetchRequestId>)> {
         let chunks = vec![ChunkRange::new(0, chunks)];
-        let others = Vec::new();
-        self.hears(now_ms, Event::Have { peer: SECONDARY, blob: BLOB, chunks, others })
+        let other_requesters = Vec::new();
+        self.hears(now_ms, Event::Have { peer: SECONDARY, blob: BLOB, chunks, other_requesters })
     }
 }
 
@@ -97,12 +97,12 @@ fn node_whose_write_hangs_sends_those_away_who_wait_for_its_chunks() {
     let [(SECONDARY, Some(first)), _] = wants.secondary_has(0, 2)[..] else {
         panic!("it is asked")
     };
-    let ticket = Ticket { peer: Peer(3), request: 0 };
+    let ticket = RequestTicket { peer: Peer(3), request: 0 };
     wants.hears(0, Event::RequesterConnected { peer: ticket.peer, reachable: true });
     let refusal = |wants: &mut Wants, from_ms: u64| {
         wants.hears(
             from_ms,
-            Event::ChunkRequested { ticket, blob: BLOB, chunk: 1, failed: Vec::new() },
+            Event::ChunkRequested { ticket, blob: BLOB, chunk: 1, failed_peers: Vec::new() },
         );
         wants.hears(from_ms, Event::Served { ticket, found: false });
         let mut out = Vec::new();
@@ -129,13 +129,13 @@ struct Asks {
 
 impl Asks {
     fn want(&mut self, want: u64, blob: BlobId, chunks: u32, of: u32) {
-        let local = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
-        let bytes = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
+        let local = Some(LocalChunks { blob_bytes: u64::from(of) << 20, present: ChunkSet::new() });
+        let byte_range = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
         let holders = vec![(SOURCE, true)];
         let deadline = Instant(u64::MAX);
-        let wanted =
-            WantSpec { blob, bytes, holders, local, deadline, repair: false, is_pipelined: false };
-        self.hear(Event::Want { want: WantId(want), wanted });
+        let spec =
+            WantSpec { blob, byte_range, holders, local, deadline, is_repair: false, is_pipelined: false };
+        self.hear(Event::Want { want: WantId(want), spec });
     }
 
     /// The oldest chunk comes.
@@ -147,7 +147,7 @@ impl Asks {
     fn hear(&mut self, event: Event) {
         let mut out = Vec::new();
         self.exchange.handle(Instant(0), event, &mut out);
-        self.exchange.check().unwrap();
+        self.exchange.check_invariants().unwrap();
         self.open.extend(out.into_iter().filter_map(|action| match action {
             Action::RequestChunk { request, blob, chunk, .. } => Some((request, blob, chunk)),
             _ => None,
@@ -211,16 +211,16 @@ fn manifest_requests_count_toward_the_request_limit() {
         let blob = BlobId([n; 32]);
         let holders = vec![(Peer(n.into()), true)];
         let deadline = Instant(u64::MAX);
-        let wanted = WantSpec {
+        let spec = WantSpec {
             blob,
-            bytes: None,
+            byte_range: None,
             holders,
             local: None,
             deadline,
-            repair: false,
+            is_repair: false,
             is_pipelined: false,
         };
-        asked.extend(wants.hears(0, Event::Want { want: WantId(n.into()), wanted }));
+        asked.extend(wants.hears(0, Event::Want { want: WantId(n.into()), spec }));
     }
     assert_eq!(asked.len(), Config::default().total_chunks_max as usize);
 }
@@ -229,31 +229,31 @@ fn manifest_requests_count_toward_the_request_limit() {
 fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_only() {
     let exchange = Exchange::new(Config { seed: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
-    let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });
+    let local = Some(LocalChunks { blob_bytes: 100 << 20, present: ChunkSet::new() });
     let holders = vec![(SOURCE, true)];
     let deadline = Instant(u64::MAX);
-    let wanted = WantSpec {
+    let spec = WantSpec {
         blob: BLOB,
-        bytes: None,
+        byte_range: None,
         holders,
         local,
         deadline,
-        repair: false,
+        is_repair: false,
         is_pipelined: true,
     };
-    asks.hear(Event::Want { want: WantId(0), wanted });
+    asks.hear(Event::Want { want: WantId(0), spec });
     let all = || vec![ChunkRange::new(0, 100)];
-    asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), others: vec![SECONDARY] });
-    asks.hear(Event::Have { peer: SECONDARY, blob: BLOB, chunks: all(), others: Vec::new() });
+    asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), other_requesters: vec![SECONDARY] });
+    asks.hear(Event::Have { peer: SECONDARY, blob: BLOB, chunks: all(), other_requesters: Vec::new() });
     assert_eq!(asks.open.len(), 8, "a second holder would get requests of its own");
 
     let (request, ..) = asks.open.pop_back().unwrap();
     let mut out = Vec::new();
     asks.exchange.handle(Instant(0), Event::Redirected { request, to: SECONDARY }, &mut out);
-    let [Action::RequestChunk { peer: SOURCE, request, chunk, failed, .. }] = &out[..] else {
+    let [Action::RequestChunk { peer: SOURCE, request, chunk, failed_peers, .. }] = &out[..] else {
         panic!("{out:?}")
     };
-    assert_eq!(failed, &[SECONDARY]);
+    assert_eq!(failed_peers, &[SECONDARY]);
     asks.open.push_back((*request, BLOB, *chunk));
     for chunk in 0..100 {
         assert_eq!(asks.open[0].2, chunk);
@@ -267,24 +267,24 @@ fn blob_of_any_length_is_lost_soon_if_its_only_source_lacks_it() {
         [(1, false), (64, false), (65, false), (65, true), (10_000, false)]
     {
         let mut exchange = Exchange::new(Config::default());
-        let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
+        let local = Some(LocalChunks { blob_bytes: chunks << 20, present: ChunkSet::new() });
         let holders = vec![(SOURCE, true)];
         let deadline = Instant(0) + Duration::from_secs(20);
-        let wanted = WantSpec {
+        let spec = WantSpec {
             blob: BLOB,
-            bytes: None,
+            byte_range: None,
             holders,
             local,
             deadline,
-            repair: false,
+            is_repair: false,
             is_pipelined,
         };
         let mut now = Instant(0);
         let mut out = Vec::new();
-        exchange.handle(now, Event::Want { want: WantId(0), wanted }, &mut out);
+        exchange.handle(now, Event::Want { want: WantId(0), spec }, &mut out);
         let result = loop {
             let event = match out.pop() {
-                Some(Action::Finish { result, .. }) => break result,
+                Some(Action::FinishWant { result, .. }) => break result,
                 Some(Action::RequestChunk { request, .. }) => {
                     Event::Refused { request, reason: RefusalReason::NotHere }
                 }

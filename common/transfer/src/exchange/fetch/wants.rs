@@ -18,29 +18,29 @@ impl Fetcher {
     ) {
         let id = wanted.blob;
         let blob = self.blobs.entry(id).or_insert_with(|| {
-            let turn = self.next;
-            self.next += 1;
-            self.order.insert(turn, id);
+            let turn = self.next_number;
+            self.next_number += 1;
+            self.blob_queue.insert(turn, id);
             BlobFetch { is_pipelined: wanted.is_pipelined, ..BlobFetch::new(id, turn) }
         });
-        let (chunks, arrived) = Default::default();
-        let WantSpec { bytes, deadline, repair, .. } = wanted;
+        let (chunks, arrived_while_reserving) = Default::default();
+        let WantSpec { byte_range, deadline, is_repair, .. } = wanted;
         // The store's list of chunks may predate the latest writes. In that case the store is
         // queried again.
-        let local = wanted.local.filter(|local| !blob.contradicts(bytes.clone(), &local.present));
+        let local = wanted.local.filter(|local| !blob.has_lost_chunks(byte_range.clone(), &local.present));
         let reserved = local.is_some();
         let waiter =
-            Waiter { bytes, deadline, reserved, arrived, chunks, missing_count: 0, repair };
+            Waiter { byte_range, deadline, reserved, arrived_while_reserving, chunks, missing_count: 0, is_repair };
         blob.waiters.insert(want, waiter);
         blob.unavailable_since = None;
         for (peer, whole) in wanted.holders {
             blob.add_holder(config, peer, whole);
         }
-        let length = blob.bytes;
+        let length = blob.blob_bytes;
         match local {
             Some(local) => {
                 if length.is_none() {
-                    self.set_length(config, id, local.bytes, out);
+                    self.set_blob_length(config, id, local.blob_bytes, out);
                 }
                 self.on_reserved(want, &local.present, out);
             }
@@ -85,22 +85,22 @@ impl Fetcher {
         }
     }
 
-    pub(in super::super) fn store_failed(&mut self, id: BlobId, out: &mut Vec<Action>) {
-        self.fail_all(id, &WantFailure::Store, out);
+    pub(in super::super) fn on_store_failed(&mut self, id: BlobId, out: &mut Vec<Action>) {
+        self.fail_all_wants(id, &WantFailure::StoreFailed, out);
     }
 
     /// Fails all wants for the blob.
-    pub(super) fn fail_all(&mut self, id: BlobId, why: &WantFailure, out: &mut Vec<Action>) {
+    pub(super) fn fail_all_wants(&mut self, id: BlobId, why: &WantFailure, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get(&id) else { return };
         let wants: Vec<WantId> = blob.waiters.keys().copied().collect();
         out.extend(
-            wants.iter().map(|want| Action::Finish { want: *want, result: Err(why.clone()) }),
+            wants.iter().map(|want| Action::FinishWant { want: *want, result: Err(why.clone()) }),
         );
         self.remove_wants(id, &wants, out);
     }
 
     /// Records the blob's length, and requests room for its wants.
-    pub(super) fn set_length(
+    pub(super) fn set_blob_length(
         &mut self,
         config: &Config,
         id: BlobId,
@@ -114,7 +114,7 @@ impl Fetcher {
             }
         }
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        blob.bytes = Some(bytes);
+        blob.blob_bytes = Some(bytes);
         let chunks = u32::try_from(bytes.div_ceil(allhands_common::blob::CHUNK_BYTES.into()));
         if !blob.is_pipelined {
             blob.cursor = start_chunk(config.seed, id, chunks.unwrap_or(u32::MAX));
@@ -139,7 +139,7 @@ impl Fetcher {
             .filter(|(_, waiter)| waiter.reserved && waiter.missing_count == 0)
             .map(|(want, _)| *want)
             .collect();
-        out.extend(met.iter().map(|want| Action::Finish { want: *want, result: Ok(()) }));
+        out.extend(met.iter().map(|want| Action::FinishWant { want: *want, result: Ok(()) }));
         if !met.is_empty() {
             self.remove_wants(id, &met, out);
         }
@@ -153,13 +153,13 @@ impl Fetcher {
         }
         let last = blob.waiters.is_empty();
         if last {
-            let followed = blob.holders.iter().filter(|(_, holder)| holder.followed);
+            let followed = blob.holders.iter().filter(|(_, holder)| holder.is_followed);
             out.extend(followed.map(|(peer, _)| Action::Unfollow { peer: *peer, blob: id }));
         }
         self.update_unrequested(id);
         self.cancel_unneeded(id, out);
         if last && let Some(blob) = self.blobs.remove(&id) {
-            self.order.remove(&blob.order_key);
+            self.blob_queue.remove(&blob.order_key);
         }
     }
 
@@ -204,10 +204,10 @@ impl Fetcher {
             .values()
             .flat_map(|blob| blob.waiters.iter().map(move |(want, waiter)| (blob, want, waiter)))
             .filter(|(_, _, waiter)| waiter.deadline <= now)
-            .map(|(blob, want, waiter)| (blob.id, *want, blob.bytes.map(|_| waiter.missing_count)))
+            .map(|(blob, want, waiter)| (blob.id, *want, blob.blob_bytes.map(|_| waiter.missing_count)))
             .collect();
-        for (id, want, missing) in late {
-            out.push(Action::Finish { want, result: Err(WantFailure::TimedOut { missing }) });
+        for (id, want, missing_chunks) in late {
+            out.push(Action::FinishWant { want, result: Err(WantFailure::TimedOut { missing_chunks }) });
             self.remove_wants(id, &[want], out);
         }
     }

@@ -16,7 +16,7 @@ use super::ChunkKey;
 
 /// The most chunks that are remembered: one second at 16 GiB/s. Further chunks are served without
 /// redirects.
-const CHUNKS_MAX: usize = 1 << 14;
+const TRACKED_CHUNKS_MAX: usize = 1 << 14;
 
 /// The most requesters that are remembered for one chunk.
 const REQUESTERS_MAX: usize = 1 << 10;
@@ -68,8 +68,8 @@ impl RecentSends {
     }
 
     /// Records that `peer` will be served here.
-    pub(super) fn accept(&mut self, key: ChunkKey, peer: Peer) {
-        if self.trees.len() >= CHUNKS_MAX && !self.trees.contains_key(&key) {
+    pub(super) fn record_accepted(&mut self, key: ChunkKey, peer: Peer) {
+        if self.trees.len() >= TRACKED_CHUNKS_MAX && !self.trees.contains_key(&key) {
             return;
         }
         let tree = self.trees.entry(key).or_default();
@@ -82,7 +82,7 @@ impl RecentSends {
     }
 
     /// `peer` was served.
-    pub(super) fn served(&mut self, key: ChunkKey, peer: Peer, until: Instant) {
+    pub(super) fn record_served(&mut self, key: ChunkKey, peer: Peer, until: Instant) {
         if let Some(tree) = self.trees.get_mut(&key) {
             remove_one(&mut tree.pending, peer);
             tree.expires_at = until;
@@ -91,7 +91,7 @@ impl RecentSends {
     }
 
     /// `peer` will not be served after all.
-    pub(super) fn withdraw(&mut self, key: ChunkKey, peer: Peer) {
+    pub(super) fn remove_requester(&mut self, key: ChunkKey, peer: Peer) {
         let Some(tree) = self.trees.get_mut(&key) else { return };
         remove_one(&mut tree.pending, peer);
         tree.requesters.retain(|requester| *requester != peer);
@@ -133,7 +133,7 @@ mod tests {
 
     fn line_of(requesters: u32) -> RecentSends {
         let mut recent = RecentSends::default();
-        recent.accept(KEY, Peer(0));
+        recent.record_accepted(KEY, Peer(0));
         for requester in 1..requesters {
             recent.redirect_target(Instant(0), KEY, Peer(requester), &|_| true);
         }
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn chunk_requests_are_redirected_only_to_peers_that_got_the_chunk_recently() {
         let mut recent = line_of(1);
-        recent.served(KEY, Peer(0), Instant(10));
+        recent.record_served(KEY, Peer(0), Instant(10));
         recent.remove_expired(Instant(9));
         assert_eq!(recent.redirect_target(Instant(9), KEY, Peer(1), &|_| true), Some(Peer(0)));
         recent.remove_expired(Instant(10));
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn chunk_request_is_not_redirected_to_a_peer_that_cancelled_its_download() {
         let mut recent = line_of(1);
-        recent.withdraw(KEY, Peer(0));
+        recent.remove_requester(KEY, Peer(0));
         assert_eq!(recent.redirect_target(Instant(0), KEY, Peer(1), &|_| true), None);
         assert!(recent.trees.is_empty());
     }

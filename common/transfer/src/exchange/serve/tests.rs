@@ -4,7 +4,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 
 use crate::exchange::{
-    Action, Config, Event, Exchange, FetchRequestId, Peer, Ticket, WantId, WantSpec,
+    Action, Config, Event, Exchange, FetchRequestId, Peer, RequestTicket, WantId, WantSpec,
 };
 
 const BLOB: BlobId = BlobId([1; 32]);
@@ -26,7 +26,7 @@ impl Asked {
     fn hears(&mut self, now: u64, event: Event) -> Vec<Action> {
         let mut out = Vec::new();
         self.0.handle(Instant(now), event, &mut out);
-        self.0.check().unwrap();
+        self.0.check_invariants().unwrap();
         let is_theirs = |action: &Action| match action {
             Action::Serve { .. } | Action::Redirect { .. } | Action::Refuse { .. } => true,
             action => matches!(action, Action::LookUp { .. }),
@@ -35,10 +35,10 @@ impl Asked {
         out
     }
 
-    fn is_asked(&mut self, now: u64, ticket: Ticket) -> Vec<Action> {
+    fn is_asked(&mut self, now: u64, ticket: RequestTicket) -> Vec<Action> {
         self.hears(
             now,
-            Event::ChunkRequested { ticket, blob: BLOB, chunk: CHUNK, failed: Vec::new() },
+            Event::ChunkRequested { ticket, blob: BLOB, chunk: CHUNK, failed_peers: Vec::new() },
         )
     }
 
@@ -47,24 +47,24 @@ impl Asked {
         let deadline = Instant(u64::MAX);
         let blob = BLOB;
         let holders = vec![(Peer(9), true)];
-        let wanted = WantSpec {
+        let spec = WantSpec {
             blob,
-            bytes: None,
+            byte_range: None,
             holders,
             local: None,
             deadline,
-            repair: false,
+            is_repair: false,
             is_pipelined: false,
         };
-        self.hears(0, Event::Want { want: WantId(0), wanted });
+        self.hears(0, Event::Want { want: WantId(0), spec });
     }
 }
 
-const fn ticket(peer: u32, request: u64) -> Ticket {
-    Ticket { peer: Peer(peer), request }
+const fn ticket(peer: u32, request: u64) -> RequestTicket {
+    RequestTicket { peer: Peer(peer), request }
 }
 
-fn is_served(actions: &[Action], to: Ticket) -> bool {
+fn is_served(actions: &[Action], to: RequestTicket) -> bool {
     matches!(actions, [Action::Serve { ticket, chunk: CHUNK, .. }] if *ticket == to)
 }
 

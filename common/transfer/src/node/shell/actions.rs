@@ -30,9 +30,9 @@ impl Shell {
                     failed,
                 );
             }
-            Action::Reserve { want } => self.reserve(want),
-            Action::RequestChunk { peer, request, blob, chunk, failed: tried } => {
-                let fetched = self.blobs.get(&blob).and_then(|blob| blob.fetched.as_ref());
+            Action::Reserve { want } => self.reserve_space(want),
+            Action::RequestChunk { peer, request, blob, chunk, failed_peers: tried } => {
+                let fetched = self.waiters_by_blob.get(&blob).and_then(|blob| blob.stored_manifest.as_ref());
                 let manifest = fetched.map(|fetched| &fetched.manifest);
                 let Some(id) = manifest.and_then(|all| all.chunks().get(chunk as usize)) else {
                     // The blob's last waiter left in this very step.
@@ -73,7 +73,7 @@ impl Shell {
                     self.report(Report::CorruptData { node, blob });
                 }
             }
-            Action::Finish { want, result } => self.finish(want, result),
+            Action::FinishWant { want, result } => self.finish_want(want, result),
             Action::Serve { ticket, blob, chunk } => {
                 // The exchange is about to learn that the requester is gone.
                 let Some(link) = self.requesters.get(&ticket.peer) else { return };
@@ -93,7 +93,7 @@ impl Shell {
                     Some(holder) => DataResponse::Redirect { request, holder },
                     None => DataResponse::Busy { request },
                 };
-                self.respond(ticket.peer, OutgoingResponse { response, completes: None });
+                self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
             }
             Action::Refuse { ticket, reason } => {
                 let request = ticket.request;
@@ -101,15 +101,15 @@ impl Shell {
                     RefusalReason::NotHere => DataResponse::NotHere { request },
                     RefusalReason::Busy => DataResponse::Busy { request },
                 };
-                self.respond(ticket.peer, OutgoingResponse { response, completes: None });
+                self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
             }
             Action::LookUp { blob, peer } => {
                 // A peer that follows blobs faster than the store can look them up is told only of
                 // newly arriving chunks.
                 let theirs =
-                    self.look_ups.range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
+                    self.pending_lookups.range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
                 if theirs.count() >= self.options.config.follows_max
-                    || !self.look_ups.insert((peer, blob))
+                    || !self.pending_lookups.insert((peer, blob))
                 {
                     return;
                 }
@@ -118,23 +118,23 @@ impl Shell {
                 self.tasks.spawn(async move {
                     let chunks = store_io::present_chunks(store, blob).await;
                     // Fails only if the loop has ended.
-                    let _ = inputs.send(Input::LookedUp { blob, peer, chunks }).await;
+                    let _ = inputs.send(Input::StoredChunksListed { blob, peer, chunks }).await;
                 });
             }
-            Action::Advertise { peer, blob, chunks, others } => {
+            Action::Advertise { peer, blob, chunks, other_requesters } => {
                 let others =
-                    others.into_iter().filter_map(|other| self.peers.dialable_holder(other));
+                    other_requesters.into_iter().filter_map(|other| self.peers.dialable_holder(other));
                 let response = DataResponse::Have { blob, chunks, other_requesters: others.collect() };
-                self.respond(peer, OutgoingResponse { response, completes: None });
+                self.respond(peer, OutgoingResponse { response, completed_request: None });
             }
         }
     }
 
     /// Has the store make room for a want.
-    fn reserve(&mut self, want: WantId) {
-        let found = self.blobs.iter().find_map(|(blob, awaited)| {
+    fn reserve_space(&mut self, want: WantId) {
+        let found = self.waiters_by_blob.iter().find_map(|(blob, awaited)| {
             let waiter = awaited.waiters.get(&want)?;
-            Some((*blob, Arc::clone(&awaited.fetched.as_ref()?.manifest), waiter.bytes.clone()))
+            Some((*blob, Arc::clone(&awaited.stored_manifest.as_ref()?.manifest), waiter.byte_range.clone()))
         });
         // The waiter left in this very step.
         let Some((blob, manifest, bytes)) = found else { return };
@@ -143,7 +143,7 @@ impl Shell {
         self.tasks.spawn(async move {
             let reserved = store_io::reserve(store, manifest, bytes).await;
             // Fails only if the loop has ended.
-            let _ = inputs.send(Input::Reserved { want, blob, reserved }).await;
+            let _ = inputs.send(Input::SpaceReserved { want, blob, reserved }).await;
         });
     }
 
@@ -169,25 +169,25 @@ impl Shell {
             };
             let (requests, queue) = mpsc::channel(QUEUED_REQUESTS_MAX);
             self.last_link_id += 1;
-            let link = self.last_link_id;
+            let link_id = self.last_link_id;
             let endpoint = self.endpoint.clone();
-            let counter = self.counter.clone();
-            let route = Route { endpoint, node, addresses, connection, counter };
+            let traffic_counter = self.traffic_counter.clone();
+            let route = Route { endpoint, node, addresses, connection, traffic_counter };
             let here = self.options.addresses.clone();
             let inputs = self.inputs.clone();
-            let task = self.tasks.spawn(holder_link::run(peer, link, route, here, queue, inputs));
-            self.holder_links.insert(peer, HolderLink { link, requests, task });
+            let task = self.tasks.spawn(holder_link::run(peer, link_id, route, here, queue, inputs));
+            self.holder_links.insert(peer, HolderLink { link_id, requests, task });
         }
         let Some(holder_link) = self.holder_links.get(&peer) else { return false };
         if let Err(mpsc::error::TrySendError::Full(_)) = holder_link.requests.try_send(message) {
             // The queue is full: end the link, and report that like any other lost link.
-            let link = holder_link.link;
+            let link = holder_link.link_id;
             let inputs = self.inputs.clone();
             holder_link.task.abort();
             self.tasks.spawn(async move {
-                let why = holder_link::HolderLinkError::Ended;
+                let cause = holder_link::HolderLinkError::Ended;
                 // Fails only if the loop has ended.
-                let _ = inputs.send(Input::HolderLinkEnded { peer, link, why }).await;
+                let _ = inputs.send(Input::HolderLinkEnded { peer, link, cause }).await;
             });
         }
         // A closed queue means that the link has ended. Its task reports that.
@@ -216,29 +216,29 @@ impl Shell {
         }
     }
 
-    fn finish(&mut self, want: WantId, result: Result<(), WantFailure>) {
+    fn finish_want(&mut self, want: WantId, result: Result<(), WantFailure>) {
         let holds = |blob: &super::BlobWaiters| blob.waiters.contains_key(&want);
-        let found = self.blobs.iter_mut().find(|(_, awaited)| holds(awaited));
+        let found = self.waiters_by_blob.iter_mut().find(|(_, awaited)| holds(awaited));
         let Some((blob, awaited)) = found else { return };
         let blob = *blob;
         let Some(waiter) = awaited.waiters.remove(&want) else { return };
-        let fetched = awaited.fetched.clone();
-        let failure = awaited.failure.clone();
-        let expected = core::mem::take(&mut awaited.expected);
+        let fetched = awaited.stored_manifest.clone();
+        let failure = awaited.store_error.clone();
+        let expected = core::mem::take(&mut awaited.expected_clients);
         let other_length =
             awaited.mismatched_lengths.first_key_value().map(|(peer, bytes)| (*peer, *bytes));
         if awaited.waiters.is_empty() {
-            self.blobs.remove(&blob);
+            self.waiters_by_blob.remove(&blob);
         }
         let unreached = self.unconnected_clients(&expected);
         let undialled = |peer: &Peer| self.failed_dials.contains(peer);
-        if let Some(awaited) = self.blobs.get_mut(&blob) {
-            awaited.expected = expected;
+        if let Some(awaited) = self.waiters_by_blob.get_mut(&blob) {
+            awaited.expected_clients = expected;
         }
         let outcome = match result {
-            Ok(()) => match (fetched, waiter.hold) {
-                (Some(CompletedFetch { manifest, .. }), Some(hold)) => {
-                    Ok(CompletedFetch { manifest, hold })
+            Ok(()) => match (fetched, waiter.guard) {
+                (Some(CompletedFetch { manifest, .. }), Some(guard)) => {
+                    Ok(CompletedFetch { manifest, guard })
                 }
                 _ => Err(FetchError::Stopped { blob }),
             },
@@ -247,25 +247,25 @@ impl Shell {
                     && let Some((peer, bytes)) = other_length
                     && let Some(node) = self.peers.node(peer).cloned()
                 {
-                    let expected = waiter.length;
+                    let expected = waiter.blob_bytes;
                     let error = FetchError::HolderLengthMismatch { node, blob, expected, bytes };
                     // The caller may have gone.
-                    let _ = waiter.done.send(Err(error));
+                    let _ = waiter.result_sender.send(Err(error));
                     return;
                 }
-                let is_cut_off = !unreached.is_empty() || holders.iter().any(undialled);
+                let has_unreachable_holder = !unreached.is_empty() || holders.iter().any(undialled);
                 let closed = holders.iter().filter(|peer| undialled(peer));
                 let closed = closed.filter_map(|peer| self.peers.dialable_holder(*peer));
                 let closed = closed.flat_map(|holder| holder.addresses).collect();
                 let nodes = holders.into_iter().filter_map(|peer| self.peers.node(peer));
                 let holders = nodes.cloned().collect();
-                Err(FetchError::BlobLost { blob, holders, unreached, closed, is_cut_off })
+                Err(FetchError::BlobLost { blob, holders, unreached, closed, has_unreachable_holder })
             }
-            Err(WantFailure::TimedOut { missing }) => Err(FetchError::TimedOut { blob, missing }),
-            Err(WantFailure::Store) => Err(failure
+            Err(WantFailure::TimedOut { missing_chunks }) => Err(FetchError::TimedOut { blob, missing: missing_chunks }),
+            Err(WantFailure::StoreFailed) => Err(failure
                 .map_or(FetchError::Stopped { blob }, |source| FetchError::Store { blob, source })),
         };
         // The caller may have gone.
-        let _ = waiter.done.send(outcome);
+        let _ = waiter.result_sender.send(outcome);
     }
 }

@@ -6,11 +6,11 @@ use allhands_common::wire::data::{Holder, Node};
 
 use super::Shell;
 use crate::exchange::{Event, Peer};
-use crate::node::peers::is_client;
+use crate::node::peers::is_client_named;
 
 /// The most clients that are awaited for one blob. Further ones are asked only if they are already
 /// connected.
-const EXPECTED_MAX: usize = 16;
+const EXPECTED_CLIENTS_MAX: usize = 16;
 
 /// The clients' names, and whether each has the whole blob.
 #[derive(Debug, Default)]
@@ -24,19 +24,19 @@ impl ExpectedClients {
                 Role::Coordinator | Role::Worker => continue,
                 Role::Client | Role::Admin => {}
             }
-            self.expect(&holder.node.name, *whole);
+            self.add_client(&holder.node.name, *whole);
         }
     }
 
     /// Adds the clients of another list.
     pub(super) fn merge(&mut self, other: Self) {
         for (name, whole) in &other.0 {
-            self.expect(name, *whole);
+            self.add_client(name, *whole);
         }
     }
 
-    fn expect(&mut self, name: &str, whole: bool) {
-        let full = self.0.len() >= EXPECTED_MAX;
+    fn add_client(&mut self, name: &str, whole: bool) {
+        let full = self.0.len() >= EXPECTED_CLIENTS_MAX;
         match self.0.iter_mut().find(|(other, _)| other == name) {
             Some((_, other)) => *other |= whole,
             None if !full => self.0.push((name.to_owned(), whole)),
@@ -50,12 +50,12 @@ impl Shell {
     pub(super) fn add_expected_holder(&mut self, peer: Peer) {
         let Some(node) = self.peers.node(peer) else { return };
         let expect = |expected: &ExpectedClients| {
-            let of_name = expected.0.iter().find(|(name, _)| is_client(node, name));
+            let of_name = expected.0.iter().find(|(name, _)| is_client_named(node, name));
             of_name.map(|(_, whole)| *whole)
         };
-        let awaiting = self.blobs.iter();
+        let awaiting = self.waiters_by_blob.iter();
         let awaiting: Vec<_> = awaiting
-            .filter_map(|(blob, awaited)| Some((*blob, expect(&awaited.expected)?)))
+            .filter_map(|(blob, awaited)| Some((*blob, expect(&awaited.expected_clients)?)))
             .collect();
         for (blob, whole) in awaiting {
             self.handle_event(Event::Holders { blob, holders: vec![(peer, whole)] });

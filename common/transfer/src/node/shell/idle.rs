@@ -17,7 +17,7 @@ use crate::exchange::Peer;
 
 /// The interval between sweeps. A connection is closed after one to two intervals without a
 /// response. By then its keep-alives have cost as much as a handshake.
-const SWEEP_EVERY: Duration = Duration::from_millis(1500);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// How many sweeps a new connection survives unused. The first request of an overloaded dialler may
 /// be late.
@@ -25,9 +25,9 @@ const GRACE_SWEEPS: u32 = 20;
 
 /// A worker's connections with other workers.
 #[derive(Debug, Default)]
-pub(super) struct Sweeper {
+pub(super) struct IdleSweeper {
     peers: BTreeMap<Peer, PeerConnections>,
-    pub(super) due: Option<Instant>,
+    pub(super) next_sweep_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -38,16 +38,16 @@ struct PeerConnections {
     sweeps_left: u32,
     /// The number of frames received as of the last sweep. It reveals traffic on direct links,
     /// which this loop does not see.
-    frames: u64,
+    frames_at_last_sweep: u64,
 }
 
-impl Sweeper {
+impl IdleSweeper {
     pub(super) fn add(&mut self, own: Role, peer: Peer, connection: &Connection) {
         if own == Role::Worker && connection.peer().role == Role::Worker {
             let connected = self.peers.entry(peer).or_default();
             connected.connections.push(connection.clone());
             connected.sweeps_left = GRACE_SWEEPS;
-            self.due.get_or_insert_with(|| Instant::now() + SWEEP_EVERY);
+            self.next_sweep_at.get_or_insert_with(|| Instant::now() + SWEEP_INTERVAL);
         }
     }
 
@@ -61,16 +61,16 @@ impl Sweeper {
 impl Shell {
     /// Ends this node's unused links. The side that ends its link last closes the connection.
     pub(super) fn close_idle_connections(&mut self) {
-        let mut peers = std::mem::take(&mut self.sweeper.peers);
-        peers.retain(|peer, PeerConnections { connections, sweeps_left, frames }| {
+        let mut peers = std::mem::take(&mut self.idle_sweeper.peers);
+        peers.retain(|peer, PeerConnections { connections, sweeps_left, frames_at_last_sweep }| {
             let received = connections.iter().map(Connection::frames_received).sum();
-            let is_quiet = std::mem::replace(frames, received) == received;
+            let is_quiet = std::mem::replace(frames_at_last_sweep, received) == received;
             if *sweeps_left > 0 {
                 *sweeps_left -= 1;
             } else if !self.exchange.fetches_from(*peer) {
                 if let Some(asking) = self.holder_links.get(peer) {
                     asking.task.abort();
-                    self.on_holder_link_ended(*peer, asking.link, &HolderLinkError::Idle);
+                    self.on_holder_link_ended(*peer, asking.link_id, &HolderLinkError::Idle);
                 }
                 if is_quiet && !self.requesters.contains_key(peer) {
                     for one in connections.iter() {
@@ -81,7 +81,7 @@ impl Shell {
             connections.retain(|one| one.close_cause().is_none());
             !connections.is_empty()
         });
-        let due = (!peers.is_empty()).then(|| Instant::now() + SWEEP_EVERY);
-        self.sweeper = Sweeper { peers, due };
+        let next_sweep_at = (!peers.is_empty()).then(|| Instant::now() + SWEEP_INTERVAL);
+        self.idle_sweeper = IdleSweeper { peers, next_sweep_at };
     }
 }

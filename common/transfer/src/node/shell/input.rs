@@ -21,52 +21,52 @@ use super::super::{CompletedFetch, Report};
 use super::expected_clients::ExpectedClients;
 use super::{Input, NewWant, Shell, Waiter};
 use crate::exchange::{
-    Event, FetchRequestId, LocalChunks, Peer, RefusalReason, Ticket, WantId, WantSpec,
+    Event, FetchRequestId, LocalChunks, Peer, RefusalReason, RequestTicket, WantId, WantSpec,
 };
 use crate::store::{ChunkLookup, StoreError};
 
 /// The most manifest pages being read for requesters at a time. Each has 1 MiB.
-const MANIFESTS_READ_MAX: usize = 16;
+const MANIFEST_READS_MAX: usize = 16;
 
 impl Shell {
     pub(super) fn handle_input(&mut self, input: Input) {
         match input {
             Input::Want(new) => self.add_want(*new),
-            Input::Unwant(want) => {
-                for blob in self.blobs.values_mut() {
+            Input::CancelWant(want) => {
+                for blob in self.waiters_by_blob.values_mut() {
                     blob.waiters.remove(&want);
                 }
-                self.blobs.retain(|_, blob| !blob.waiters.is_empty());
-                self.handle_event(Event::Unwant { want });
+                self.waiters_by_blob.retain(|_, blob| !blob.waiters.is_empty());
+                self.handle_event(Event::CancelWant { want });
             }
-            Input::Holders { blob, holders } => {
-                if let Some(awaited) = self.blobs.get_mut(&blob) {
-                    awaited.expected.add(&holders);
+            Input::AddHolders { blob, holders } => {
+                if let Some(awaited) = self.waiters_by_blob.get_mut(&blob) {
+                    awaited.expected_clients.add(&holders);
                 }
-                let holders = self.peers_of(holders);
+                let holders = self.resolve_holders(holders);
                 self.handle_event(Event::Holders { blob, holders });
             }
             Input::Connected(connection) => {
                 let peer = self.peers.register_connection(&connection);
-                self.sweeper.add(self.endpoint.identity().subject().role, peer, &connection);
-                let counter = self.counter.clone();
+                self.idle_sweeper.add(self.endpoint.identity().subject().role, peer, &connection);
+                let counter = self.traffic_counter.clone();
                 let inputs = self.inputs.clone();
                 self.tasks.spawn(serving::serve_connection(peer, connection, counter, inputs));
                 self.failed_dials.remove(&peer);
                 self.add_expected_holder(peer);
             }
-            Input::Connection { node, response } => {
+            Input::GetConnection { node, response } => {
                 _ = response.send(self.peers.connection_with(&node));
             }
-            Input::AcceptDirect(applicants) => self.direct = Some(applicants),
-            Input::Direct(applicant) => match self.direct.as_ref().map(mpsc::Sender::try_reserve) {
+            Input::AcceptDirectLinks(applicants) => self.direct_link_sender = Some(applicants),
+            Input::IncomingDirectLink(applicant) => match self.direct_link_sender.as_ref().map(mpsc::Sender::try_reserve) {
                 Some(Ok(room)) => room.send(*applicant),
                 Some(Err(_)) | None => {
                     self.tasks.spawn(async move { drop(applicant.refuse(Refusal::Busy).await) });
                 }
             },
             Input::Disconnected(peer) => {
-                self.peers.disconnected(peer);
+                self.peers.on_disconnected(peer);
                 // The link's task was aborted before it could report its end.
                 if self.requesters.get(&peer).is_some_and(mpsc::Sender::is_closed) {
                     self.requesters.remove(&peer);
@@ -74,8 +74,8 @@ impl Shell {
                 }
             }
             Input::ResponseReceived { peer, link, response } => {
-                if self.holder_links.get(&peer).is_some_and(|asking| asking.link == link) {
-                    self.sweeper.record_response(peer);
+                if self.holder_links.get(&peer).is_some_and(|asking| asking.link_id == link) {
+                    self.idle_sweeper.record_response(peer);
                     match response {
                         HolderResponse::Chunk { request, pieces } => {
                             self.on_chunk(peer, request, pieces);
@@ -84,8 +84,8 @@ impl Shell {
                     }
                 }
             }
-            Input::HolderLinkEnded { peer, link, why } => {
-                self.on_holder_link_ended(peer, link, &why);
+            Input::HolderLinkEnded { peer, link, cause } => {
+                self.on_holder_link_ended(peer, link, &cause);
             }
             Input::ChunkStored { request, blob, chunk, result } => match result {
                 WriteResult::Written(()) => {
@@ -94,25 +94,25 @@ impl Shell {
                 WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
                 // A late response: no room is reserved for a chunk that nobody waits for.
                 WriteResult::Failed(_)
-                    if self.blobs.get(&blob).is_none_or(|all| !all.needs(chunk)) =>
+                    if self.waiters_by_blob.get(&blob).is_none_or(|all| !all.needs(chunk)) =>
                 {
                     self.handle_event(Event::Refused { request, reason: RefusalReason::NotHere });
                 }
-                WriteResult::Failed(error) => self.store_failed(blob, error),
+                WriteResult::Failed(error) => self.on_store_failed(blob, error),
             },
             Input::ManifestStored { request, blob, result } => match result {
                 WriteResult::Written(fetched) => {
-                    let bytes = fetched.manifest.bytes();
-                    if let Some(awaited) = self.blobs.get_mut(&blob) {
-                        awaited.fetched.get_or_insert(fetched);
+                    let blob_bytes = fetched.manifest.bytes();
+                    if let Some(awaited) = self.waiters_by_blob.get_mut(&blob) {
+                        awaited.stored_manifest.get_or_insert(fetched);
                     }
-                    self.fail_length_mismatches(blob, bytes);
-                    self.handle_event(Event::ManifestStored { request, blob, bytes });
+                    self.fail_length_mismatches(blob, blob_bytes);
+                    self.handle_event(Event::ManifestStored { request, blob, blob_bytes });
                 }
                 WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
-                WriteResult::Failed(error) => self.store_failed(blob, error),
+                WriteResult::Failed(error) => self.on_store_failed(blob, error),
             },
-            Input::Reserved { want, blob, reserved } => self.on_reserved(want, blob, reserved),
+            Input::SpaceReserved { want, blob, reserved } => self.on_reserved(want, blob, reserved),
             Input::RequestReceived { peer, message, responses } => {
                 self.on_request(peer, message, &responses);
             }
@@ -130,7 +130,7 @@ impl Shell {
                             DataResponse::Chunk { request: ticket.request, bytes: bytes.into() };
                         self.respond(
                             ticket.peer,
-                            OutgoingResponse { response, completes: Some(ticket) },
+                            OutgoingResponse { response, completed_request: Some(ticket) },
                         );
                     }
                     ChunkLookup::Absent if is_asked => {
@@ -145,11 +145,11 @@ impl Shell {
                             self.handle_event(Event::Served { ticket, found: false });
                         }
                         self.report(Report::Damaged { blob, chunk });
-                        self.repair(blob, chunk, ticket.peer);
+                        self.start_repair(blob, chunk, ticket.peer);
                     }
                 }
             }
-            Input::ManifestRead { ticket, link, first, page } => {
+            Input::ManifestRead { ticket, link, first_chunk, page } => {
                 self.manifest_reads -= 1;
                 if !self.is_current_link(ticket.peer, &link) {
                     return;
@@ -157,15 +157,15 @@ impl Shell {
                 let request = ticket.request;
                 let response = match page {
                     Some((blob_bytes, ids)) => {
-                        DataResponse::Manifest { request, blob_bytes, first_chunk: first, ids: ids.into() }
+                        DataResponse::Manifest { request, blob_bytes, first_chunk, ids: ids.into() }
                     }
                     None => DataResponse::NotHere { request },
                 };
-                self.respond(ticket.peer, OutgoingResponse { response, completes: None });
+                self.respond(ticket.peer, OutgoingResponse { response, completed_request: None });
             }
-            Input::Repaired { blob, chunk } => self.repairs.end(blob, chunk),
-            Input::LookedUp { blob, peer, chunks } => {
-                self.look_ups.remove(&(peer, blob));
+            Input::RepairEnded { blob, chunk } => self.repairs.end(blob, chunk),
+            Input::StoredChunksListed { blob, peer, chunks } => {
+                self.pending_lookups.remove(&(peer, blob));
                 self.handle_event(Event::Present { peer, blob, chunks });
             }
             Input::ExchangeEvent(event) => self.handle_event(event),
@@ -173,34 +173,34 @@ impl Shell {
     }
 
     fn add_want(&mut self, new: NewWant) {
-        let NewWant { want, fetch, local, repair, is_pipelined, done } = new;
+        let NewWant { want, fetch, local_blob, is_repair, is_pipelined, result_sender } = new;
         let blob = fetch.blob;
         let mut expected = ExpectedClients::default();
         expected.add(&fetch.holders);
-        let holders = self.peers_of(fetch.holders);
-        let awaited = self.blobs.get(&blob).and_then(|awaited| awaited.fetched.as_ref());
+        let holders = self.resolve_holders(fetch.holders);
+        let awaited = self.waiters_by_blob.get(&blob).and_then(|awaited| awaited.stored_manifest.as_ref());
         let known_bytes = awaited.map(|fetched| fetched.manifest.bytes());
-        let bytes = local.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
-        if let Some(bytes) = bytes.filter(|bytes| *bytes != fetch.length) {
-            let error = FetchError::HandleLengthMismatch { blob, expected: fetch.length, bytes };
+        let bytes = local_blob.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
+        if let Some(bytes) = bytes.filter(|bytes| *bytes != fetch.blob_bytes) {
+            let error = FetchError::HandleLengthMismatch { blob, expected: fetch.blob_bytes, bytes };
             // The caller may have gone.
-            let _ = done.send(Err(error));
+            let _ = result_sender.send(Err(error));
             return;
         }
-        let awaited = self.blobs.entry(blob).or_default();
-        let hold = local.as_ref().map(|opened| opened.hold.clone());
-        let waiter = Waiter { length: fetch.length, bytes: fetch.bytes.clone(), hold, done };
+        let awaited = self.waiters_by_blob.entry(blob).or_default();
+        let guard = local_blob.as_ref().map(|opened| opened.guard.clone());
+        let waiter = Waiter { blob_bytes: fetch.blob_bytes, byte_range: fetch.byte_range.clone(), guard, result_sender };
         awaited.waiters.insert(want, waiter);
-        awaited.expected.merge(expected);
-        let local = local.map(|OpenedBlob { manifest, present, hold }| {
-            let bytes = manifest.bytes();
-            awaited.fetched.get_or_insert(CompletedFetch { manifest, hold });
-            LocalChunks { bytes, present }
+        awaited.expected_clients.merge(expected);
+        let local = local_blob.map(|OpenedBlob { manifest, present_chunks, guard }| {
+            let blob_bytes = manifest.bytes();
+            awaited.stored_manifest.get_or_insert(CompletedFetch { manifest, guard });
+            LocalChunks { blob_bytes, present: present_chunks }
         });
         let deadline = self.now() + fetch.timeout;
-        let wanted =
-            WantSpec { blob, bytes: fetch.bytes, holders, local, deadline, repair, is_pipelined };
-        self.handle_event(Event::Want { want, wanted });
+        let spec =
+            WantSpec { blob, byte_range: fetch.byte_range, holders, local, deadline, is_repair, is_pipelined };
+        self.handle_event(Event::Want { want, spec });
     }
 
     /// Handles the store's response to a reservation.
@@ -210,43 +210,43 @@ impl Shell {
         blob: BlobId,
         reserved: Result<OpenedBlob, StoreError>,
     ) {
-        let Some(awaited) = self.blobs.get_mut(&blob) else { return };
+        let Some(awaited) = self.waiters_by_blob.get_mut(&blob) else { return };
         match reserved {
-            Ok(OpenedBlob { present, hold, .. }) => {
+            Ok(OpenedBlob { present_chunks, guard, .. }) => {
                 let Some(waiter) = awaited.waiters.get_mut(&want) else { return };
-                waiter.hold = Some(hold);
-                self.handle_event(Event::Reserved { want, present });
+                waiter.guard = Some(guard);
+                self.handle_event(Event::Reserved { want, present: present_chunks });
             }
             Err(error) => {
                 let Some(waiter) = awaited.waiters.remove(&want) else { return };
                 if awaited.waiters.is_empty() {
-                    self.blobs.remove(&blob);
+                    self.waiters_by_blob.remove(&blob);
                 }
                 // The caller may have gone.
-                let _ = waiter.done.send(Err(FetchError::Store { blob, source: Arc::new(error) }));
-                self.handle_event(Event::Unwant { want });
+                let _ = waiter.result_sender.send(Err(FetchError::Store { blob, source: Arc::new(error) }));
+                self.handle_event(Event::CancelWant { want });
             }
         }
     }
 
     /// Fails the waiters that expect another length than the verified manifest has.
     fn fail_length_mismatches(&mut self, blob: BlobId, bytes: u64) {
-        let Some(awaited) = self.blobs.get_mut(&blob) else { return };
-        let others = awaited.waiters.extract_if(.., |_, waiter| waiter.length != bytes);
+        let Some(awaited) = self.waiters_by_blob.get_mut(&blob) else { return };
+        let others = awaited.waiters.extract_if(.., |_, waiter| waiter.blob_bytes != bytes);
         let others: Vec<(WantId, Waiter)> = others.collect();
-        for (want, Waiter { length, done, .. }) in others {
+        for (want, Waiter { blob_bytes, result_sender, .. }) in others {
             // The caller may have gone.
             let _ =
-                done.send(Err(FetchError::HandleLengthMismatch { blob, expected: length, bytes }));
-            self.handle_event(Event::Unwant { want });
+                result_sender.send(Err(FetchError::HandleLengthMismatch { blob, expected: blob_bytes, bytes }));
+            self.handle_event(Event::CancelWant { want });
         }
-        if self.blobs.get(&blob).is_some_and(|awaited| awaited.waiters.is_empty()) {
-            self.blobs.remove(&blob);
+        if self.waiters_by_blob.get(&blob).is_some_and(|awaited| awaited.waiters.is_empty()) {
+            self.waiters_by_blob.remove(&blob);
         }
     }
 
     /// Fetches a chunk again that was damaged when `requester` wanted it.
-    fn repair(&mut self, blob: BlobId, chunk: u32, requester: Peer) {
+    fn start_repair(&mut self, blob: BlobId, chunk: u32, requester: Peer) {
         let Some(holder) = self.peers.as_holder(requester) else { return };
         if self.repairs.begin(blob, chunk) {
             let store = Arc::clone(&self.store.0);
@@ -256,7 +256,7 @@ impl Shell {
         }
     }
 
-    fn peers_of(&mut self, holders: Vec<(Holder, bool)>) -> Vec<(Peer, bool)> {
+    fn resolve_holders(&mut self, holders: Vec<(Holder, bool)>) -> Vec<(Peer, bool)> {
         let others = holders.into_iter().filter(|(holder, _)| !self.is_this_node(holder));
         let others: Vec<_> = others.collect();
         let mut peers = Vec::new();
@@ -267,7 +267,7 @@ impl Shell {
     }
 
     /// The peers for holders that a peer has named, without this node.
-    fn introduced_peers(&mut self, holders: Vec<Holder>) -> Vec<Peer> {
+    fn resolve_introduced_holders(&mut self, holders: Vec<Holder>) -> Vec<Peer> {
         let others = holders.into_iter().filter(|holder| !self.is_this_node(holder));
         let others: Vec<_> = others.collect();
         others.into_iter().flat_map(|holder| self.peers.resolve_introduced(holder)).collect()
@@ -278,10 +278,10 @@ impl Shell {
         holder.node.role == own.role && holder.node.name == own.name
     }
 
-    fn store_failed(&mut self, blob: BlobId, error: StoreError) {
+    fn on_store_failed(&mut self, blob: BlobId, error: StoreError) {
         tracing::warn!(%blob, error = chain(&error), "cannot fetch a blob");
-        if let Some(awaited) = self.blobs.get_mut(&blob) {
-            awaited.failure = Some(Arc::new(error));
+        if let Some(awaited) = self.waiters_by_blob.get_mut(&blob) {
+            awaited.store_error = Some(Arc::new(error));
         }
         self.handle_event(Event::StoreFailed { blob });
     }
@@ -318,25 +318,25 @@ impl Shell {
                     });
                 };
                 let blob = pending.blob;
-                let Some(awaited) = self.blobs.get_mut(&blob) else { return };
-                if awaited.waiters.values().all(|waiter| waiter.length != blob_bytes) {
+                let Some(awaited) = self.waiters_by_blob.get_mut(&blob) else { return };
+                if awaited.waiters.values().all(|waiter| waiter.blob_bytes != blob_bytes) {
                     // Either length may be wrong, so the peer stays a holder: a later waiter may
                     // agree with it.
                     if awaited.mismatched_lengths.insert(peer, blob_bytes).is_none()
                         && let Some(node) = self.peers.node(peer).cloned()
                     {
                         tracing::warn!(%node, %blob, bytes = blob_bytes, "a peer reports a different length for a blob");
-                        self.report(Report::LengthMismatch { node, blob, bytes: blob_bytes });
+                        self.report(Report::LengthMismatch { node, blob, reported_bytes: blob_bytes });
                     }
                     let request = FetchRequestId(request);
                     let reason = RefusalReason::NotHere;
                     return self.handle_event(Event::Refused { request, reason });
                 }
-                match pages.add(blob_bytes, first_chunk, &ids.bytes) {
+                match pages.add_page(blob_bytes, first_chunk, &ids.bytes) {
                     ManifestProgress::Invalid => self.handle_event(Event::VerificationFailed {
                         request: FetchRequestId(request),
                     }),
-                    ManifestProgress::More(first_chunk) => {
+                    ManifestProgress::NeedsPage(first_chunk) => {
                         self.requests.insert(FetchRequestId(request), pending);
                         self.send_request(peer, DataRequest::Manifest { request, blob, first_chunk });
                         self.handle_event(Event::PartialResponse { peer });
@@ -362,7 +362,7 @@ impl Shell {
                     return;
                 }
                 let request = FetchRequestId(request);
-                match self.peers_of(vec![(holder, false)]).first() {
+                match self.resolve_holders(vec![(holder, false)]).first() {
                     Some((to, _)) => self.handle_event(Event::Redirected { request, to: *to }),
                     // The target is this node, or a client that is not connected.
                     None => self
@@ -374,15 +374,15 @@ impl Shell {
             }
             DataResponse::Busy { request } => self.on_refused(peer, request, RefusalReason::Busy),
             DataResponse::Have { blob, chunks, mut other_requesters } => {
-                let Some(awaited) = self.blobs.get(&blob) else {
+                let Some(awaited) = self.waiters_by_blob.get(&blob) else {
                     return self.handle_event(Event::PartialResponse { peer });
                 };
                 let all = awaited.all_chunks();
                 let chunks = chunks.into_iter().map(|run| run.intersection(all));
                 let chunks = chunks.filter(|run| !run.is_empty()).collect();
                 other_requesters.truncate(HAVE_NODES_MAX);
-                let others = self.introduced_peers(other_requesters);
-                self.handle_event(Event::Have { peer, blob, chunks, others });
+                let other_requesters = self.resolve_introduced_holders(other_requesters);
+                self.handle_event(Event::Have { peer, blob, chunks, other_requesters });
             }
         }
     }
@@ -412,29 +412,29 @@ impl Shell {
         match message {
             DataRequest::Hello { .. } => {}
             DataRequest::Manifest { request, blob, first_chunk } => {
-                if self.manifest_reads >= MANIFESTS_READ_MAX {
+                if self.manifest_reads >= MANIFEST_READS_MAX {
                     let response = DataResponse::Busy { request };
-                    return self.respond(peer, OutgoingResponse { response, completes: None });
+                    return self.respond(peer, OutgoingResponse { response, completed_request: None });
                 }
                 self.manifest_reads += 1;
                 let store = Arc::clone(&self.serve_from.0);
                 let inputs = self.inputs.clone();
-                let ticket = Ticket { peer, request };
+                let ticket = RequestTicket { peer, request };
                 let link = responses.downgrade();
                 self.tasks.spawn(async move {
                     let page = store_io::manifest_page(store, blob, first_chunk).await;
                     // Fails only if the loop has ended.
-                    let _ = inputs.send(Input::ManifestRead { ticket, link, first: first_chunk, page }).await;
+                    let _ = inputs.send(Input::ManifestRead { ticket, link, first_chunk, page }).await;
                 });
             }
             DataRequest::Chunk { request, blob, chunk, failed_holders } => {
                 let failed = failed_holders.into_iter().take(FAILED_HOLDERS_MAX);
-                let failed = failed.filter_map(|node| self.peers.peer_of(&node)).collect();
-                let ticket = Ticket { peer, request };
-                self.handle_event(Event::ChunkRequested { ticket, blob, chunk, failed });
+                let failed_peers = failed.filter_map(|node| self.peers.peer_of(&node)).collect();
+                let ticket = RequestTicket { peer, request };
+                self.handle_event(Event::ChunkRequested { ticket, blob, chunk, failed_peers });
             }
             DataRequest::Cancel { request } => {
-                self.handle_event(Event::Withdrawn { ticket: Ticket { peer, request } });
+                self.handle_event(Event::RequestCancelled { ticket: RequestTicket { peer, request } });
             }
             DataRequest::Follow { blob } => self.handle_event(Event::Followed { peer, blob }),
             DataRequest::Unfollow { blob } => self.handle_event(Event::Unfollowed { peer, blob }),

@@ -28,7 +28,7 @@ async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
     let sink = TestStore::new();
     let bad = cluster.worker("bad", &liar);
     let good = cluster.worker("good", &honest);
-    let config = Config { grace: Duration::from_millis(50), ..Config::default() };
+    let config = Config { no_holder_timeout: Duration::from_millis(50), ..Config::default() };
     let mut to = cluster.node(Role::Worker, "sink", &sink, config);
     let content = content(3 * MIB + 1);
     let put = honest.put(&content);
@@ -40,12 +40,12 @@ async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
     assert_eq!((node, *expected, *bytes), (&bad.holder.node, put.length, 64 << 30));
     assert!(!error.retry_can_help());
     let page = 32 << 15;
-    let asked = 1 + u64::from(Config::default().rounds_max);
+    let asked = 1 + u64::from(Config::default().retry_rounds_max);
     let received = to.transfer.traffic().received_bytes;
     assert!(received <= asked * page, "{received} bytes: only first pages, once a round");
     let node = bad.holder.node.clone();
     let blob = put.blob;
-    let report = Report::LengthMismatch { node, blob, bytes: 64 << 30 };
+    let report = Report::LengthMismatch { node, blob, reported_bytes: 64 << 30 };
     assert_eq!(to.report().await, report);
 
     to.fetch(put, &[&bad, &good]).await.unwrap();

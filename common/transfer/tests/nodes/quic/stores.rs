@@ -75,7 +75,7 @@ async fn chunk_damaged_on_disk_during_a_download_is_downloaded_again() {
     let chunk = half.chunks(put.blob)[0];
     half.flip(put.blob, u64::from(chunk) * MIB as u64);
     let bytes = u64::from(chunk) * MIB as u64..u64::from(chunk + 1) * MIB as u64;
-    let fetch = Fetch { bytes: Some(bytes), ..put.fetch(&[&middle]) };
+    let fetch = Fetch { byte_range: Some(bytes), ..put.fetch(&[&middle]) };
     let asking = end.transfer.clone();
     let asked = tokio::spawn(async move { asking.fetch(fetch).await });
     eventually_async("the chunk is dropped", async || !half.chunks(put.blob).contains(&chunk))
@@ -189,8 +189,8 @@ fn helper_process_for_the_killed_receiver_test() {
         let node = Node { role: Role::Worker, name: "source".to_owned() };
         let holders = vec![(Holder { node, addresses: vec![address] }, true)];
         let blob = blob.parse().unwrap();
-        let length = length.parse().unwrap();
-        let fetch = Fetch { blob, length, bytes: None, holders, timeout: DEADLINE };
+        let blob_bytes = length.parse().unwrap();
+        let fetch = Fetch { blob, blob_bytes, byte_range: None, holders, timeout: DEADLINE };
         transfer.fetch(fetch).await.unwrap();
         say("done");
     });

@@ -43,7 +43,7 @@ pub(crate) const AMPLE: u64 = 1 << 30;
 
 /// For a node that gives nobody up because this machine stalls.
 pub(crate) fn patient() -> Config {
-    Config { silence_timeout: DEADLINE, grace: DEADLINE, redials_max: 1_000, ..Config::default() }
+    Config { silence_timeout: DEADLINE, no_holder_timeout: DEADLINE, redials_max: 1_000, ..Config::default() }
 }
 
 /// How a store misbehaves.
@@ -138,20 +138,20 @@ impl ChunkStore for TestStore {
         }
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
-        self.disk.open(manifest)
+    fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
+        self.disk.open_blob(manifest)
     }
 
-    fn gather(
+    fn prepare_fetch(
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
     ) -> Result<(ChunkSet, BlobGuard), StoreError> {
-        ChunkStore::gather(&self.disk, manifest, bytes)
+        ChunkStore::prepare_fetch(&self.disk, manifest, bytes)
     }
 
-    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
-        self.disk.present(blob)
+    fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+        self.disk.present_chunks(blob)
     }
 
     fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
@@ -186,8 +186,8 @@ pub(crate) struct Put {
 impl Put {
     pub(crate) fn fetch(self, holders: &[&TestNode]) -> Fetch {
         let holders = holders.iter().map(|node| (node.holder.clone(), true)).collect();
-        let Self { blob, length } = self;
-        Fetch { blob, length, bytes: None, holders, timeout: DEADLINE }
+        let Self { blob, length: blob_bytes } = self;
+        Fetch { blob, blob_bytes, byte_range: None, holders, timeout: DEADLINE }
     }
 }
 

@@ -12,7 +12,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_transfer::exchange::{
-    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, Ticket, WantFailure,
+    Action, Config, Event, Exchange, FetchRequestId, Peer, RefusalReason, RequestTicket, WantFailure,
     WantId, WantSpec,
 };
 
@@ -166,7 +166,7 @@ impl World {
     pub(crate) fn want_within(
         &mut self,
         node: usize,
-        bytes: Option<Range<u64>>,
+        byte_range: Option<Range<u64>>,
         holders: &[u32],
         within: Duration,
     ) {
@@ -174,17 +174,17 @@ impl World {
         self.wants += 1;
         let holders = holders.iter().map(|holder| (Peer(*holder), true)).collect();
         let deadline = Instant(0) + within;
-        let wanted = WantSpec {
+        let spec = WantSpec {
             blob: ID,
-            bytes,
+            byte_range,
             holders,
             local: None,
             deadline,
-            repair: false,
+            is_repair: false,
             is_pipelined: false,
         };
         let at = self.random(2_000);
-        self.later(at, Happening::Occurs { at: node, event: Event::Want { want, wanted } });
+        self.later(at, Happening::Occurs { at: node, event: Event::Want { want, spec } });
     }
 
     pub(crate) fn run(&mut self) {
@@ -259,18 +259,18 @@ impl World {
                 self.say(to, from, Message::ManifestIs(request));
                 return;
             }
-            Message::Ask(FetchRequestId(request), chunk, failed) => {
-                let ticket = Ticket { peer, request };
-                Event::ChunkRequested { ticket, blob, chunk, failed }
+            Message::Ask(FetchRequestId(request), chunk, failed_peers) => {
+                let ticket = RequestTicket { peer, request };
+                Event::ChunkRequested { ticket, blob, chunk, failed_peers }
             }
             Message::Cancel(FetchRequestId(request)) => {
-                Event::Withdrawn { ticket: Ticket { peer, request } }
+                Event::RequestCancelled { ticket: RequestTicket { peer, request } }
             }
             Message::Follow => Event::Followed { peer, blob },
             Message::Unfollow => Event::Unfollowed { peer, blob },
             Message::ManifestIs(request) => {
-                let bytes = u64::from(self.setup.chunks) * CHUNK;
-                Event::ManifestStored { request, blob, bytes }
+                let blob_bytes = u64::from(self.setup.chunks) * CHUNK;
+                Event::ManifestStored { request, blob, blob_bytes }
             }
             Message::Chunk(request, chunk, right) => {
                 self.nodes[to].received += CHUNK;
@@ -286,7 +286,7 @@ impl World {
             }
             Message::Redirect(request, holder) => Event::Redirected { request, to: holder },
             Message::Refused(request, reason) => Event::Refused { request, reason },
-            Message::Have(chunks, others) => Event::Have { peer, blob, chunks, others },
+            Message::Have(chunks, other_requesters) => Event::Have { peer, blob, chunks, other_requesters },
         };
         self.step(to, event);
     }
@@ -305,7 +305,7 @@ impl World {
         let shown = event.clone();
         let node = &mut self.nodes[at];
         node.exchange.handle(now, event, &mut out);
-        if let Err(violation) = node.exchange.check() {
+        if let Err(violation) = node.exchange.check_invariants() {
             panic!("{violation}, at {at} after {shown:?}, seed {}", self.setup.seed);
         }
         for action in out {
@@ -322,16 +322,16 @@ impl World {
             Action::Reserve { want } => {
                 self.later(self.now + 20, Happening::Reserves { at, want });
             }
-            Action::RequestChunk { peer, request, chunk, failed, .. } => {
+            Action::RequestChunk { peer, request, chunk, failed_peers, .. } => {
                 assert!(!self.nodes[at].has.contains(&chunk), "asked for what is here");
-                self.say(at, index(peer), Message::Ask(request, chunk, failed));
+                self.say(at, index(peer), Message::Ask(request, chunk, failed_peers));
             }
             Action::Cancel { peer, request } => self.say(at, index(peer), Message::Cancel(request)),
             Action::Follow { peer, .. } => self.say(at, index(peer), Message::Follow),
             Action::Unfollow { peer, .. } => self.say(at, index(peer), Message::Unfollow),
             Action::Disconnect { .. } => {}
             Action::ReportCorruption { peer, .. } => self.nodes[at].reports.push(index(peer)),
-            Action::Finish { result, .. } => {
+            Action::FinishWant { result, .. } => {
                 self.nodes[at].results.push(result);
                 self.over = self.now;
             }
@@ -349,13 +349,13 @@ impl World {
                 let event = Event::Present { peer, blob, chunks: self.present(at) };
                 self.later(self.now + 20, Happening::Occurs { at, event });
             }
-            Action::Advertise { peer, chunks, others, .. } => {
-                self.say(at, index(peer), Message::Have(chunks, others));
+            Action::Advertise { peer, chunks, other_requesters, .. } => {
+                self.say(at, index(peer), Message::Have(chunks, other_requesters));
             }
         }
     }
 
-    fn serve(&mut self, at: usize, ticket: Ticket, chunk: u32) {
+    fn serve(&mut self, at: usize, ticket: RequestTicket, chunk: u32) {
         let to = ticket.peer.0 as usize;
         let found = self.nodes[at].has.contains(&chunk);
         if !found {

@@ -41,7 +41,7 @@ impl ChunkStore for Cache {
         Ok(self.contents().manifests.get(&blob).cloned())
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
+    fn open_blob(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         let mut contents = self.contents();
         if contents.manifests.len() >= MANIFESTS_MAX {
             contents.manifests.pop_first();
@@ -50,16 +50,16 @@ impl ChunkStore for Cache {
         Ok(BlobGuard::new(()))
     }
 
-    fn gather(
+    fn prepare_fetch(
         &self,
         manifest: &Manifest,
         _bytes: Range<u64>,
     ) -> Result<(ChunkSet, BlobGuard), StoreError> {
-        let hold = self.open(manifest)?;
-        Ok((self.present(manifest.id())?, hold))
+        let hold = self.open_blob(manifest)?;
+        Ok((self.present_chunks(manifest.id())?, hold))
     }
 
-    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+    fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
         let contents = self.contents();
         let here = contents.chunks.range((blob, 0)..=(blob, u32::MAX));
         Ok(here.map(|((_, chunk), _)| ChunkRange::new(*chunk, chunk + 1)).collect())

@@ -28,7 +28,7 @@ const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// Forwards every direct link that is opened on the connections of `node`.
 pub(super) async fn serve(node: Transfer) {
-    let mut applicants = node.direct_links().await;
+    let mut applicants = node.accept_direct_links().await;
     while let Some(applicant) = applicants.recv().await {
         let node = node.clone();
         tokio::spawn(async move {
@@ -57,7 +57,7 @@ async fn forward(
     let worker = Node { role: Role::Worker, name: worker };
     let dialled = async {
         loop {
-            match node.connection(worker.clone()).await {
+            match node.connection_to(worker.clone()).await {
                 Some(connection) => return connection,
                 None => sleep(POLL_INTERVAL).await,
             }

@@ -62,8 +62,8 @@ impl PassThrough {
 
     /// Fetches a byte range of a blob into the cache, and returns the manifest. Blocks.
     fn fetch_range(&self, blob: BlobId, bytes: Range<u64>) -> Option<Arc<Manifest>> {
-        let (length, holders) = self.sources.get(blob)?;
-        let fetch = Fetch { blob, length, bytes: Some(bytes), holders, timeout: FETCH_TIMEOUT };
+        let (blob_bytes, holders) = self.sources.get(blob)?;
+        let fetch = Fetch { blob, blob_bytes, byte_range: Some(bytes), holders, timeout: FETCH_TIMEOUT };
         match self.runtime.block_on(self.node.get()?.fetch(fetch)) {
             Ok(fetched) => Some(fetched.manifest),
             Err(error) => {
@@ -80,7 +80,7 @@ impl ChunkStore for PassThrough {
         Ok(self.cache.manifest(blob)?.or_else(|| self.fetch_range(blob, 0..0)))
     }
 
-    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+    fn present_chunks(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
         let manifest = self.manifest(blob)?;
         let chunks = manifest.map_or(0, |manifest| manifest.chunks().len());
         let all = ChunkRange::new(0, u32::try_from(chunks).unwrap_or(u32::MAX));
@@ -97,7 +97,7 @@ impl ChunkStore for PassThrough {
         Ok(bytes.map_or(ChunkLookup::Absent, ChunkLookup::Intact))
     }
 
-    fn gather(
+    fn prepare_fetch(
         &self,
         _manifest: &Manifest,
         _bytes: Range<u64>,
@@ -105,7 +105,7 @@ impl ChunkStore for PassThrough {
         Err(read_only_error())
     }
 
-    fn open(&self, _manifest: &Manifest) -> Result<BlobGuard, StoreError> {
+    fn open_blob(&self, _manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         Err(read_only_error())
     }
 
