@@ -125,7 +125,7 @@ async fn serve(
         };
         let observer = coordinator.observer();
         let serving = allhands_dashboard::serve(pages, observer.clone(), http::router(observer));
-        anyhow::Ok(coordinator.second_thread().spawn(serving).await??)
+        anyhow::Ok(coordinator.background_runtime().spawn(serving).await??)
     };
     let announced = async {
         let address = coordinator.address();

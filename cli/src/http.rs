@@ -38,7 +38,7 @@ pub(crate) fn router(observer: Observer) -> Router {
 }
 
 async fn healthz(State(observer): State<Observer>) -> (StatusCode, String) {
-    match observer.health().await {
+    match observer.check_health().await {
         Ok(()) => (StatusCode::OK, "ok\n".into()),
         Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
     }
@@ -88,16 +88,16 @@ impl Metrics {
         let help = "Index of the last log entry removed by compaction";
         metrics.add_unlabelled_gauge("raft_last_purged_index", help, raft.purged);
         // Only the leader answers these; the others reply with who leads.
-        if let Some(AdminResponse::Status(status)) = observer.ask(AdminRequest::Status).await {
+        if let Some(AdminResponse::Status(status)) = observer.request_as_operator(AdminRequest::Status).await {
             metrics.add_status(&status);
         }
-        if let Some(AdminResponse::Jobs(jobs)) = observer.ask(AdminRequest::Jobs).await {
+        if let Some(AdminResponse::Jobs(jobs)) = observer.request_as_operator(AdminRequest::Jobs).await {
             metrics.add_jobs(&jobs);
         }
-        if let Some(AdminResponse::Usage(usage)) = observer.ask(AdminRequest::Usage).await {
+        if let Some(AdminResponse::Usage(usage)) = observer.request_as_operator(AdminRequest::Usage).await {
             metrics.add_usage(&usage);
         }
-        if let Some(AdminResponse::Blobs(blobs)) = observer.ask(AdminRequest::Blobs).await {
+        if let Some(AdminResponse::Blobs(blobs)) = observer.request_as_operator(AdminRequest::Blobs).await {
             let all = blobs.blobs.len() as u64 + blobs.omitted;
             metrics.add_unlabelled_gauge(
                 "blobs",
@@ -107,7 +107,7 @@ impl Metrics {
         }
         let request = AdminRequest::Cache(CacheRequest::Functions);
         if let Some(AdminResponse::Cache(CacheResponse::Functions { namespaces, .. })) =
-            observer.ask(request).await
+            observer.request_as_operator(request).await
         {
             metrics.add_cache(&namespaces);
         }

@@ -27,8 +27,8 @@ pub(crate) fn run(command: &RecoverArgs) -> anyhow::Result<()> {
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let survivor = Survivor::open(from, identity_dir, &identity).await?;
         let own_id = survivor.id();
-let (term, index) = survivor.last();
-        let others = survivor.others();
+let (term, index) = survivor.last_term_and_index();
+        let others = survivor.other_coordinators();
         ensure!(!others.is_empty(), "coordinator {own_id} is already the cluster's only coordinator, so there is nothing to recover: start it");
 
         let places: Vec<_> =

@@ -22,7 +22,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// others may be started only after it is ready.
 pub(crate) async fn report_coordinator(observer: Observer) {
     let poll = || async {
-        let health = observer.health().await;
+        let health = observer.check_health().await;
         let raft = observer.raft_status();
         let status = match (health, raft.leader) {
             (Err(why), _) => format!("waits: {why}"),

@@ -25,7 +25,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::directory::{Directory, LogStatus};
+use crate::directory::{DataDirectory, LogStatus};
 use crate::peers::QuicPeers;
 use crate::raft::error::{MembershipError, StoppedError};
 use crate::raft::log_status::PeerLogStatus;
@@ -75,16 +75,16 @@ impl Admission {
 
 /// The next step, given the others' answers.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum AdmissionStep {
     Wait {
         responding: usize,
         required: usize,
     },
-    FoundCluster,
+    BootstrapCluster,
     /// A cluster exists, and this coordinator is not a member yet.
     AwaitOperator,
     /// Copy the log of the leader of `term`, at least up to `last_index`.
-    Copy {
+    CopyLog {
         term: u64,
         last_index: u64,
     },
@@ -95,25 +95,25 @@ type PeerStatuses = BTreeMap<NodeId, Option<PeerLogStatus>>;
 
 /// Decides the next step. `members` comes from the best-informed coordinator, and is `None` if none
 /// has reported any.
-fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) -> Step {
+fn next_step(own_id: NodeId, statuses: &PeerStatuses, members: Option<&Members>) -> AdmissionStep {
     let heard = |id: &NodeId| statuses.get(id).copied().flatten();
     let Some(members) = members else {
         let responses: Vec<PeerLogStatus> = statuses.keys().filter_map(heard).collect();
         let is_all = responses.len() == statuses.len();
         return match is_all && responses.iter().all(|status| status.is_new) {
-            true => Step::FoundCluster,
-            false => Step::Wait { responding: 1 + responses.len(), required: 1 + statuses.len() },
+            true => AdmissionStep::BootstrapCluster,
+            false => AdmissionStep::Wait { responding: 1 + responses.len(), required: 1 + statuses.len() },
         };
     };
-    let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };
+    let Some(own_member) = members.get(CoordinatorId(own_id)) else { return AdmissionStep::AwaitOperator };
     let others =
-        members.coordinators.iter().filter(|one| one.is_voter && one.coordinator != here.coordinator);
+        members.coordinators.iter().filter(|one| one.is_voter && one.coordinator != own_member.coordinator);
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
-    let wait = Step::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
+    let wait = AdmissionStep::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
     // A silent coordinator may have received a vote that this one has forgotten. A learner has
     // never voted.
-    if here.is_voter && heard.len() < others.len() {
+    if own_member.is_voter && heard.len() < others.len() {
         return wait;
     }
     let Some(term) = heard.iter().map(|status| status.term).max() else { return wait };
@@ -121,7 +121,7 @@ fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) ->
     leads
         .filter_map(|leader| leader.leader_last_index)
         .next()
-        .map_or(wait, |last_index| Step::Copy { term, last_index })
+        .map_or(wait, |last_index| AdmissionStep::CopyLog { term, last_index })
 }
 
 /// Why a coordinator cannot be admitted.
@@ -144,8 +144,8 @@ pub(crate) struct AdmissionTask {
     pub(crate) node: Node,
     pub(crate) peers: Arc<QuicPeers>,
     /// The addresses of all coordinators given at start, this one included.
-    pub(crate) places: BTreeMap<NodeId, HostPort>,
-    pub(crate) directory: Directory,
+    pub(crate) addresses: BTreeMap<NodeId, HostPort>,
+    pub(crate) directory: DataDirectory,
 }
 
 impl AdmissionTask {
@@ -154,9 +154,9 @@ impl AdmissionTask {
         mut self,
         progress: &watch::Sender<Admission>,
     ) -> Result<(), AdmissionError> {
-        let own = self.node.id();
-        let mut others: BTreeSet<NodeId> = self.places.keys().copied().collect();
-        others.remove(&own);
+        let own_id = self.node.id();
+        let mut others: BTreeSet<NodeId> = self.addresses.keys().copied().collect();
+        others.remove(&own_id);
         // Once copying has begun, keep that status while there is no leader.
         let wait = |now: Admission| {
             progress.send_if_modified(|current| {
@@ -168,28 +168,28 @@ impl AdmissionTask {
             let statuses = self.request_statuses(&others).await;
             let members = self.request_members(&statuses).await;
             for one in members.iter().flat_map(|members| &members.coordinators) {
-                if one.coordinator.0 != own && others.insert(one.coordinator.0) {
+                if one.coordinator.0 != own_id && others.insert(one.coordinator.0) {
                     self.peers.learn_address(one.coordinator.0, &one.address);
                 }
             }
-            match next_step(own, &statuses, members.as_ref()) {
-                Step::Wait { responding, required } => {
+            match next_step(own_id, &statuses, members.as_ref()) {
+                AdmissionStep::Wait { responding, required } => {
                     wait(Admission::Waiting { responding, required });
                     sleep(POLL_INTERVAL).await;
                 }
-                Step::AwaitOperator => {
+                AdmissionStep::AwaitOperator => {
                     wait(Admission::NotAdded);
                     sleep(NOT_ADDED_POLL_INTERVAL).await;
                 }
-                Step::FoundCluster if self.directory.log_status() == LogStatus::Copying => {
+                AdmissionStep::BootstrapCluster if self.directory.log_status() == LogStatus::Copying => {
                     wait(Admission::LogLost);
                     sleep(NOT_ADDED_POLL_INTERVAL).await;
                 }
-                Step::FoundCluster => {
+                AdmissionStep::BootstrapCluster => {
                     self.directory.set_log_status(LogStatus::Complete)?;
-                    self.node.initialize(self.founders().await).await?;
+                    self.node.initialize(self.initial_members().await).await?;
                 }
-                Step::Copy { term, last_index } => {
+                AdmissionStep::CopyLog { term, last_index } => {
                     self.directory.set_log_status(LogStatus::Copying)?;
                     self.node.set_may_campaign(false);
                     progress.send_replace(Admission::Copying);
@@ -208,9 +208,9 @@ impl AdmissionTask {
     }
 
     /// The initial membership.
-    async fn founders(&self) -> BTreeMap<NodeId, Member> {
+    async fn initial_members(&self) -> BTreeMap<NodeId, Member> {
         let members =
-            self.places.iter().map(async |(node, place)| (*node, Member::resolve(place).await));
+            self.addresses.iter().map(async |(node, place)| (*node, Member::resolve(place).await));
         join_all(members).await.into_iter().collect()
     }
 
@@ -232,10 +232,10 @@ impl AdmissionTask {
 
     /// Waits until the entries up to `to` are applied. Returns `false` if a new leader comes first,
     /// whose log may lack some.
-    async fn wait_until_copied(&self, term: u64, to: u64) -> Result<bool, StoppedError> {
+    async fn wait_until_copied(&self, term: u64, last_index: u64) -> Result<bool, StoppedError> {
         loop {
             let leader = *self.node.leader().borrow();
-            if self.node.progress().applied.is_some_and(|applied| applied.index >= to) {
+            if self.node.progress().applied.is_some_and(|applied| applied.index >= last_index) {
                 return Ok(true);
             }
             if leader.leader.is_some_and(|leader| leader.term > term) {
@@ -262,7 +262,7 @@ mod tests {
 
     /// The step of coordinator 3, given the statuses of the others from id 1 on. An asterisk in
     /// `members` marks a voter.
-    fn step_of_3(statuses: &[Option<PeerLogStatus>], members: &str) -> Step {
+    fn step_of_3(statuses: &[Option<PeerLogStatus>], members: &str) -> AdmissionStep {
         let ids = [1, 2, 4, 5];
         let statuses = ids.into_iter().zip(statuses.iter().copied()).collect();
         let member = |word: &str| Member {
@@ -277,19 +277,19 @@ mod tests {
 
     #[test]
     fn bootstrap_requires_all_coordinators() {
-        assert_eq!(step_of_3(&[], ""), Step::FoundCluster);
-        assert_eq!(step_of_3(&[NEW, NEW], ""), Step::FoundCluster);
-        assert_eq!(step_of_3(&[NEW, None], ""), Step::Wait { responding: 2, required: 3 });
-        assert_eq!(step_of_3(&[NEW, old(3, None)], ""), Step::Wait { responding: 3, required: 3 });
+        assert_eq!(step_of_3(&[], ""), AdmissionStep::BootstrapCluster);
+        assert_eq!(step_of_3(&[NEW, NEW], ""), AdmissionStep::BootstrapCluster);
+        assert_eq!(step_of_3(&[NEW, None], ""), AdmissionStep::Wait { responding: 2, required: 3 });
+        assert_eq!(step_of_3(&[NEW, old(3, None)], ""), AdmissionStep::Wait { responding: 3, required: 3 });
     }
 
     #[test]
     fn coordinator_that_lost_its_data_copies_the_log_from_the_newest_leader() {
         let founders = "1* 2* 3*";
-        let copy = Step::Copy { term: 7, last_index: 90 };
+        let copy = AdmissionStep::CopyLog { term: 7, last_index: 90 };
         assert_eq!(step_of_3(&[old(7, Some(90)), old(7, None)], founders), copy);
         assert_eq!(step_of_3(&[old(7, Some(90)), NEW], founders), copy);
-        let waits = |responding| Step::Wait { responding, required: 3 };
+        let waits = |responding| AdmissionStep::Wait { responding, required: 3 };
         assert_eq!(step_of_3(&[old(7, Some(90)), old(8, None)], founders), waits(3));
         assert_eq!(step_of_3(&[old(7, Some(90)), None], founders), waits(2));
     }
@@ -297,17 +297,17 @@ mod tests {
     #[test]
     fn rejoining_coordinator_does_not_wait_for_removed_members() {
         let two_was_removed = [old(7, Some(90)), None, old(7, None)];
-        assert_eq!(step_of_3(&two_was_removed, "1* 3* 4*"), Step::Copy { term: 7, last_index: 90 });
+        assert_eq!(step_of_3(&two_was_removed, "1* 3* 4*"), AdmissionStep::CopyLog { term: 7, last_index: 90 });
         assert_eq!(
             step_of_3(&two_was_removed[..2], "1* 3* 4*"),
-            Step::Wait { responding: 2, required: 3 }
+            AdmissionStep::Wait { responding: 2, required: 3 }
         );
     }
 
     #[test]
     fn new_coordinator_waits_to_be_added_and_then_copies_the_log_from_the_leader() {
         let one_is_lost = [old(7, Some(90)), None];
-        assert_eq!(step_of_3(&one_is_lost, "1* 2*"), Step::AwaitOperator);
-        assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), Step::Copy { term: 7, last_index: 90 });
+        assert_eq!(step_of_3(&one_is_lost, "1* 2*"), AdmissionStep::AwaitOperator);
+        assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), AdmissionStep::CopyLog { term: 7, last_index: 90 });
     }
 }

@@ -10,7 +10,7 @@ use allhands_history::Retention;
 use allhands_server::Durability;
 
 /// This coordinator's release, for the logs of its peers.
-pub(crate) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+pub(crate) const BUILD_VERSION: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// The settings of one coordinator of a cluster.
 #[derive(Debug, Clone)]

@@ -74,20 +74,20 @@ pub enum DirectoryError {
 
 /// A coordinator's data directory, and the marker file that names it.
 #[derive(Debug)]
-pub(crate) struct Directory {
+pub(crate) struct DataDirectory {
     dir: PathBuf,
     marker_path: PathBuf,
     incarnation: String,
     log_status: LogStatus,
 }
 
-impl Directory {
+impl DataDirectory {
     /// Opens `dir` if the marker file in the directory `identity` names it, or if there is no
     /// marker file. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
         let path = dir.join(INCARNATION_FILE);
         let marker_path = identity.join(MARKER_FILE);
-        let recorded = read(&path)?.and_then(|text| parse(&text));
+        let recorded = read_if_exists(&path)?.and_then(|text| parse_incarnation_file(&text));
         let (incarnation, log_status) = match recorded {
             Some(recorded) => recorded,
             None => {
@@ -101,7 +101,7 @@ impl Directory {
                 (format!("{:016x}", u64::from_le_bytes(random)), log)
             }
         };
-        if let Some(marked) = read(&marker_path)? {
+        if let Some(marked) = read_if_exists(&marker_path)? {
             let (latest, last) = marked.split_once('\n').unwrap_or((&marked, "another directory"));
             if latest != incarnation {
                 let dir = dir.to_owned();
@@ -157,14 +157,14 @@ impl Directory {
 ///
 /// # Errors
 /// `dir` cannot be used, or it is unused and `first` fails.
-pub fn guard_founding<E: From<DirectoryError>>(
+pub fn guard_bootstrap<E: From<DirectoryError>>(
     dir: &Path,
     identity: &Path,
-    first: impl FnOnce(&str) -> Result<String, E>,
+    record_first: impl FnOnce(&str) -> Result<String, E>,
 ) -> Result<(), E> {
-    let mut directory = Directory::open(dir, identity, true)?;
+    let mut directory = DataDirectory::open(dir, identity, true)?;
     // A used directory is reported too, in case the record was lost.
-    let first = first(&directory.incarnation);
+    let first = record_first(&directory.incarnation);
     if directory.log_status == LogStatus::New {
         let is_first = first? == directory.incarnation;
         directory
@@ -174,7 +174,7 @@ pub fn guard_founding<E: From<DirectoryError>>(
     Ok(())
 }
 
-fn parse(text: &str) -> Option<(String, LogStatus)> {
+fn parse_incarnation_file(text: &str) -> Option<(String, LogStatus)> {
     let (incarnation, word) = text.split_once(' ')?;
     let log = LogStatus::ALL.into_iter().find(|log| log.as_str() == word)?;
     Some((incarnation.to_owned(), log))
@@ -185,7 +185,7 @@ fn io_error(path: &Path) -> impl Fn(io::Error) -> DirectoryError {
 }
 
 /// Reads a small file without its trailing newline; `None` if it does not exist.
-fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
+fn read_if_exists(path: &Path) -> Result<Option<String>, DirectoryError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim_end().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     fn used(dir: &Path, identity: &Path, is_lost: bool) -> Result<(), DirectoryError> {
-        Directory::open(dir, identity, is_lost)?.set_log_status(LogStatus::Complete).unwrap();
+        DataDirectory::open(dir, identity, is_lost)?.set_log_status(LogStatus::Complete).unwrap();
         Ok(())
     }
 
@@ -235,8 +235,8 @@ mod tests {
     fn coordinator_still_accepts_its_old_data_directory_if_a_new_one_was_never_used() {
         let (_root, [first, second, identity]) = directories();
         used(&first, &identity, false).unwrap();
-        Directory::open(&second, &identity, true).unwrap();
-        let refused = Directory::open(&second, &identity, false).unwrap_err();
+        DataDirectory::open(&second, &identity, true).unwrap();
+        let refused = DataDirectory::open(&second, &identity, false).unwrap_err();
         assert!(matches!(&refused, DirectoryError::Empty { .. }), "{refused}");
         used(&first, &identity, false).unwrap();
     }

@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 /// The least time between the starts of two handshakes: about twice what one costs.
-const INTERVAL: Duration = Duration::from_millis(1);
+const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A connection that has waited longer for its handshake is refused, which costs one packet. The
 /// peer itself gives up after 1.5 s.
@@ -33,7 +33,7 @@ pub(crate) struct HandshakePacer {
 
 /// A newcomer's place in the queue. Drop it once the handshake is over.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct HandshakeTicket {
     next_start: Arc<Mutex<Instant>>,
     deadline: Instant,
     _permit: OwnedSemaphorePermit,
@@ -48,9 +48,9 @@ impl HandshakePacer {
     }
 
     /// A place for a newcomer; `None` if too many wait.
-    pub(crate) fn try_enqueue(&self, arrived: Instant) -> Option<Turn> {
+    pub(crate) fn try_enqueue(&self, arrived: Instant) -> Option<HandshakeTicket> {
         let _permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        Some(Turn {
+        Some(HandshakeTicket {
             next_start: Arc::clone(&self.next_start),
             deadline: arrived + WAIT_MAX,
             _permit,
@@ -58,7 +58,7 @@ impl HandshakePacer {
     }
 }
 
-impl Turn {
+impl HandshakeTicket {
     /// Waits until the handshake may start. Returns `false` if it is too late for that.
     pub(crate) async fn wait(&self) -> bool {
         let mut next = self.next_start.lock().await;
@@ -69,7 +69,7 @@ impl Turn {
         let now = Instant::now();
         let is_in_time = now < self.deadline;
         if is_in_time {
-            *next = now + INTERVAL;
+            *next = now + HANDSHAKE_INTERVAL;
         }
         is_in_time
     }
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn number_of_connections_waiting_for_a_handshake_is_limited() {
         let pace = HandshakePacer::new(Instant::now());
-        let mut turns: Vec<Turn> =
+        let mut turns: Vec<HandshakeTicket> =
             (0..1000).filter_map(|_| pace.try_enqueue(Instant::now())).collect();
         assert_eq!(turns.len(), PENDING_CONNECTIONS_MAX);
         turns.pop();
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(*pace.next_start.lock().await, now - WAIT_MAX, "a refusal delays nobody");
         for started in 1..=3 {
             assert!(pace.try_enqueue(now + Duration::from_hours(1)).unwrap().wait().await);
-            assert!(*pace.next_start.lock().await >= now + INTERVAL * started);
+            assert!(*pace.next_start.lock().await >= now + HANDSHAKE_INTERVAL * started);
         }
     }
 }

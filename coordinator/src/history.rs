@@ -20,9 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Adapts the history to the core loop's [`Recorder`].
 #[derive(Debug)]
-pub(crate) struct Writer(pub(crate) History);
+pub(crate) struct HistoryRecorder(pub(crate) History);
 
-impl Recorder for Writer {
+impl Recorder for HistoryRecorder {
     fn summary(&self, summary: Summary) {
         self.0.add_summary(summary);
     }
@@ -43,7 +43,7 @@ pub(crate) async fn replicate(history: History, node: Node, peers: Arc<QuicPeers
         let members = node.members().borrow().clone();
         let others = members.coordinators.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
         for other in others {
-            copy(&history, &peers, other).await;
+            copy_from_peer(&history, &peers, other).await;
         }
         // Any request makes the history remove expired files.
         history.list().await;
@@ -51,22 +51,22 @@ pub(crate) async fn replicate(history: History, node: Node, peers: Arc<QuicPeers
 }
 
 /// Copies the frames that `other` has and this coordinator lacks. Stops if `other` does not answer.
-pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
+pub(crate) async fn copy_from_peer(history: &History, peers: &QuicPeers, other: NodeId) {
     let Some(PeerResponseFrame::HistoryFiles(mut files)) =
         peers.request_quietly(other, PeerFrame::HistoryFiles).await
     else {
         return;
     };
     let mut last = None;
-    while let Some((theirs, offset)) = history.next_to_copy(files.clone()).await {
+    while let Some((remote_file, offset)) = history.next_to_copy(files.clone()).await {
         // No complete frame came: the file is gone or damaged there.
-        if last.replace((theirs, offset)) == Some((theirs, offset)) {
-            files.retain(|one| *one != theirs);
+        if last.replace((remote_file, offset)) == Some((remote_file, offset)) {
+            files.retain(|one| *one != remote_file);
             continue;
         }
         let asked =
-            peers.request_quietly(other, PeerFrame::HistoryTail { file: theirs.file, offset });
+            peers.request_quietly(other, PeerFrame::HistoryTail { file: remote_file.file, offset });
         let Some(PeerResponseFrame::HistoryTail(tail)) = asked.await else { return };
-        history.extend(theirs, offset, tail.bytes).await;
+        history.extend(remote_file, offset, tail.bytes).await;
     }
 }

@@ -30,7 +30,7 @@ pub use admission::Admission;
 pub use allhands_history::Retention;
 pub use allhands_server::Requester;
 pub use config::Config;
-pub use directory::{DirectoryError, guard_founding};
+pub use directory::{DirectoryError, guard_bootstrap};
 pub use observer::{Observer, RaftStatus};
 pub use peers::{PeerFrame, PeerResponseFrame};
 pub use recovery::{RecoveryError, Survivor};

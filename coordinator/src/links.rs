@@ -20,8 +20,8 @@ use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Semaphore;
 
-use crate::config::BUILD;
-use crate::handshake_pacer::{HandshakePacer, Turn};
+use crate::config::BUILD_VERSION;
+use crate::handshake_pacer::{HandshakePacer, HandshakeTicket};
 use crate::members::MembershipChanger;
 use crate::peer_service::PeerService;
 use crate::peers::{PeerFrame, PeerResponseFrame};
@@ -32,12 +32,12 @@ use crate::threads::Threads;
 pub(crate) struct Acceptor {
     server: ServerHandle,
     peer_service: PeerService,
-    changer: MembershipChanger,
+    membership_changer: MembershipChanger,
     /// Renews the certificates of workers, if this coordinator can.
-    issuing: Option<Arc<IntermediateAuthority>>,
+    issuer: Option<Arc<IntermediateAuthority>>,
     refusals: Arc<Mutex<RefusalLogLimiter>>,
     /// A permit for each program that may be connected.
-    programs: Arc<Semaphore>,
+    program_permits: Arc<Semaphore>,
     programs_max: u32,
 }
 
@@ -53,13 +53,13 @@ impl Acceptor {
     pub(crate) fn new(
         server: ServerHandle,
         peer_service: PeerService,
-        changer: MembershipChanger,
-        issuing: Option<Arc<IntermediateAuthority>>,
+        membership_changer: MembershipChanger,
+        issuer: Option<Arc<IntermediateAuthority>>,
         programs_max: u32,
     ) -> Self {
         let refusals = Arc::default();
-        let programs = Arc::new(Semaphore::new(programs_max as usize));
-        Self { server, peer_service, changer, issuing, refusals, programs, programs_max }
+        let program_permits = Arc::new(Semaphore::new(programs_max as usize));
+        Self { server, peer_service, membership_changer, issuer, refusals, program_permits, programs_max }
     }
 
     /// Logs why a peer was refused. The same cause is logged only once in a while.
@@ -88,7 +88,7 @@ impl Acceptor {
                 // Programs may request the members too, because they need them to find the leader.
                 (AdminRequest::Members, _) => Some(AdminResponse::Members(observer.members())),
                 (AdminRequest::ChangeMembers(change), Requester::Operator(name)) => {
-                    Some(self.changer.change(name, &change).await)
+                    Some(self.membership_changer.advance_change(name, &change).await)
                 }
                 (AdminRequest::Explain(task), _) => observer.explain(requester.clone(), task).await,
                 (request, _) => observer.respond(requester.clone(), request).await,
@@ -106,10 +106,10 @@ impl Acceptor {
     pub(crate) async fn serve(self, endpoint: Endpoint, threads: Threads) {
         let pacer = HandshakePacer::new(Instant::now().into());
         while let Some(arriving) = endpoint.accept().await {
-            if self.changer.peers.is_coordinator_port(arriving.remote_address().port()) {
+            if self.membership_changer.peers.is_coordinator_port(arriving.remote_address().port()) {
                 tokio::spawn(self.clone().handshake_and_serve(arriving, None));
             } else if let Some(turn) = pacer.try_enqueue(Instant::now().into()) {
-                threads.serve(self.clone().handshake_and_serve(arriving, Some(turn)));
+                threads.spawn_connection(self.clone().handshake_and_serve(arriving, Some(turn)));
             }
             // Otherwise the incoming connection is dropped, which refuses it.
         }
@@ -117,7 +117,7 @@ impl Acceptor {
 
     /// Does the handshake when it is the connection's turn, and then serves the connection until it
     /// ends.
-    async fn handshake_and_serve(self, arriving: PendingConnection, turn: Option<Turn>) {
+    async fn handshake_and_serve(self, arriving: PendingConnection, turn: Option<HandshakeTicket>) {
         if let Some(turn) = &turn
             && !turn.wait().await
         {
@@ -152,8 +152,8 @@ impl Acceptor {
     async fn serve_connection(self, connection: Connection) {
         loop {
             match accept_link(&connection).await {
-                Ok(Some(applicant)) => {
-                    tokio::spawn(self.clone().serve_link(applicant));
+                Ok(Some(incoming)) => {
+                    tokio::spawn(self.clone().serve_link(incoming));
                 }
                 Ok(None) => return,
                 Err(error) if error.connection_is_gone() => {
@@ -164,28 +164,28 @@ impl Acceptor {
         }
     }
 
-    async fn serve_program(self, applicant: IncomingLink, owner: String) -> Result<(), AcceptLinkError> {
-        let Ok(_permit) = self.programs.try_acquire() else {
+    async fn serve_program(self, incoming: IncomingLink, owner: String) -> Result<(), AcceptLinkError> {
+        let Ok(_permit) = self.program_permits.try_acquire() else {
             let refusal = Refusal::TooManyPrograms { limit: self.programs_max };
-            self.log_refusal(&applicant.refuse(refusal).await);
+            self.log_refusal(&incoming.refuse(refusal).await);
             return Ok(());
         };
-        self.server.clone().serve_client(owner, applicant.accept(BUILD).await?.into()).await;
+        self.server.clone().serve_client(owner, incoming.accept(BUILD_VERSION).await?.into()).await;
         Ok(())
     }
 
-    async fn serve_link(self, applicant: IncomingLink) {
-        let peer = applicant.connection().peer().clone();
-        let served = match applicant.hello().purpose {
-            Purpose::Client => self.serve_program(applicant, peer.name).await,
-            Purpose::Worker => match applicant.accept(BUILD).await {
+    async fn serve_link(self, incoming: IncomingLink) {
+        let peer = incoming.connection().peer().clone();
+        let served = match incoming.hello().purpose {
+            Purpose::Client => self.serve_program(incoming, peer.name).await,
+            Purpose::Worker => match incoming.accept(BUILD_VERSION).await {
                 Ok(link) => {
                     self.server.serve_worker(&peer.name, link.into()).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Admin => match applicant.accept(BUILD).await {
+            Purpose::Admin => match incoming.accept(BUILD_VERSION).await {
                 Ok(link) => {
                     let requester = if peer.role == Role::Admin {
                         Requester::Operator
@@ -197,22 +197,22 @@ impl Acceptor {
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Peer => match applicant.accept::<PeerResponseFrame, PeerFrame>(BUILD).await {
+            Purpose::Peer => match incoming.accept::<PeerResponseFrame, PeerFrame>(BUILD_VERSION).await {
                 Ok(link) => {
                     self.peer_service.serve(link, &peer.name).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Renewal => match applicant.accept(BUILD).await {
+            Purpose::Renewal => match incoming.accept(BUILD_VERSION).await {
                 Ok(link) => {
-                    let own = &self.changer.identity.subject().name;
-                    renewal::serve(link, &peer, own, self.issuing.as_deref()).await;
+                    let own = &self.membership_changer.identity.subject().name;
+                    renewal::serve(link, &peer, own, self.issuer.as_deref()).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Chunks | Purpose::Direct => Err(applicant.refuse(Refusal::Busy).await),
+            Purpose::Chunks | Purpose::Direct => Err(incoming.refuse(Refusal::Busy).await),
         };
         if let Err(error) = served {
             tracing::info!(error = chain(&error), "an incoming stream failed");

@@ -40,13 +40,13 @@ const LAG_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a change.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum ChangeStep {
     /// Start sending the log to the newcomer, without a vote.
     AddLearner,
     /// Wait until the newcomer has the log.
     AwaitCatchUp,
     /// Let another coordinator lead.
-    HandOver,
+    TransferLeadership,
     /// Make exactly these coordinators the voters.
     SetVoters(BTreeSet<NodeId>),
     /// Stop sending the log to a coordinator that never had a vote.
@@ -88,11 +88,11 @@ fn format_ids(ids: &BTreeSet<NodeId>) -> String {
 
 /// The next step of `change` for the leader `own`, which can reach the coordinators in `reachable`.
 fn next_step(
-    own: NodeId,
+    own_id: NodeId,
     change: &MemberChange,
     membership: &Membership,
     reachable: &BTreeSet<NodeId>,
-) -> Result<Step, Refusal> {
+) -> Result<ChangeStep, Refusal> {
     let add = change.add.as_ref();
     let remove = change.remove.map(|id| id.0);
     let newcomer = add.map(|(id, _)| id.0);
@@ -104,7 +104,7 @@ fn next_step(
     }
     // A joint configuration: a leader was lost between the two halves of a change.
     if configs.next().is_some() {
-        return Ok(Step::SetVoters(voters));
+        return Ok(ChangeStep::SetVoters(voters));
     }
     let existing = newcomer.and_then(|id| membership.get_node(&id));
     if let (Some((id, at)), Some(existing)) = (add, existing)
@@ -122,10 +122,10 @@ fn next_step(
     target.retain(|id| Some(*id) != remove);
     if target == voters {
         let learns = remove.filter(|id| membership.get_node(id).is_some());
-        return Ok(learns.map_or(Step::Done, Step::RemoveLearner));
+        return Ok(learns.map_or(ChangeStep::Done, ChangeStep::RemoveLearner));
     }
     if target.is_empty() {
-        return Err(Refusal::LastCoordinator(own));
+        return Err(Refusal::LastCoordinator(own_id));
     }
     let is_silent = |id: &&NodeId| !reachable.contains(id) && Some(**id) != newcomer;
     let silent: BTreeSet<NodeId> = target.iter().filter(is_silent).copied().collect();
@@ -133,16 +133,16 @@ fn next_step(
         return Err(Refusal::NoMajority { all: target, silent });
     }
     match newcomer.filter(|id| !voters.contains(id)) {
-        Some(_) if existing.is_none() => return Ok(Step::AddLearner),
-        Some(id) if !reachable.contains(&id) => return Ok(Step::AwaitCatchUp),
+        Some(_) if existing.is_none() => return Ok(ChangeStep::AddLearner),
+        Some(id) if !reachable.contains(&id) => return Ok(ChangeStep::AwaitCatchUp),
         _ => {}
     }
-    if remove != Some(own) {
-        return Ok(Step::SetVoters(target));
+    if remove != Some(own_id) {
+        return Ok(ChangeStep::SetVoters(target));
     }
     // A sole voter has nobody to hand over to yet.
-    target.insert(own);
-    Ok(if voters.len() == 1 { Step::SetVoters(target) } else { Step::HandOver })
+    target.insert(own_id);
+    Ok(if voters.len() == 1 { ChangeStep::SetVoters(target) } else { ChangeStep::TransferLeadership })
 }
 
 /// Carries out membership changes.
@@ -158,7 +158,7 @@ pub(crate) struct MembershipChanger {
 
 impl MembershipChanger {
     /// Takes the next step of a change that `operator` wants.
-    pub(crate) async fn change(&self, operator: &str, change: &MemberChange) -> AdminResponse {
+    pub(crate) async fn advance_change(&self, operator: &str, change: &MemberChange) -> AdminResponse {
         let deadline = Instant::now() + STEP_TIMEOUT;
         let step = async {
             let _guard = self.step_lock.lock().await;
@@ -200,7 +200,7 @@ impl MembershipChanger {
             }
             let membership = self.node.membership().await;
             let membership = membership.map_err(|_| MembershipError::Unknown)?;
-            match next_step(self.node.id(), change, &membership, &self.reachable(change).await) {
+            match next_step(self.node.id(), change, &membership, &self.reachable_coordinators(change).await) {
                 Err(Refusal::NoMajority { .. }) if Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await;
                 }
@@ -211,32 +211,32 @@ impl MembershipChanger {
         tracing::debug!(?step, ?change, "changing the cluster's membership");
         let underway = |what: String| Ok(AdminResponse::InProgress(what));
         match (step, &change.add) {
-            (Step::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,
-            (Step::AwaitCatchUp, Some((id, at))) => Ok(self.catch_up_progress(*id, at).await),
-            (Step::AddLearner | Step::AwaitCatchUp, None) => Err(MembershipError::Unknown),
-            (Step::HandOver, _) => {
-                self.node.hand_over().await;
+            (ChangeStep::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,
+            (ChangeStep::AwaitCatchUp, Some((id, at))) => Ok(self.catch_up_progress(*id, at).await),
+            (ChangeStep::AddLearner | ChangeStep::AwaitCatchUp, None) => Err(MembershipError::Unknown),
+            (ChangeStep::TransferLeadership, _) => {
+                self.node.hand_over_leadership().await;
                 Err(MembershipError::NotLeader { leader: None })
             }
-            (Step::SetVoters(voters), _) => {
+            (ChangeStep::SetVoters(voters), _) => {
                 let text = format!("the coordinators that vote are {}", format_ids(&voters));
                 self.node.change_membership(voters, false).await?;
                 tracing::info!("{text}");
                 underway(text)
             }
-            (Step::RemoveLearner(id), _) => {
+            (ChangeStep::RemoveLearner(id), _) => {
                 self.node.remove_learner(id).await?;
                 underway(format!(
                     "coordinator {id} is being removed: it no longer receives the Raft log"
                 ))
             }
-            (Step::Done, _) => self.finish(operator, change, &membership).await,
+            (ChangeStep::Done, _) => self.finish(operator, change, &membership).await,
         }
     }
 
     /// The coordinators that have responded recently, and this one. A newcomer counts only if it
     /// has the log.
-    async fn reachable(&self, change: &MemberChange) -> BTreeSet<NodeId> {
+    async fn reachable_coordinators(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
         let is_heard =
             |heard: Option<Duration>| heard.is_some_and(|heard| heard < FOLLOWER_TIMEOUT);
@@ -247,7 +247,7 @@ impl MembershipChanger {
             let last = self.node.progress().last_index.unwrap_or(0);
             let has = followers.get(&id).and_then(|one| one.last_index);
             let is_near = has.is_some_and(|has| last.saturating_sub(has) <= LAG_ENTRIES_MAX);
-            if !is_near || !self.peers.own_view(id).await.is_ok_and(|own| own.is_log_complete) {
+            if !is_near || !self.peers.node_status(id).await.is_ok_and(|own| own.is_log_complete) {
                 heard.remove(&id);
             }
         }
@@ -270,7 +270,7 @@ impl MembershipChanger {
             ));
         }
         self.peers.learn_address(id.0, at);
-        match self.peers.own_view(id.0).await {
+        match self.peers.node_status(id.0).await {
             Err(error) => Ok(unreachable_response(id, at, &error)),
             Ok(own) if own.is_log_complete => refused(format!(
                 "coordinator {id} already has data, probably of another cluster: empty its directory, \
@@ -285,7 +285,7 @@ impl MembershipChanger {
 
     /// Reports a newcomer's progress.
     async fn catch_up_progress(&self, id: CoordinatorId, at: &str) -> AdminResponse {
-        if let Err(error) = self.peers.own_view(id.0).await {
+        if let Err(error) = self.peers.node_status(id.0).await {
             return unreachable_response(id, at, &error);
         }
         let last = self.node.progress().last_index.unwrap_or(0);
@@ -320,7 +320,7 @@ impl MembershipChanger {
         }
         let all: BTreeMap<NodeId, String> =
             membership.nodes().map(|(id, member)| (*id, member.address())).collect();
-        Ok(AdminResponse::Done(summary(&all)))
+        Ok(AdminResponse::Done(format_members(&all)))
     }
 }
 
@@ -332,7 +332,7 @@ fn unreachable_response(id: CoordinatorId, at: &str, error: &PeerError) -> Admin
 }
 
 /// Lists the coordinators in the format of --members, with advice if their number is even.
-fn summary(all: &BTreeMap<NodeId, String>) -> String {
+fn format_members(all: &BTreeMap<NodeId, String>) -> String {
     let members: Vec<String> = all.iter().map(|(id, at)| format!("{id}={at}")).collect();
     let count = all.len();
     let advice = match count % 2 {
@@ -362,38 +362,38 @@ mod tests {
     }
 
     /// The step of coordinator 1 to add and remove these ids (0 for none), if it hears `heard`.
-    fn step(add: u64, remove: u64, members: &str, heard: &[u64]) -> Result<Step, Refusal> {
+    fn step(add: u64, remove: u64, members: &str, heard: &[u64]) -> Result<ChangeStep, Refusal> {
         let some = |id: u64| (id > 0).then_some(CoordinatorId(id));
         let add = some(add).map(|id| (id, format!("c{id}:1")));
         let change = MemberChange { add, remove: some(remove) };
         next_step(1, &change, &membership(members), &heard.iter().copied().collect())
     }
 
-    fn vote(ids: &[u64]) -> Result<Step, Refusal> {
-        Ok(Step::SetVoters(ids.iter().copied().collect()))
+    fn vote(ids: &[u64]) -> Result<ChangeStep, Refusal> {
+        Ok(ChangeStep::SetVoters(ids.iter().copied().collect()))
     }
 
     #[test]
     fn new_coordinator_votes_once_it_has_caught_up() {
-        assert_eq!(step(4, 0, "1 2 3", &[1, 2, 3]), Ok(Step::AddLearner));
-        assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3]), Ok(Step::AwaitCatchUp));
+        assert_eq!(step(4, 0, "1 2 3", &[1, 2, 3]), Ok(ChangeStep::AddLearner));
+        assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3]), Ok(ChangeStep::AwaitCatchUp));
         assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3, 4]), vote(&[1, 2, 3, 4]));
-        assert_eq!(step(4, 0, "1 2 3 4", &[1, 2, 3, 4]), Ok(Step::Done));
+        assert_eq!(step(4, 0, "1 2 3 4", &[1, 2, 3, 4]), Ok(ChangeStep::Done));
     }
 
     #[test]
     fn dead_member_is_replaced_in_one_step() {
-        assert_eq!(step(4, 2, "1 2 3", &[1, 3]), Ok(Step::AddLearner));
+        assert_eq!(step(4, 2, "1 2 3", &[1, 3]), Ok(ChangeStep::AddLearner));
         assert_eq!(step(4, 2, "1 2 3, 4", &[1, 3, 4]), vote(&[1, 3, 4]));
-        assert_eq!(step(4, 2, "1 3 4", &[1, 3, 4]), Ok(Step::Done));
+        assert_eq!(step(4, 2, "1 3 4", &[1, 3, 4]), Ok(ChangeStep::Done));
         assert!(matches!(step(4, 7, "1 2 3", &[1, 2, 3]), Err(Refusal::UnknownCoordinator { .. })));
     }
 
     #[test]
     fn leader_transfers_leadership_before_its_removal() {
-        assert_eq!(step(0, 1, "1 2 3", &[1, 2, 3]), Ok(Step::HandOver));
+        assert_eq!(step(0, 1, "1 2 3", &[1, 2, 3]), Ok(ChangeStep::TransferLeadership));
         assert_eq!(step(2, 1, "1, 2", &[1, 2]), vote(&[1, 2]), "there is nobody yet");
-        assert_eq!(step(2, 1, "1 2", &[1, 2]), Ok(Step::HandOver));
+        assert_eq!(step(2, 1, "1 2", &[1, 2]), Ok(ChangeStep::TransferLeadership));
         assert_eq!(step(0, 1, "1", &[1]), Err(Refusal::LastCoordinator(1)));
     }
 
@@ -405,7 +405,7 @@ mod tests {
         };
         assert_eq!(step(0, 2, "1 2 3", &[1, 2]), silent(&[1, 3], &[3]));
         assert_eq!(step(0, 3, "1 2 3", &[1, 2]), vote(&[1, 2]), "it is the one that is gone");
-        assert_eq!(step(4, 0, "1 2 3", &[1, 2]), Ok(Step::AddLearner));
+        assert_eq!(step(4, 0, "1 2 3", &[1, 2]), Ok(ChangeStep::AddLearner));
         assert_eq!(step(0, 2, "1 2 3 4 5", &[1, 2, 3]), silent(&[1, 3, 4, 5], &[4, 5]));
     }
 
@@ -413,14 +413,14 @@ mod tests {
     fn interrupted_membership_change_is_finished_before_the_next() {
         assert_eq!(step(5, 0, "1 2 3 | 1 3 4", &[1, 3, 4]), vote(&[1, 3, 4]));
         assert_eq!(step(5, 0, "1 2 3, 4", &[1, 2, 3]), Err(Refusal::ChangeInProgress(4)));
-        assert_eq!(step(0, 4, "1 2 3, 4", &[1, 2, 3]), Ok(Step::RemoveLearner(4)));
-        assert_eq!(step(0, 4, "1 2 3", &[1, 2, 3]), Ok(Step::Done));
+        assert_eq!(step(0, 4, "1 2 3, 4", &[1, 2, 3]), Ok(ChangeStep::RemoveLearner(4)));
+        assert_eq!(step(0, 4, "1 2 3", &[1, 2, 3]), Ok(ChangeStep::Done));
     }
 
     #[test]
     fn membership_summary_warns_about_an_even_number_of_coordinators() {
         let summary_of =
-            |ids: &[u64]| summary(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
+            |ids: &[u64]| format_members(&ids.iter().map(|id| (*id, format!("c{id}:1"))).collect());
         assert_eq!(
             summary_of(&[1, 3]),
             "the coordinators are 1=c1:1,3=c3:1. A cluster of 2 coordinators tolerates no more failures than a cluster of 1: add or remove one to get an odd number"

@@ -34,8 +34,8 @@ pub struct Observer {
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) history: History,
     /// The URL of its dashboard, if it serves one.
-    pub(crate) url: Arc<OnceLock<String>>,
-    pub(crate) tickets: Arc<Secrets>,
+    pub(crate) dashboard_url: Arc<OnceLock<String>>,
+    pub(crate) login_tickets: Arc<Secrets>,
 }
 
 /// A coordinator's raft status.
@@ -71,7 +71,7 @@ impl Observer {
     ///
     /// # Errors
     /// A description of what is wrong.
-    pub async fn health(&self) -> Result<(), &'static str> {
+    pub async fn check_health(&self) -> Result<(), &'static str> {
         const NO_LEADER: &str = "this coordinator cannot reach a leader: is a majority of the coordinators running, with \
          their data, and can they be reached?";
         let is_heard = self.node.live_leader().await.is_some();
@@ -90,26 +90,26 @@ impl Observer {
 
     /// Waits for the core loop to answer a request. Returns `false` if it has ended.
     pub async fn is_responsive(&self) -> bool {
-        self.ask(AdminRequest::Job(JobId(0))).await.is_some()
+        self.request_as_operator(AdminRequest::Job(JobId(0))).await.is_some()
     }
 
     /// The response that an operator would get here; `None` if the coordinator has ended.
-    pub async fn ask(&self, request: AdminRequest) -> Option<AdminResponse> {
+    pub async fn request_as_operator(&self, request: AdminRequest) -> Option<AdminResponse> {
         self.respond(Requester::Operator(String::new()), request).await
     }
 
     /// Asks coordinator `at` on behalf of `name`; `None` if it does not answer.
     pub async fn ask_coordinator(
         &self,
-        at: CoordinatorId,
+        target: CoordinatorId,
         name: &str,
         request: AdminRequest,
     ) -> Option<AdminResponse> {
         let name = name.to_owned();
-        if at == self.id() {
+        if target == self.id() {
             return self.respond(Requester::Operator(name), request).await;
         }
-        match self.peers.request_quietly(at.0, PeerFrame::Admin { name, request }).await? {
+        match self.peers.request_quietly(target.0, PeerFrame::Admin { name, request }).await? {
             PeerResponseFrame::Admin(response) => Some(response.merge_reports()),
             _ => None,
         }
@@ -137,20 +137,20 @@ impl Observer {
     }
 
     /// Copies the history that the leader has and this coordinator lacks.
-    pub async fn catch_up(&self) {
+    pub async fn catch_up_history(&self) {
         if let Some(leader) = self.node.live_leader().await.filter(|id| *id != self.node.id()) {
-            history::copy(&self.history, &self.peers, leader).await;
+            history::copy_from_peer(&self.history, &self.peers, leader).await;
         }
     }
 
     /// From now on operators are told that pages are served at `url`.
     pub fn set_dashboard_url(&self, url: String) {
-        _ = self.url.set(url);
+        _ = self.dashboard_url.set(url);
     }
 
     /// Redeems the ticket of a login link, and returns who has asked for it. A ticket works once.
-    pub fn redeem(&self, ticket: &str) -> Option<Requester> {
-        self.tickets.redeem(ticket)
+    pub fn redeem_ticket(&self, ticket: &str) -> Option<Requester> {
+        self.login_tickets.redeem(ticket)
     }
 
     pub(crate) async fn respond(
@@ -159,12 +159,12 @@ impl Observer {
         request: AdminRequest,
     ) -> Option<AdminResponse> {
         Some(match request {
-            AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.own_view().await),
+            AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.node_status().await),
             AdminRequest::Dashboard { include_login } => {
-                let link = self.url.get().and_then(|url| match include_login {
+                let link = self.dashboard_url.get().and_then(|url| match include_login {
                     true => Some(format!(
                         "{url}/login/{}",
-                        self.tickets.issue(requester, TICKET_LIFETIME)?
+                        self.login_tickets.issue(requester, TICKET_LIFETIME)?
                     )),
                     false => Some(url.clone()),
                 });
@@ -172,35 +172,35 @@ impl Observer {
             }
             // The leader's history is the newest.
             AdminRequest::FinishedJobs if self.raft_status().is_leader => {
-                let is_seen = move |job: &Summary| requester.may_access(&job.owner);
-                AdminResponse::Summaries(self.history.finished_jobs(JOBS_SHOWN_MAX, is_seen).await)
+                let is_visible = move |job: &Summary| requester.may_access(&job.owner);
+                AdminResponse::Summaries(self.history.finished_jobs(JOBS_SHOWN_MAX, is_visible).await)
             }
             AdminRequest::History { job, cursor } if self.raft_status().is_leader => {
-                AdminResponse::History(Box::new(self.excerpt(requester, job, cursor).await?))
+                AdminResponse::History(Box::new(self.history_excerpt(requester, job, cursor).await?))
             }
-            AdminRequest::Batches(prefix) => self.batches(requester, prefix).await?,
+            AdminRequest::Batches(prefix) => self.find_batches(requester, prefix).await?,
             request => self.server.request(requester, request).await?,
         })
     }
 
     /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
-    async fn batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<AdminResponse> {
+    async fn find_batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<AdminResponse> {
         let response =
             self.server.request(requester.clone(), AdminRequest::Batches(prefix)).await?;
         if response != AdminResponse::Batches(Vec::new()) {
             return Some(response);
         }
         let Some((job, batch)) = self.history.find(prefix).await else { return Some(response) };
-        let is_seen = matches!(
+        let is_visible = matches!(
             self.server.request(requester.clone(), AdminRequest::Job(job)).await?,
             AdminResponse::Job(_)
-        ) || self.excerpt(requester, job, u64::MAX).await?.summary.is_some();
-        Some(if is_seen { AdminResponse::Batches(vec![batch]) } else { response })
+        ) || self.history_excerpt(requester, job, u64::MAX).await?.summary.is_some();
+        Some(if is_visible { AdminResponse::Batches(vec![batch]) } else { response })
     }
 
     /// A page of a job's history. For a job that `requester` may not see it is empty, as for one
     /// that does not exist.
-    async fn excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<HistoryPage> {
+    async fn history_excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<HistoryPage> {
         // The history learns a job's owner only when the job ends. The live job is checked first,
         // so that a job that ends meanwhile is found in the history.
         let is_seen_live = match requester {
@@ -214,9 +214,9 @@ impl Observer {
         };
         let stored = self.history.locate_job(job).await;
         let excerpt = spawn_blocking(move || stored.excerpt(from)).await.ok()?;
-        let is_seen =
+        let is_visible =
             excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.may_access(&job.owner));
-        Some(if is_seen {
+        Some(if is_visible {
             excerpt
         } else {
             HistoryPage { summary: None, details: Vec::new(), next_page: None }
@@ -232,7 +232,7 @@ impl Observer {
         let response = self.respond(requester.clone(), AdminRequest::Explain(task)).await?;
         let AdminResponse::NotFound(_) = response else { return Some(response) };
         let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(response) };
-        let live = self.ask(AdminRequest::LiveJob(job)).await?.into_live_job();
+        let live = self.request_as_operator(AdminRequest::LiveJob(job)).await?.into_live_job();
         let stored = self.history.locate_job(job).await;
         let explain = move || {
             stored.run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task)
@@ -241,7 +241,7 @@ impl Observer {
     }
 
     /// This coordinator's view of its own status.
-    pub(crate) async fn own_view(&self) -> NodeStatusView {
+    pub(crate) async fn node_status(&self) -> NodeStatusView {
         NodeStatusView {
             coordinator: self.id(),
             leader: self.node.live_leader().await.map(CoordinatorId),

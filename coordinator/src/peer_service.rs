@@ -25,7 +25,7 @@ use crate::raft::node::Node;
 pub(crate) struct PeerService {
     pub(crate) node: Node,
     /// The directory of its programs.
-    pub(crate) programs: Arc<Path>,
+    pub(crate) programs_dir: Arc<Path>,
     /// The core loop, which has the cached results.
     pub(crate) server: ServerHandle,
     pub(crate) observer: Observer,
@@ -58,7 +58,7 @@ impl PeerService {
                     })
                 }
                 PeerFrame::Program { program, piece } => {
-                    let dir = Arc::clone(&self.programs);
+                    let dir = Arc::clone(&self.programs_dir);
                     let read = spawn_blocking(move || piece_of_program(&dir, program, piece));
                     // If this fails, the caller asks another coordinator.
                     PeerResponseFrame::Program(read.await.ok().flatten().map(Bulk::from))
@@ -78,7 +78,7 @@ impl PeerService {
                     }
                 }
                 PeerFrame::Members => PeerResponseFrame::Members(self.observer.members()),
-                PeerFrame::OwnView => PeerResponseFrame::OwnView(self.observer.own_view().await),
+                PeerFrame::OwnView => PeerResponseFrame::OwnView(self.observer.node_status().await),
                 PeerFrame::HistoryFiles => {
                     PeerResponseFrame::HistoryFiles(self.observer.history.list().await)
                 }

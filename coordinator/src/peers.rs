@@ -32,7 +32,7 @@ use futures_util::future::{BoxFuture, Shared};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::config::BUILD;
+use crate::config::BUILD_VERSION;
 use crate::raft::log_status::PeerLogStatus;
 use crate::raft::message::{PeerReply, PeerRequest};
 use crate::raft::transport::{PeerError, PeerTransport, TrafficClass};
@@ -49,10 +49,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const LATE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a piece of a program. For the first piece, the peer hashes the whole program.
-const PROGRAM_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRAM_PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a page of cached results. The peer may have much to write first.
-const RESULTS_TIMEOUT: Duration = Duration::from_secs(5);
+const CACHE_PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a peer's log status. A leader asks a majority first.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -148,20 +148,20 @@ type PeerLink = Link<PeerFrame, PeerResponseFrame>;
 pub(crate) struct QuicPeers {
     endpoint: Endpoint,
     /// Where this process listens, and dials from.
-    listen: IpAddr,
+    local_ip: IpAddr,
     /// Addresses given at start. They take precedence, because they are newer than those recorded
     /// when the cluster was founded.
-    configured: BTreeMap<NodeId, HostPort>,
+    configured_addresses: BTreeMap<NodeId, HostPort>,
     /// Addresses learned from the log.
-    learned: Mutex<BTreeMap<NodeId, HostPort>>,
+    learned_addresses: Mutex<BTreeMap<NodeId, HostPort>>,
     /// Whether another coordinator has said that this one was removed.
-    removed: watch::Sender<bool>,
+    is_removed: watch::Sender<bool>,
     connections: Arc<Connections>,
     /// The protocol version of the latest link to each peer.
     protocols: Arc<Mutex<BTreeMap<NodeId, u16>>>,
     /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own
     /// warnings are filtered out.
-    silence: Mutex<SilenceTracker>,
+    silence_tracker: Mutex<SilenceTracker>,
 }
 
 /// A connection attempt, pending or finished. Clones share the result.
@@ -173,30 +173,30 @@ type Connections = Mutex<BTreeMap<(NodeId, TrafficClass), PeerConnection>>;
 #[derive(Debug)]
 struct PeerConnection {
     connection: ConnectAttempt,
-    idle: Vec<PeerLink>,
+    idle_links: Vec<PeerLink>,
 }
 
 impl QuicPeers {
     pub(crate) fn new(
         endpoint: Endpoint,
-        listen: IpAddr,
-        configured: BTreeMap<NodeId, HostPort>,
+        local_ip: IpAddr,
+        configured_addresses: BTreeMap<NodeId, HostPort>,
     ) -> Self {
         Self {
             endpoint,
-            listen,
-            configured,
-            learned: Mutex::default(),
-            removed: watch::Sender::new(false),
+            local_ip,
+            configured_addresses,
+            learned_addresses: Mutex::default(),
+            is_removed: watch::Sender::new(false),
             connections: Arc::default(),
             protocols: Arc::default(),
-            silence: Mutex::default(),
+            silence_tracker: Mutex::default(),
         }
     }
 
     /// Records the address of a coordinator that may not have been given at start.
     pub(crate) fn learn_address(&self, node: NodeId, place: &str) {
-        let mut learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut learned = self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner);
         if learned.get(&node).is_none_or(|existing| existing.name() != place)
             && let Ok(place) = HostPort::new(place)
         {
@@ -217,18 +217,18 @@ impl QuicPeers {
         }
     }
 
-    fn place(&self, node: NodeId) -> Option<HostPort> {
+    fn address_of(&self, node: NodeId) -> Option<HostPort> {
         let learned =
-            || self.learned.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned();
-        self.configured.get(&node).cloned().or_else(learned)
+            || self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned();
+        self.configured_addresses.get(&node).cloned().or_else(learned)
     }
 
     /// Whether a newcomer with this source port may be a coordinator, which dials from the port
     /// that it listens on. Others dial from any port. It is a hint before the handshake, and grants
     /// no access.
     pub(crate) fn is_coordinator_port(&self, port: u16) -> bool {
-        let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut places = self.configured.values().chain(learned.values());
+        let learned = self.learned_addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut places = self.configured_addresses.values().chain(learned.values());
         places.any(|place| {
             host_port::split_host_port(place.name()).is_ok_and(|(_, other)| other == port)
         })
@@ -237,7 +237,7 @@ impl QuicPeers {
     /// Waits until another coordinator says that this one was removed from the cluster.
     pub(crate) async fn wait_until_removed(&self) {
         // This cannot fail: `self` holds the sender.
-        _ = self.removed.subscribe().wait_for(|removed| *removed).await;
+        _ = self.is_removed.subscribe().wait_for(|removed| *removed).await;
     }
 
     /// The newest protocol that this coordinator and `node` share; `None` if they have had no link
@@ -248,7 +248,7 @@ impl QuicPeers {
 
     /// Logs, at a limited rate, when a peer stops or resumes answering.
     fn log_reachability(&self, node: NodeId, class: TrafficClass, result: Result<(), &PeerError>) {
-        let mut silence = self.silence.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silence = self.silence_tracker.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         match result {
             Ok(()) => {
@@ -280,7 +280,7 @@ impl QuicPeers {
             Some(Ok(connection)) => {
                 let closed = connection.close_cause();
                 if closed.as_ref().is_some_and(Cause::is_revocation) {
-                    self.removed.send_replace(true);
+                    self.is_removed.send_replace(true);
                 }
                 closed.is_none()
             }
@@ -288,15 +288,15 @@ impl QuicPeers {
             None => true,
         });
         let peer_connection = connections.entry((node, class)).or_insert_with(|| self.dial(node));
-        (peer_connection.connection.clone(), peer_connection.idle.pop())
+        (peer_connection.connection.clone(), peer_connection.idle_links.pop())
     }
 
     /// Dials in a task that outlives the call: name resolution or a distant peer may take longer
     /// than a heartbeat's timeout.
     fn dial(&self, node: NodeId) -> PeerConnection {
         let endpoint = self.endpoint.clone();
-        let place = self.place(node);
-        let listen = self.listen;
+        let place = self.address_of(node);
+        let listen = self.local_ip;
         let dialling = async move {
             let place = place.ok_or("no address is known for that coordinator")?;
             let text = |error: &dyn std::error::Error| Arc::from(chain(error));
@@ -309,22 +309,22 @@ impl QuicPeers {
         };
         let connection = dialling.boxed().shared();
         tokio::spawn(connection.clone());
-        PeerConnection { connection, idle: Vec::new() }
+        PeerConnection { connection, idle_links: Vec::new() }
     }
 }
 
 impl Peers for QuicPeers {
     fn fetch_program(
         &self,
-        of: CoordinatorId,
+        coordinator: CoordinatorId,
         program: ProgramId,
         piece: Piece,
     ) -> PeerResponse<'_, Bytes> {
         let asked = async move {
             let frame = PeerFrame::Program { program, piece };
-            match self.exchange(of.0, TrafficClass::Snapshot, frame, PROGRAM_TIMEOUT).await? {
+            match self.request_and_log(coordinator.0, TrafficClass::Snapshot, frame, PROGRAM_PIECE_TIMEOUT).await? {
                 PeerResponseFrame::Program(piece) => Ok(piece.map(|piece| piece.bytes)),
-                _ => Err(unexpected_response(of.0).into()),
+                _ => Err(unexpected_response(coordinator.0).into()),
             }
         };
         asked.boxed()
@@ -332,16 +332,16 @@ impl Peers for QuicPeers {
 
     fn fetch_cache_page(
         &self,
-        of: CoordinatorId,
+        coordinator: CoordinatorId,
         from: Bound<CacheKey>,
     ) -> PeerResponse<'_, (LogIndex, Bytes)> {
         let asked = async move {
             let frame = PeerFrame::Results { from };
-            match self.exchange(of.0, TrafficClass::Snapshot, frame, RESULTS_TIMEOUT).await? {
+            match self.request_and_log(coordinator.0, TrafficClass::Snapshot, frame, CACHE_PAGE_TIMEOUT).await? {
                 PeerResponseFrame::Results(results) => {
                     Ok(results.map(|(applied, page)| (applied, page.bytes)))
                 }
-                _ => Err(unexpected_response(of.0).into()),
+                _ => Err(unexpected_response(coordinator.0).into()),
             }
         };
         asked.boxed()
@@ -352,7 +352,7 @@ impl QuicPeers {
     /// The log status of `node`; `None` if it does not answer.
     pub(crate) async fn log_status(&self, node: NodeId) -> Option<PeerLogStatus> {
         let asking =
-            self.exchange(node, TrafficClass::Snapshot, PeerFrame::LogStatus, STATUS_TIMEOUT);
+            self.request_and_log(node, TrafficClass::Snapshot, PeerFrame::LogStatus, STATUS_TIMEOUT);
         match asking.await {
             Ok(PeerResponseFrame::LogStatus(status)) => Some(status),
             _ => None,
@@ -362,7 +362,7 @@ impl QuicPeers {
     /// The members, as far as `node` knows; `None` if it does not answer.
     pub(crate) async fn members(&self, node: NodeId) -> Option<Members> {
         let asking =
-            self.exchange(node, TrafficClass::Snapshot, PeerFrame::Members, STATUS_TIMEOUT);
+            self.request_and_log(node, TrafficClass::Snapshot, PeerFrame::Members, STATUS_TIMEOUT);
         match asking.await {
             Ok(PeerResponseFrame::Members(members)) => Some(members),
             _ => None,
@@ -373,9 +373,9 @@ impl QuicPeers {
     ///
     /// # Errors
     /// The node does not respond.
-    pub(crate) async fn own_view(&self, node: NodeId) -> Result<NodeStatusView, PeerError> {
+    pub(crate) async fn node_status(&self, node: NodeId) -> Result<NodeStatusView, PeerError> {
         let asking =
-            self.exchange(node, TrafficClass::Snapshot, PeerFrame::OwnView, STATUS_TIMEOUT);
+            self.request_and_log(node, TrafficClass::Snapshot, PeerFrame::OwnView, STATUS_TIMEOUT);
         match asking.await? {
             PeerResponseFrame::OwnView(own) => Ok(own),
             _ => Err(unexpected_response(node)),
@@ -392,7 +392,7 @@ impl QuicPeers {
     }
 
     /// Makes a request, and notes whether the peer answered.
-    async fn exchange(
+    async fn request_and_log(
         &self,
         node: NodeId,
         class: TrafficClass,
@@ -422,7 +422,7 @@ impl QuicPeers {
             let link = match idle {
                 Some(link) => link,
                 None => {
-                    let opened = open_link(&connection, Purpose::Peer, BUILD).await;
+                    let opened = open_link(&connection, Purpose::Peer, BUILD_VERSION).await;
                     let (link, _) = opened.map_err(|error| unreachable(&chain(&error)))?;
                     let mut protocols = protocols.lock().unwrap_or_else(PoisonError::into_inner);
                     protocols.insert(node, link.version());
@@ -440,7 +440,7 @@ impl QuicPeers {
                     let mut connections =
                         connections.lock().unwrap_or_else(PoisonError::into_inner);
                     if let Some(peer_connection) = connections.get_mut(&(node, class)) {
-                        peer_connection.idle.push(Link::join(sender, receiver));
+                        peer_connection.idle_links.push(Link::join(sender, receiver));
                     }
                     Ok(reply)
                 }
@@ -479,7 +479,7 @@ impl PeerTransport for QuicPeers {
         ttl: Duration,
     ) -> Result<PeerReply, PeerError> {
         let frame = PeerFrame::Log { request, bulk: bulk.into() };
-        match self.exchange(node, class, frame, ttl).await? {
+        match self.request_and_log(node, class, frame, ttl).await? {
             PeerResponseFrame::Log(reply) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }

@@ -18,7 +18,7 @@ use futures_util::StreamExt as _;
 use openraft::RaftLogReader as _;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 
-use crate::directory::{Directory, DirectoryError, LogStatus};
+use crate::directory::{DataDirectory, DirectoryError, LogStatus};
 use crate::raft::directory_lock::DirectoryLock;
 use crate::raft::error::StartError;
 use crate::raft::log::LogStore;
@@ -73,10 +73,10 @@ pub enum RecoveryError {
 #[derive(Debug)]
 pub struct Survivor {
     id: CoordinatorId,
-    directory: Directory,
+    directory: DataDirectory,
     log: LogStore,
     membership: StoredMembership,
-    last: LogId,
+    last_log_id: LogId,
     _lock: DirectoryLock,
 }
 
@@ -101,7 +101,7 @@ impl Survivor {
             return Err(empty());
         }
         let claim = DirectoryLock::acquire(&raft, own.cluster, id.0).map_err(StartError::from)?;
-        let directory = Directory::open(dir, identity_dir, false)?;
+        let directory = DataDirectory::open(dir, identity_dir, false)?;
         let mut log =
             LogStore::open(&raft.join("log"), Durability::Disk).map_err(StartError::from)?;
         let snapshots = Snapshots::open(&raft.join("snapshots"), Durability::Disk)?;
@@ -122,8 +122,8 @@ impl Survivor {
                 None => empty(),
             });
         }
-        let last = last.ok_or_else(empty)?;
-        Ok(Self { id, directory, log, membership, last, _lock: claim })
+        let last_log_id = last.ok_or_else(empty)?;
+        Ok(Self { id, directory, log, membership, last_log_id, _lock: claim })
     }
 
     pub const fn id(&self) -> CoordinatorId {
@@ -131,7 +131,7 @@ impl Survivor {
     }
 
     /// The addresses of the other coordinators.
-    pub fn others(&self) -> BTreeMap<CoordinatorId, String> {
+    pub fn other_coordinators(&self) -> BTreeMap<CoordinatorId, String> {
         let all = members_of(&self.membership).coordinators.into_iter();
         all.filter(|one| one.coordinator != self.id)
             .map(|one| (one.coordinator, one.address))
@@ -144,8 +144,8 @@ impl Survivor {
     }
 
     /// Term and index of its last entry.
-    pub const fn last(&self) -> (u64, u64) {
-        (self.last.leader_id.term, self.last.index)
+    pub const fn last_term_and_index(&self) -> (u64, u64) {
+        (self.last_log_id.leader_id.term, self.last_log_id.index)
     }
 
     /// Makes this coordinator the only member of the cluster.
@@ -153,17 +153,17 @@ impl Survivor {
     /// # Errors
     /// The log cannot be written. The data is then unchanged, or needs this call again.
     pub async fn force_new_cluster(mut self) -> Result<(), RecoveryError> {
-        let own: NodeId = self.id.0;
+        let own_id: NodeId = self.id.0;
         let voted = self.log.get_log_reader().await.read_vote().await?;
-        let term = voted.map_or(0, |vote: Vote| vote.leader_id.term).max(self.last.leader_id.term);
-        let leader_id = LeaderId { term: term + TERM_INCREMENT, node_id: own };
-        let revoked = encode_revocation(self.others().into_keys().map(certificate_name))?;
-        let member = self.membership.membership().get_node(&own).cloned().unwrap_or_default();
-        let alone = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, member)]))
+        let term = voted.map_or(0, |vote: Vote| vote.leader_id.term).max(self.last_log_id.leader_id.term);
+        let leader_id = LeaderId { term: term + TERM_INCREMENT, node_id: own_id };
+        let revoked = encode_revocation(self.other_coordinators().into_keys().map(certificate_name))?;
+        let member = self.membership.membership().get_node(&own_id).cloned().unwrap_or_default();
+        let alone = Membership::new(vec![BTreeSet::from([own_id])], BTreeMap::from([(own_id, member)]))
             .map_err(io::Error::other)?;
         let payloads = [Payload::Normal(Proposal(revoked)), Payload::Membership(alone)];
         let entry = |(index, payload)| Entry { log_id: LogId { leader_id, index }, payload };
-        let entries: Vec<Entry> = (self.last.index + 1..).zip(payloads).map(entry).collect();
+        let entries: Vec<Entry> = (self.last_log_id.index + 1..).zip(payloads).map(entry).collect();
         self.log.save_vote(&Vote { leader_id, committed: false }).await?;
         self.log.append(entries, IOFlushed::noop()).await?;
         self.log.flush().await?;

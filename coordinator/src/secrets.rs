@@ -19,19 +19,19 @@ pub struct Secrets(Mutex<VecDeque<IssuedSecret>>);
 #[derive(Debug)]
 struct IssuedSecret {
     /// The secret's hash, which is compared in constant time.
-    hash: blake3::Hash,
+    secret_hash: blake3::Hash,
     holder: Requester,
     expires_at: Instant,
 }
 
 impl Secrets {
     /// A new secret for `holder`; `None` if the system has no random bytes.
-    pub fn issue(&self, holder: Requester, life: Duration) -> Option<String> {
+    pub fn issue(&self, holder: Requester, lifetime: Duration) -> Option<String> {
         let secret = TokenSecret(random::bytes().ok()?).to_string();
-        let hash = blake3::hash(secret.as_bytes());
-        let expires_at = Instant::now() + life;
+        let secret_hash = blake3::hash(secret.as_bytes());
+        let expires_at = Instant::now() + lifetime;
         let mut valid = self.lock_unexpired();
-        valid.push_front(IssuedSecret { hash, holder, expires_at });
+        valid.push_front(IssuedSecret { secret_hash, holder, expires_at });
         valid.truncate(SECRETS_MAX);
         Some(secret)
     }
@@ -39,14 +39,14 @@ impl Secrets {
     /// Whom a valid secret identifies.
     pub fn holder(&self, secret: &str) -> Option<Requester> {
         let hash = blake3::hash(secret.as_bytes());
-        self.lock_unexpired().iter().find(|one| one.hash == hash).map(|one| one.holder.clone())
+        self.lock_unexpired().iter().find(|one| one.secret_hash == hash).map(|one| one.holder.clone())
     }
 
     /// Like [`Self::holder`], and invalidates the secret.
     pub fn redeem(&self, secret: &str) -> Option<Requester> {
         let hash = blake3::hash(secret.as_bytes());
         let mut valid = self.lock_unexpired();
-        let place = valid.iter().position(|one| one.hash == hash)?;
+        let place = valid.iter().position(|one| one.secret_hash == hash)?;
         valid.remove(place).map(|one| one.holder)
     }
 

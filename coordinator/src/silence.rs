@@ -26,7 +26,7 @@ pub(crate) struct SilenceTracker {
     failing_since: BTreeMap<(NodeId, TrafficClass), Instant>,
     /// Coordinators reported as silent, with the time of their last failed call. One report covers
     /// all traffic classes, although their errors differ.
-    reported: BTreeMap<NodeId, (LogThrottle, Instant)>,
+    reported_silent: BTreeMap<NodeId, (LogThrottle, Instant)>,
 }
 
 impl SilenceTracker {
@@ -38,9 +38,9 @@ impl SilenceTracker {
         now: Instant,
     ) -> bool {
         self.failing_since.remove(&(node, class));
-        match self.reported.get(&node) {
+        match self.reported_silent.get(&node) {
             Some((_, failed)) if now - *failed > RECOVERY_PERIOD => {
-                self.reported.remove(&node).is_some()
+                self.reported_silent.remove(&node).is_some()
             }
             _ => false,
         }
@@ -54,15 +54,15 @@ impl SilenceTracker {
         now: Instant,
     ) -> bool {
         let since = *self.failing_since.entry((node, class)).or_insert(now);
-        if let Some((_, failed)) = self.reported.get_mut(&node) {
+        if let Some((_, failed)) = self.reported_silent.get_mut(&node) {
             *failed = now;
         }
         if now - since < SILENCE_TIMEOUT {
             return false;
         }
-        let (complaint, _) =
-            self.reported.entry(node).or_insert_with(|| (LogThrottle::default(), now));
-        complaint.should_log("silent", now)
+        let (throttle, _) =
+            self.reported_silent.entry(node).or_insert_with(|| (LogThrottle::default(), now));
+        throttle.should_log("silent", now)
     }
 }
 

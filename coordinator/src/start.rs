@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 use crate::admission::{Admission, AdmissionError, AdmissionTask};
 use crate::config::Config;
-use crate::directory::{self, Directory, DirectoryError};
+use crate::directory::{self, DataDirectory, DirectoryError};
 use crate::history;
 use crate::links::Acceptor;
 use crate::members::MembershipChanger;
@@ -43,7 +43,7 @@ use crate::threads::{SecondThread, Threads};
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a failed lookup of the coordinator's own name.
-const LOOKUP_PAUSE: Duration = Duration::from_secs(1);
+const DNS_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a coordinator does not run, or runs no more.
 #[derive(Debug, thiserror::Error)]
@@ -81,7 +81,7 @@ pub enum RunError {
     #[error("the coordinator's startup failed")]
     Admission(#[from] AdmissionError),
     /// It had to stop.
-    #[error("{source}. The data directory is {dir}{}", advice(source))]
+    #[error("{source}. The data directory is {dir}{}", operator_advice(source))]
     Stopped {
         /// Its data directory.
         dir: PathBuf,
@@ -91,7 +91,7 @@ pub enum RunError {
 }
 
 /// Advice for the operator after a stop, if there is any.
-fn advice(source: &StoppedError) -> &'static str {
+fn operator_advice(source: &StoppedError) -> &'static str {
     // openraft passes the error on as text.
     let is_full =
         |errno: Errno| source.cause.contains(&format!("(os error {})", errno.raw_os_error()));
@@ -112,7 +112,7 @@ pub struct Coordinator {
     observer: Observer,
     admission: watch::Receiver<Admission>,
     admission_task: Mutex<JoinHandle<Result<(), AdmissionError>>>,
-    tasks: Vec<JoinHandle<()>>,
+    background_tasks: Vec<JoinHandle<()>>,
     address: SocketAddr,
     dir: PathBuf,
     threads: Threads,
@@ -129,18 +129,18 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     if own.name != expected {
         return Err(RunError::Identity { name: own.name, expected });
     }
-    let directory = Directory::open(&config.dir, &config.identity_dir, config.data_lost)?;
+    let directory = DataDirectory::open(&config.dir, &config.identity_dir, config.data_lost)?;
     let endpoint = Endpoint::bind(config.identity.clone(), config.listen)?.open_to_joiners()?;
     let address = endpoint.local_address()?;
     let (threads, _second_thread) = Threads::start().map_err(RunError::Thread)?;
     let segments = Segments::open(&config.dir.join("segments"), config.durability, CACHE_BYTES)
         .map_err(allhands_server::StartError::from)?;
     let programs_dir = config.dir.join("programs");
-    let places: BTreeMap<u64, HostPort> =
+    let addresses: BTreeMap<u64, HostPort> =
         config.members.iter().map(|(id, place)| (id.0, place.clone())).collect();
-    let peers = QuicPeers::new(endpoint.clone(), config.listen.ip(), places.clone());
+    let peers = QuicPeers::new(endpoint.clone(), config.listen.ip(), addresses.clone());
     let peers = Arc::new(peers);
-    let nodes: Vec<_> = places.keys().copied().filter(|node| *node != config.id.0).collect();
+    let nodes: Vec<_> = addresses.keys().copied().filter(|node| *node != config.id.0).collect();
     let issuing = IntermediateAuthority::load(&config.identity_dir, &config.identity);
     let issuing = issuing.unwrap_or_else(|error| {
         tracing::warn!(
@@ -161,7 +161,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     };
     // The log is restored through the loop, so the loop starts first and gets the log when it is
     // up.
-    let (up, is_up) = tokio::sync::oneshot::channel();
+    let (log_sender, log_ready) = tokio::sync::oneshot::channel();
     let ids = nodes.iter().copied().map(CoordinatorId).collect();
     let history = History::open(config.dir.join("history"), config.id, config.history)
         .map_err(RunError::History)?;
@@ -180,52 +180,52 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
             namespace_bytes_max: config.cache_namespace_bytes.unwrap_or(config.cache_bytes),
             local_store: None,
         },
-        recorder: Box::new(history::Writer(history.clone())),
+        recorder: Box::new(history::HistoryRecorder(history.clone())),
     };
-    let (entrance, core_loop) = allhands_server::clustered(parts, core_requests, is_up)?;
+    let (server, core_loop) = allhands_server::clustered(parts, core_requests, log_ready)?;
     let core_loop = tokio::spawn(core_loop);
     let node = Node::start(raft, segments.clone(), Arc::clone(&peers), core).await?;
     // If the loop no longer waits for this, it has stopped, which `Coordinator::stopped` reports.
-    let _ = up.send(Arc::new(node.clone()));
-    let (told, admission) =
-        watch::channel(Admission::Waiting { responding: 1, required: places.len() });
+    let _ = log_sender.send(Arc::new(node.clone()));
+    let (admission_sender, admission) =
+        watch::channel(Admission::Waiting { responding: 1, required: addresses.len() });
     let copying =
         tokio::spawn(history::replicate(history.clone(), node.clone(), Arc::clone(&peers)));
     let observer = Observer {
         node: node.clone(),
-        server: entrance.clone(),
+        server: server.clone(),
         admission: admission.clone(),
         peers: Arc::clone(&peers),
         history,
-        url: Arc::default(),
-        tickets: Arc::default(),
+        dashboard_url: Arc::default(),
+        login_tickets: Arc::default(),
     };
     let peer_service = PeerService {
         observer: observer.clone(),
         node: node.clone(),
-        programs: programs_dir.into(),
-        server: entrance.clone(),
+        programs_dir: programs_dir.into(),
+        server: server.clone(),
         admission: admission.clone(),
     };
     let changer = MembershipChanger {
         node: node.clone(),
         peers: Arc::clone(&peers),
-        server: entrance.clone(),
+        server: server.clone(),
         identity: config.identity.clone(),
         step_lock: Arc::default(),
     };
-    let raising = protocol::raise_while_leading(node.clone(), Arc::clone(&peers), entrance.clone());
+    let raising = protocol::raise_while_leading(node.clone(), Arc::clone(&peers), server.clone());
     let raising = tokio::spawn(raising);
-    let acceptor = Acceptor::new(entrance, peer_service, changer, issuing, config.programs_max);
+    let acceptor = Acceptor::new(server, peer_service, changer, issuing, config.programs_max);
     let accepting = tokio::spawn(acceptor.serve(endpoint.clone(), threads.clone()));
     let others = Arc::clone(&peers);
     let members = node.members();
     let following = tokio::spawn(async move { others.follow_members(members).await });
     let removal = Arc::clone(&peers);
-    let admission_task = AdmissionTask { node: node.clone(), peers, places, directory };
-    let admission_task = Mutex::new(tokio::spawn(async move { admission_task.run(&told).await }));
+    let admission_task = AdmissionTask { node: node.clone(), peers, addresses, directory };
+    let admission_task = Mutex::new(tokio::spawn(async move { admission_task.run(&admission_sender).await }));
     let renewing = tokio::spawn(renewal::keep_renewed(config.identity, Vec::new()));
-    let tasks = vec![core_loop, accepting, following, raising, renewing, copying];
+    let background_tasks = vec![core_loop, accepting, following, raising, renewing, copying];
     let dir = config.dir;
     Ok(Coordinator {
         endpoint,
@@ -235,7 +235,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         observer,
         admission,
         admission_task,
-        tasks,
+        background_tasks,
         address,
         dir,
         threads,
@@ -247,26 +247,26 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
 /// resolves. A name server may learn of a machine only after its start.
 async fn advertised_ip(config: &Config) -> watch::Receiver<IpAddr> {
     let listen = config.listen.ip();
-    let (tell, told) = watch::channel(listen);
+    let (sender, receiver) = watch::channel(listen);
     let own = config.members.iter().find(|(id, _)| *id == config.id);
-    let Some((_, place)) = own.cloned() else { return told };
-    let note = move |tell: &watch::Sender<_>, addresses| {
-        tell.send_replace(
+    let Some((_, place)) = own.cloned() else { return receiver };
+    let publish = move |sender: &watch::Sender<_>, addresses| {
+        sender.send_replace(
             host_port::reachable_from(listen, addresses).first().map_or(listen, SocketAddr::ip),
         );
     };
     if let Ok(addresses) = place.addresses().await {
-        note(&tell, addresses);
-        return told;
+        publish(&sender, addresses);
+        return receiver;
     }
     tokio::spawn(async move {
-        while timeout(LOOKUP_PAUSE, tell.closed()).await.is_err() {
+        while timeout(DNS_RETRY_DELAY, sender.closed()).await.is_err() {
             if let Ok(addresses) = place.addresses().await {
-                return note(&tell, addresses);
+                return publish(&sender, addresses);
             }
         }
     });
-    told
+    receiver
 }
 
 impl Coordinator {
@@ -276,8 +276,8 @@ impl Coordinator {
     }
 
     /// The thread for work that must not delay Raft, such as pages. It ends with the coordinator.
-    pub const fn second_thread(&self) -> &Handle {
-        &self.threads.second
+    pub const fn background_runtime(&self) -> &Handle {
+        &self.threads.second_runtime
     }
 
     /// A handle for inspecting it from this process.
@@ -329,7 +329,7 @@ impl Coordinator {
 
     /// Waits until it stops on a failure, and tells all connected peers why.
     pub async fn stopped(&self) -> RunError {
-        let error = RunError::Stopped { source: self.node.stopped().await, dir: self.dir.clone() };
+        let error = RunError::Stopped { source: self.node.wait_until_stopped().await, dir: self.dir.clone() };
         self.endpoint.close_with_fatal_error(&chain(&error)).await;
         error
     }
@@ -337,7 +337,7 @@ impl Coordinator {
     /// Stops it. Everything that it acknowledged is on disk already. A leader hands over first, so
     /// programs wait only for a moment, not for an election.
     pub async fn stop(self) {
-        if timeout(HAND_OVER_TIMEOUT, self.node.hand_over()).await.is_err() {
+        if timeout(HAND_OVER_TIMEOUT, self.node.hand_over_leadership()).await.is_err() {
             tracing::warn!(
                 "leadership transfer timed out; the other coordinators will elect a leader"
             );
@@ -345,7 +345,7 @@ impl Coordinator {
         self.endpoint.close("the coordinator is shutting down").await;
         self.admission_task.into_inner().abort();
         self.node.stop().await;
-        for task in &self.tasks {
+        for task in &self.background_tasks {
             task.abort();
         }
         // This flushes the history, which responds only after it has handled all earlier requests.

@@ -25,7 +25,7 @@ pub(crate) struct SecondThread(Option<Runtime>);
 pub(crate) struct Threads {
     /// A permit for each connection that the first thread may serve.
     first_thread_permits: Arc<Semaphore>,
-    pub(crate) second: Handle,
+    pub(crate) second_runtime: Handle,
 }
 
 impl Threads {
@@ -36,20 +36,20 @@ impl Threads {
             builder.worker_threads(1).thread_name("allhands-links").enable_all().build()?;
         let first_thread_permits = Arc::new(Semaphore::new(FIRST_THREAD_CONNECTIONS_MAX));
         Ok((
-            Self { first_thread_permits, second: runtime.handle().clone() },
+            Self { first_thread_permits, second_runtime: runtime.handle().clone() },
             SecondThread(Some(runtime)),
         ))
     }
 
     /// Runs a connection from its handshake on. QUIC drives a connection on the thread that has
     /// accepted it. Must be called on the first thread.
-    pub(crate) fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_connection(&self, connection: impl Future<Output = ()> + Send + 'static) {
         match Arc::clone(&self.first_thread_permits).try_acquire_owned() {
             Ok(permit) => tokio::spawn(async move {
                 connection.await;
                 drop(permit);
             }),
-            Err(_) => self.second.spawn(connection),
+            Err(_) => self.second_runtime.spawn(connection),
         };
     }
 }
@@ -76,7 +76,7 @@ mod tests {
     async fn connect(threads: &Threads) -> (bool, oneshot::Receiver<()>) {
         let (tell, told) = oneshot::channel();
         let (mut open, close) = oneshot::channel();
-        threads.serve(async move {
+        threads.spawn_connection(async move {
             tell.send(thread::current().id()).unwrap();
             open.closed().await;
         });

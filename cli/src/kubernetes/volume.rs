@@ -7,7 +7,7 @@
 use std::fs;
 
 use allhands_common::net::identity::Identity;
-use allhands_coordinator::guard_founding;
+use allhands_coordinator::guard_bootstrap;
 use anyhow::Context as _;
 use axum::http::Method;
 use serde_json::json;
@@ -33,7 +33,7 @@ pub(super) fn prepare(PreparePodArgs { secret, identity, dir, volumes }: &Prepar
     directory::create(dir, PRIVATE_MODE)?;
     let record = format!("secrets/{volumes}");
     let key = annotation_key(&own_identity.subject().name);
-    guard_founding(dir, identity, |incarnation| {
+    guard_bootstrap(dir, identity, |incarnation| {
         // Only this pod writes this key.
         if let Some(first) =
             api::call(&Method::GET, CORE_API, &record, None)?["metadata"]["annotations"][&key].as_str()

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::join::JoinToken;
-use allhands_coordinator::{DirectoryError, guard_founding};
+use allhands_coordinator::{DirectoryError, guard_bootstrap};
 use allhands_os::proc::{self, Stat};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -114,7 +114,7 @@ fn coordinator_founds_a_cluster_only_on_its_first_volume() {
         let [dir, identity, log] =
             ["data", "coordinator-1", "log"].map(|name| home.path().join(name));
         fs::create_dir(&dir).unwrap();
-        guard_founding(&dir, &identity, |own| {
+        guard_bootstrap(&dir, &identity, |own| {
             Ok::<_, DirectoryError>(first.unwrap_or(own).to_owned())
         })
         .unwrap();

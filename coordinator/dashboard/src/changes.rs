@@ -32,7 +32,7 @@ pub(crate) async fn stream(
         async move {
             sleep(EVENT_INTERVAL * number.min(1)).await;
             let (applied, trouble) = match site.observer() {
-                Some(observer) => (observer.raft_status().applied, observer.health().await.err()),
+                Some(observer) => (observer.raft_status().applied, observer.check_health().await.err()),
                 // Without a cluster there is no log index to signal a new program, so use the time,
                 // which always changes.
                 None => (allhands_history::now_ms(), None),

@@ -96,7 +96,7 @@ impl Site {
     /// Redeems a login ticket, and returns the user who requested it. A ticket works once.
     pub(crate) fn redeem(&self, ticket: &str) -> Option<Requester> {
         match &self.source {
-            Source::Cluster(observer, _) => observer.redeem(ticket),
+            Source::Cluster(observer, _) => observer.redeem_ticket(ticket),
             Source::Programs(_, tickets) => tickets.redeem(ticket),
         }
     }
@@ -124,7 +124,7 @@ impl Site {
     pub(crate) async fn catch_up(&self) {
         match &self.source {
             Source::Cluster(observer, _) => {
-                _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up()).await;
+                _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up_history()).await;
             }
             Source::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
         }

@@ -30,7 +30,7 @@ async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicU
         links.fetch_add(1, Ordering::Relaxed);
         let permits = Arc::clone(&permits);
         tokio::spawn(async move {
-            let link = applicant.accept::<PeerResponseFrame, PeerFrame>(BUILD).await.unwrap();
+            let link = applicant.accept::<PeerResponseFrame, PeerFrame>(BUILD_VERSION).await.unwrap();
             let (mut sender, mut receiver) = link.split();
             while let Ok(Some(_)) = receiver.recv_message().await {
                 permits.acquire().await.unwrap().forget();
@@ -54,7 +54,7 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
     let peers = QuicPeers::new(one, Ipv4Addr::LOCALHOST.into(), BTreeMap::from([(2, place)]));
     let call = |ttl| {
         let frame = PeerFrame::Results { from: Bound::Unbounded };
-        peers.exchange(2, TrafficClass::Heartbeat, frame, ttl)
+        peers.request_and_log(2, TrafficClass::Heartbeat, frame, ttl)
     };
     let timeout = Duration::from_secs(60);
     call(timeout).await.unwrap();
@@ -63,7 +63,7 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
     assert!(matches!(late, Err(PeerError::NoResponse { .. })), "{late:?}");
     permits.add_permits(1);
     let is_free =
-        || peers.connections.lock().unwrap()[&(2, TrafficClass::Heartbeat)].idle.len() == 1;
+        || peers.connections.lock().unwrap()[&(2, TrafficClass::Heartbeat)].idle_links.len() == 1;
     let freed = async {
         while !is_free() {
             tokio::task::yield_now().await;

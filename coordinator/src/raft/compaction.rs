@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::config::Compaction;
-use super::error::describe;
+use super::error::describe_fatal;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::snapshot::Snapshots;
@@ -29,7 +29,7 @@ pub(crate) struct Compactor {
     pub(crate) log: LogStore,
     pub(crate) segments: Segments,
     pub(crate) snapshots: Snapshots,
-    pub(crate) bounds: Compaction,
+    pub(crate) thresholds: Compaction,
 }
 
 impl Compactor {
@@ -50,7 +50,7 @@ impl Compactor {
                 return;
             }
             if rewriting && self.segments.needs_compaction() {
-                rewriting = self.rewrite().await;
+                rewriting = self.compact_segment_file().await;
             }
         }
     }
@@ -61,7 +61,7 @@ impl Compactor {
         purged: &mut Option<u64>,
     ) -> io::Result<()> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        metrics.running_state.map_err(|fatal| io::Error::other(describe(&fatal)))?;
+        metrics.running_state.map_err(|fatal| io::Error::other(describe_fatal(&fatal)))?;
         let snapshot = metrics.snapshot.map(|id| id.index);
         if *requested_snapshot <= snapshot {
             *requested_snapshot = None;
@@ -72,7 +72,7 @@ impl Compactor {
         let entries = applied.saturating_sub(snapshot.unwrap_or(0));
         let bytes = self.log.bytes_between(snapshot, applied).await?;
         let due =
-            bytes >= self.bounds.snapshot_log_bytes || entries >= self.bounds.snapshot_log_entries;
+            bytes >= self.thresholds.snapshot_log_bytes || entries >= self.thresholds.snapshot_log_entries;
         if due && requested_snapshot.is_none() && Some(applied) > snapshot {
             *requested_snapshot = Some(applied);
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
@@ -89,7 +89,7 @@ impl Compactor {
     }
 
     /// Rewrites one mostly dead file. Returns `false` on failure.
-    async fn rewrite(&self) -> bool {
+    async fn compact_segment_file(&self) -> bool {
         let segments = self.segments.clone();
         let done = spawn_blocking(move || segments.compact().and_then(|()| segments.sync())).await;
         match done {

@@ -17,12 +17,12 @@ const OPENRAFT_HEARTBEAT_MS: u64 = 240;
 /// The minimum and maximum election timeout. The maximum is also the leader's lease. Measured
 /// failover takes 1.2 s at p99 and 1.5 s at most; doubling the timeouts would come too close to the
 /// promised 2 s.
-pub const ELECTION_MS: (u64, u64) = (300, 600);
+pub const ELECTION_TIMEOUT_MS: (u64, u64) = (300, 600);
 /// A leader that hears from no quorum for this long starts to probe. It must be at least twice the
 /// lease. Without probing, a partial partition or a one-way loss never heals.
 const QUORUM_LOSS_PROBE_MS: u64 = 1200;
 /// Timeout for one message of a snapshot transfer, including the receiver's disk time.
-const SNAPSHOT_MESSAGE_MS: u64 = 120_000;
+const SNAPSHOT_MESSAGE_TIMEOUT_MS: u64 = 120_000;
 /// A snapshot is taken after this much log, in bytes or in entries. That bounds what a restart
 /// replays. The same amount of log is kept before the snapshot.
 pub const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
@@ -67,14 +67,14 @@ pub(crate) fn openraft_config(config: &Config) -> openraft::Config {
         cluster_name: config.cluster.to_string(),
         heartbeat_interval: OPENRAFT_HEARTBEAT_MS,
         enable_heartbeat: false,
-        election_timeout_min: ELECTION_MS.0,
-        election_timeout_max: ELECTION_MS.1,
+        election_timeout_min: ELECTION_TIMEOUT_MS.0,
+        election_timeout_max: ELECTION_TIMEOUT_MS.1,
         enable_pre_vote: Some(true),
         quorum_loss_probe_interval: Some(QUORUM_LOSS_PROBE_MS),
         // A restarted leader must be elected anew: its state may be behind what it had
         // acknowledged.
         enable_leader_restore: Some(false),
-        install_snapshot_timeout: SNAPSHOT_MESSAGE_MS,
+        install_snapshot_timeout: SNAPSHOT_MESSAGE_TIMEOUT_MS,
         // Snapshots and purges go by bytes, which openraft does not count: `compaction` triggers
         // both.
         snapshot_policy: SnapshotPolicy::Never,

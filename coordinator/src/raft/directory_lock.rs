@@ -16,7 +16,7 @@ use super::types::NodeId;
 
 const STAMP_FILE: &str = "identity";
 const LOCK_FILE: &str = "lock";
-const FIRST_LINE: &str = "allhands coordinator directory 1";
+const STAMP_HEADER: &str = "allhands coordinator directory 1";
 
 /// Why this node may not use a directory.
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +87,7 @@ impl DirectoryLock {
         let expected = format!("cluster {cluster} node {node}");
         match fs::read_to_string(dir.join(STAMP_FILE)) {
             Ok(stamp) => {
-                let Some(found) = stamp.strip_prefix(FIRST_LINE) else {
+                let Some(found) = stamp.strip_prefix(STAMP_HEADER) else {
                     return Err(DirectoryLockError::Unknown { dir: dir.to_owned() });
                 };
                 if found.trim() != expected {
@@ -112,7 +112,7 @@ impl DirectoryLock {
                 if used {
                     return Err(DirectoryLockError::Unknown { dir: dir.to_owned() });
                 }
-                let stamp = format!("{FIRST_LINE}\n{expected}\n");
+                let stamp = format!("{STAMP_HEADER}\n{expected}\n");
                 RealDisk.replace(&dir.join(STAMP_FILE), stamp.as_bytes()).map_err(io)?;
             }
             Err(error) => return Err(io(error)),

@@ -10,7 +10,7 @@ use super::log::OpenLogError;
 use super::types::{NodeId, TypeConfig};
 
 /// Says why openraft stopped, without the names of its operations and types.
-pub(super) fn describe(fatal: &Fatal<TypeConfig>) -> String {
+pub(super) fn describe_fatal(fatal: &Fatal<TypeConfig>) -> String {
     match fatal {
         Fatal::StorageError(error) => {
             // The source is private. The text reads "when Write Logs: std::io::error::Error:

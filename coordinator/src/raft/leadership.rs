@@ -11,18 +11,18 @@ use tokio::time::{Instant, sleep};
 
 use openraft::{Instant as _, ServerState};
 
-use super::config::{ELECTION_MS, HEARTBEAT_MS};
+use super::config::{ELECTION_TIMEOUT_MS, HEARTBEAT_MS};
 use super::machine::Machine;
 use super::types::{TypeConfig, leader_of};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
 /// How long the leader may accept proposals after a quorum has responded.
-const LEASE: Duration = Duration::from_millis(ELECTION_MS.1);
+const LEASE: Duration = Duration::from_millis(ELECTION_TIMEOUT_MS.1);
 
 /// How long a leader may fail to commit. A busy disk takes seconds to sync, and an election would
 /// not help then.
-const STALL_MAX: Duration = Duration::from_secs(10);
+const COMMIT_STALL_MAX: Duration = Duration::from_secs(10);
 
 /// Longest pause between two checks whether openraft still runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
@@ -74,24 +74,24 @@ pub(crate) async fn send_heartbeats(raft: Raft) {
     let mut is_silent = false;
     while is_silent || raft.trigger().heartbeat().await.is_ok() {
         sleep(Duration::from_millis(HEARTBEAT_MS)).await;
-        let next = awaited_commit(&raft);
+        let next = first_uncommitted(&raft);
         if next.is_none() || next != awaited {
             awaited = next;
             since = Instant::now();
             is_silent = false;
-        } else if !is_silent && since.elapsed() > STALL_MAX {
+        } else if !is_silent && since.elapsed() > COMMIT_STALL_MAX {
             is_silent = true;
             tracing::warn!(
                 "nothing was committed to the raft log in {} s: check that a majority of \
                  coordinators runs, and that their disks work",
-                STALL_MAX.as_secs()
+                COMMIT_STALL_MAX.as_secs()
             );
         }
     }
 }
 
 /// If this node leads and has uncommitted entries: its term, and the index of the first.
-fn awaited_commit(raft: &Raft) -> Option<(u64, u64)> {
+fn first_uncommitted(raft: &Raft) -> Option<(u64, u64)> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let next = metrics.cluster_committed.map_or(0, |id| id.index + 1);

@@ -32,8 +32,8 @@ use tokio::sync::{oneshot, watch};
 pub(crate) use extents::Extents;
 use files::{Files, OpenLog, RECORD_OVERHEAD_BYTES};
 pub use reader::LogReader;
-use record::{Body, FlushCallback, FlushListener, RecordId, RecordVote, Records};
-use sizes::Sizes;
+use record::{Body, FlushCallback, FlushListener, RecordId, RecordVote, RecordTypes};
+use sizes::EntrySizes;
 
 use super::config::Durability;
 use super::types::{Entry, LogId, TypeConfig, Vote};
@@ -49,11 +49,11 @@ const CACHE_ENTRIES_MAX: usize = 100_000;
 /// sends.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Buffer for the sequential read at start.
-const REPLAY_BYTES: usize = 1 << 20;
+const REPLAY_BUFFER_BYTES: usize = 1 << 20;
 /// How long the writer waits for more writes before a sync. Enough to take what is queued, but too
 /// short to sleep, since timers would wake it some 50 µs late. With zero it would not check the
 /// queue. Batches form during the previous sync.
-const BATCH_WAIT: Duration = Duration::from_nanos(50);
+const WRITE_BATCH_WAIT: Duration = Duration::from_nanos(50);
 
 /// Why the log in a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -90,11 +90,11 @@ pub struct LogStore {
 impl LogStore {
     /// Opens or makes the log in `dir`, which the caller has locked. Reads all of it once.
     pub fn open(dir: &Path, durability: Durability) -> Result<Self, OpenLogError> {
-        Self::open_with(dir, durability, Extents::default())
+        Self::open_with_extents(dir, durability, Extents::default())
     }
 
     /// Like [`Self::open`], and records in `extents` where large entries are written.
-    pub(crate) fn open_with(
+    pub(crate) fn open_with_extents(
         dir: &Path,
         durability: Durability,
         extents: Extents,
@@ -117,14 +117,14 @@ impl LogStore {
         })?;
         let mut config = raft_log::Config::new(path);
         config.wal.chunk_max_size = Some(CHUNK_BYTES);
-        config.wal.read_buffer_size = Some(REPLAY_BYTES);
-        config.wal.flush_batch_wait = Some(BATCH_WAIT);
+        config.wal.read_buffer_size = Some(REPLAY_BUFFER_BYTES);
+        config.wal.flush_batch_wait = Some(WRITE_BATCH_WAIT);
         config.wal.flush_queue_max_bytes = Some(QUEUE_BYTES_MAX);
         config.wal.truncate_incomplete_record = Some(true);
         config.log_cache_capacity = Some(CACHE_BYTES_MAX);
         config.log_cache_max_items = Some(CACHE_ENTRIES_MAX);
-        let log = RaftLog::<Records>::open(Arc::new(config)).map_err(failed)?;
-        let mut sizes = Sizes::default();
+        let log = RaftLog::<RecordTypes>::open(Arc::new(config)).map_err(failed)?;
+        let mut sizes = EntrySizes::default();
         if let Some(purged) = log.log_state().purged() {
             sizes.purge(purged.0.index);
         }
@@ -138,7 +138,7 @@ impl LogStore {
     /// Bytes of the entries after `from`, up to and including `to`.
     pub async fn bytes_between(&self, from: Option<u64>, to: u64) -> io::Result<u64> {
         let start = from.map_or(0, |index| index + 1);
-        Ok(self.files.read().await?.sizes.between(start, to.saturating_add(1)))
+        Ok(self.files.read().await?.sizes.bytes_between(start, to.saturating_add(1)))
     }
 
     /// Waits until everything written so far is as durable as this log promises.
@@ -212,7 +212,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut signal: Option<watch::Sender<bool>> = None;
         for Entry { log_id, payload } in entries {
             let bytes = record::body_bytes(&payload);
-            let is_written = (bytes >= extents::ENTRY_BYTES_MIN)
+            let is_written = (bytes >= extents::LARGE_ENTRY_BYTES_MIN)
                 .then(|| signal.get_or_insert_default().subscribe());
             self.files.write(
                 RECORD_OVERHEAD_BYTES + bytes,

@@ -38,7 +38,7 @@ pub struct Machine {
     segments: Segments,
     snapshots: Snapshots,
     extents: Extents,
-    applied: Option<LogId>,
+    last_applied: Option<LogId>,
     membership: StoredMembership,
     /// Publishes the membership to the rest of the coordinator.
     members_sender: watch::Sender<Members>,
@@ -63,7 +63,7 @@ impl Machine {
     ) -> Self {
         let membership = StoredMembership::default();
         let members_sender = watch::Sender::default();
-        Self { core, segments, snapshots, extents, applied: None, membership, members_sender }
+        Self { core, segments, snapshots, extents, last_applied: None, membership, members_sender }
     }
 
     /// The members, according to the applied entries.
@@ -87,10 +87,10 @@ impl Machine {
     }
 
     async fn apply_buffer(&mut self, buffer: &mut ApplyBuffer) -> io::Result<()> {
-        let ApplyBuffer { entries, responders, last, membership, .. } = std::mem::take(buffer);
-        let Some(last) = last else { return Ok(()) };
+        let ApplyBuffer { entries, responders, last_log_id, membership, .. } = std::mem::take(buffer);
+        let Some(last) = last_log_id else { return Ok(()) };
         self.call_core(|done| CoreRequest::Apply { entries, done }).await?;
-        self.applied = Some(last);
+        self.last_applied = Some(last);
         if let Some(membership) = membership {
             self.set_membership(membership);
         }
@@ -106,8 +106,8 @@ impl Machine {
 struct ApplyBuffer {
     entries: Vec<AppliedEntry>,
     responders: Vec<(u64, ApplyResponder<TypeConfig>)>,
-    bytes: usize,
-    last: Option<LogId>,
+    proposal_bytes: usize,
+    last_log_id: Option<LogId>,
     membership: Option<StoredMembership>,
 }
 
@@ -122,7 +122,7 @@ impl ApplyBuffer {
         let proposal = match entry.payload {
             Payload::Blank => None,
             Payload::Normal(Proposal(bytes)) => {
-                self.bytes += bytes.len();
+                self.proposal_bytes += bytes.len();
                 Some(bytes)
             }
             Payload::Membership(membership) => {
@@ -133,11 +133,11 @@ impl ApplyBuffer {
         let leader = leader_of(id.leader_id);
         self.entries.push(AppliedEntry { index: id.index, leader, proposal, extent });
         self.responders.extend(responder.map(|responder| (id.index, responder)));
-        self.last = Some(id);
+        self.last_log_id = Some(id);
     }
 
     fn is_full(&self) -> bool {
-        self.bytes >= APPLY_BYTES_MAX || self.entries.len() >= APPLY_ENTRIES_MAX
+        self.proposal_bytes >= APPLY_BYTES_MAX || self.entries.len() >= APPLY_ENTRIES_MAX
     }
 }
 
@@ -146,7 +146,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.applied, self.membership.clone()))
+        Ok((self.last_applied, self.membership.clone()))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -156,7 +156,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut buffer = ApplyBuffer::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            let extent = self.extents.take(entry.log_id).await;
+            let extent = self.extents.take_when_written(entry.log_id).await;
             buffer.push(entry, extent, responder);
             if buffer.is_full() {
                 self.apply_buffer(&mut buffer).await?;
@@ -169,12 +169,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
     /// the rest in the background.
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta =
-            SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+            SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
         let image = self.call_core(|reply| CoreRequest::Snapshot { reply }).await;
         let segments = self.segments.clone();
         let snapshots = self.snapshots.clone();
         let staged = match image {
-            Ok(image) => blocking(move || stage(&segments, &snapshots, &image)).await,
+            Ok(image) => run_blocking(move || stage_snapshot(&segments, &snapshots, &image)).await,
             Err(error) => Err(error),
         };
         Builder {
@@ -190,21 +190,21 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotHandle,
     ) -> io::Result<()> {
-        let is_from_leader = !self.snapshots.owns(&snapshot);
+        let is_from_leader = !self.snapshots.is_published(&snapshot);
         let segments = self.segments.clone();
         let snapshots = self.snapshots.clone();
         let stored = meta.clone();
         let extents = self.extents.clone();
         let image =
-            blocking(move || import(&segments, &snapshots, &extents, &stored, &snapshot)).await?;
+            run_blocking(move || import_snapshot(&segments, &snapshots, &extents, &stored, &snapshot)).await?;
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
         self.call_core(|done| CoreRequest::Install { image, leader, is_from_leader, done }).await?;
         // This also runs at startup, when discarded segments reappear. Replaying the log appends
         // the segments after the snapshot again.
         let segments = self.segments.clone();
-        blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
-        self.applied = meta.last_log_id;
+        run_blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
+        self.last_applied = meta.last_log_id;
         self.set_membership(meta.last_membership.clone());
         Ok(())
     }
@@ -226,8 +226,8 @@ pub struct Builder {
 #[derive(Debug)]
 struct StagedSnapshot {
     state: Bytes,
-    scratch: PathBuf,
-    linked: LinkedFiles,
+    scratch_dir: PathBuf,
+    linked_files: LinkedFiles,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
@@ -237,33 +237,33 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let staged = self.staged.take().ok_or_else(|| {
             io::Error::other("cannot build the same Raft snapshot twice; this is a bug in allhands")
         })?;
-        let StagedSnapshot { state, scratch, linked } = staged?;
+        let StagedSnapshot { state, scratch_dir, linked_files } = staged?;
         let segments = self.segments.clone();
         let snapshots = self.snapshots.clone();
         let meta = self.meta.clone();
-        let snapshot = blocking(move || {
+        let snapshot = run_blocking(move || {
             segments.sync().map_err(io::Error::other)?;
-            let places = linked.finish().map_err(io::Error::other)?;
-            snapshots.publish(&scratch, meta, &state, &places)
+            let places = linked_files.finish().map_err(io::Error::other)?;
+            snapshots.publish(&scratch_dir, meta, &state, &places)
         })
         .await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
 }
 
-fn stage(
+fn stage_snapshot(
     segments: &Segments,
     snapshots: &Snapshots,
     image: &SnapshotImage,
 ) -> io::Result<StagedSnapshot> {
-    let scratch = snapshots.scratch("building")?;
-    let linked = segments.link_into(&scratch, &image.segments).map_err(io::Error::other)?;
-    Ok(StagedSnapshot { state: image.state.clone(), scratch, linked })
+    let scratch_dir = snapshots.create_scratch_dir("building")?;
+    let linked_files = segments.link_into(&scratch_dir, &image.segments).map_err(io::Error::other)?;
+    Ok(StagedSnapshot { state: image.state.clone(), scratch_dir, linked_files })
 }
 
 /// Brings a snapshot's missing segments into the store. A leader's snapshot is also synced and
 /// published as a local one.
-fn import(
+fn import_snapshot(
     segments: &Segments,
     snapshots: &Snapshots,
     extents: &Extents,
@@ -271,35 +271,35 @@ fn import(
     handle: &SnapshotHandle,
 ) -> io::Result<SnapshotImage> {
     let file = handle.read()?;
-    for place in file.places.iter().filter(|_| snapshots.owns(handle)) {
+    for place in file.segment_places.iter().filter(|_| snapshots.is_published(handle)) {
         if let Some(file) =
-            place.log_file(&handle.dir).and_then(|(number, link)| extents.link(number, &link))
+            place.log_file(&handle.dir).and_then(|(number, link)| extents.link_chunk(number, &link))
         {
             segments
                 .adopt(place.head, Extent { file, offset: place.offset })
                 .map_err(io::Error::other)?;
         }
     }
-    let heads: Vec<_> = file.places.iter().map(|place| place.head).collect();
-    let check = if snapshots.owns(handle) { CheckDepth::Header } else { CheckDepth::Bytes };
+    let heads: Vec<_> = file.segment_places.iter().map(|place| place.head).collect();
+    let check = if snapshots.is_published(handle) { CheckDepth::Header } else { CheckDepth::Bytes };
     let missing: BTreeSet<_> =
         segments.missing(&heads, check).map_err(io::Error::other)?.into_iter().collect();
-    for place in file.places.iter().filter(|place| missing.contains(&place.head.id)) {
+    for place in file.segment_places.iter().filter(|place| missing.contains(&place.head.id)) {
         let bytes = read_linked(&handle.dir, *place).map_err(io::Error::other)?;
         segments.append(place.head.id, &bytes).map_err(io::Error::other)?;
     }
     let ids: Vec<_> = heads.iter().map(|head| head.id).collect();
     let image = SnapshotImage { state: file.state, segments: ids };
-    if !snapshots.owns(handle) {
-        let staged = stage(segments, snapshots, &image)?;
+    if !snapshots.is_published(handle) {
+        let staged = stage_snapshot(segments, snapshots, &image)?;
         segments.sync().map_err(io::Error::other)?;
-        let places = staged.linked.finish().map_err(io::Error::other)?;
-        snapshots.publish(&staged.scratch, meta.clone(), &staged.state, &places)?;
+        let places = staged.linked_files.finish().map_err(io::Error::other)?;
+        snapshots.publish(&staged.scratch_dir, meta.clone(), &staged.state, &places)?;
     }
     Ok(image)
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?

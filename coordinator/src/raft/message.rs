@@ -81,13 +81,13 @@ pub struct Candidacy {
     /// The candidate's last entry.
     pub last_log_id: Option<LogId>,
     /// Whether the leader has asked it to stand, so that the leader's lease is no obstacle.
-    pub is_transfer: bool,
+    pub is_leadership_transfer: bool,
 }
 
 impl From<VoteRequest<TypeConfig>> for Candidacy {
     fn from(request: VoteRequest<TypeConfig>) -> Self {
         let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
-        Self { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() }
+        Self { vote, last_log_id, is_leadership_transfer: leadership_transfer_from.is_some() }
     }
 }
 
@@ -99,7 +99,7 @@ pub struct Append {
     /// The leader's vote.
     pub vote: Vote,
     /// The entry before the first.
-    pub previous: Option<LogId>,
+    pub prev_log_id: Option<LogId>,
     /// Committed in the cluster.
     pub committed: Option<LogId>,
     /// The entries, whose payloads are the bulk.
@@ -110,11 +110,11 @@ pub struct Append {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PipelinePosition {
     /// Identifies the sender's process. Each process numbers its pipelines anew.
-    pub boot: u64,
+    pub boot_id: u64,
     /// A pipeline of that process; a later one has a higher number.
     pub pipeline: u64,
     /// 0 for the first append in it.
-    pub number: u64,
+    pub sequence: u64,
 }
 
 /// An entry without its bytes.
@@ -185,7 +185,7 @@ pub enum Refusal {
 }
 
 /// Splits entries into heads and one bulk.
-pub(crate) fn pack(entries: Vec<Entry>) -> (Vec<EntryHead>, Bytes) {
+pub(crate) fn pack_entries(entries: Vec<Entry>) -> (Vec<EntryHead>, Bytes) {
     let mut proposals = Vec::new();
     let mut heads = Vec::with_capacity(entries.len());
     for entry in entries {
@@ -201,11 +201,11 @@ pub(crate) fn pack(entries: Vec<Entry>) -> (Vec<EntryHead>, Bytes) {
         };
         heads.push(EntryHead { id: entry.log_id, kind });
     }
-    (heads, join(proposals))
+    (heads, concat_buffers(proposals))
 }
 
 /// Concatenates buffers. A single one is not copied.
-pub(crate) fn join(mut parts: Vec<Bytes>) -> Bytes {
+pub(crate) fn concat_buffers(mut parts: Vec<Bytes>) -> Bytes {
     match parts.len() {
         0 => Bytes::new(),
         1 => parts.swap_remove(0),
@@ -214,7 +214,7 @@ pub(crate) fn join(mut parts: Vec<Bytes>) -> Bytes {
 }
 
 /// Rebuilds entries from heads and bulk. They share the bulk's buffer.
-pub(crate) fn unpack(heads: Vec<EntryHead>, mut bulk: Bytes) -> Result<Vec<Entry>, Refusal> {
+pub(crate) fn unpack_entries(heads: Vec<EntryHead>, mut bulk: Bytes) -> Result<Vec<Entry>, Refusal> {
     let mut entries = Vec::with_capacity(heads.len());
     for EntryHead { id, kind } in heads {
         let payload = match kind {
@@ -260,7 +260,7 @@ mod tests {
         let id = LogId { leader_id, index: 9 };
         let plain_vote = (7_u64, 2_u64, true);
         let plain_id = (7_u64, 2_u64, 9_u64);
-        let candidacy = Candidacy { vote, last_log_id: Some(id), is_transfer: true };
+        let candidacy = Candidacy { vote, last_log_id: Some(id), is_leadership_transfer: true };
         assert_eq!(bytes(candidacy), bytes((plain_vote, Some(plain_id), true)));
         let response = VoteResponse::<TypeConfig>::new(vote, Some(id), false);
         assert_eq!(bytes(response), bytes((plain_vote, false, Some(plain_id))));
@@ -279,10 +279,10 @@ mod tests {
             Entry { log_id: id(2), payload: Payload::Normal(Proposal(Bytes::from_static(b"ab"))) },
             Entry { log_id: id(3), payload: Payload::Normal(Proposal(Bytes::from_static(b"c"))) },
         ];
-        let (heads, bulk) = pack(entries.clone());
+        let (heads, bulk) = pack_entries(entries.clone());
         assert_eq!(&bulk[..], b"abc");
-        assert_eq!(unpack(heads.clone(), bulk.clone()), Ok(entries));
-        assert!(unpack(heads.clone(), bulk.slice(..2)).is_err());
-        assert!(unpack(heads[..2].to_vec(), bulk).is_err());
+        assert_eq!(unpack_entries(heads.clone(), bulk.clone()), Ok(entries));
+        assert!(unpack_entries(heads.clone(), bulk.slice(..2)).is_err());
+        assert!(unpack_entries(heads[..2].to_vec(), bulk).is_err());
     }
 }

@@ -39,7 +39,7 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 4;
 /// Timeout of an append. After a timeout the leader sends the same entries again, so a peer that
 /// always needs longer never catches up. A dead peer is noticed much earlier, because its
 /// connection ends.
-const APPEND_DEADLINE: Duration = Duration::from_secs(10);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a commit notice may wait for an append to carry it. It only affects what the follower
 /// has applied, which matters when it becomes the leader. openraft would send each notice at once:
 /// half of all messages between coordinators, just when the leader has to act on the entry.
@@ -47,17 +47,17 @@ const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(10);
 
 /// Makes clients for peers.
 #[derive(Debug)]
-pub struct Peers<T> {
+pub struct PeerClientFactory<T> {
     pub(crate) transport: Arc<T>,
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
-    pub(crate) numbers: Arc<SequenceNumbers>,
+    pub(crate) sequence_numbers: Arc<SequenceNumbers>,
 }
 
 /// Numbers the pipelines and snapshot transfers of this process.
 #[derive(Debug)]
 pub(crate) struct SequenceNumbers {
-    boot: u64,
+    boot_id: u64,
     next: AtomicU64,
 }
 
@@ -66,8 +66,8 @@ impl SequenceNumbers {
     /// matter.
     pub(crate) fn new() -> io::Result<Self> {
         let [a, b, c, d, e, f, g, h, ..] = nonce()?;
-        let boot = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-        Ok(Self { boot, next: AtomicU64::new(boot >> 1) })
+        let boot_id = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+        Ok(Self { boot_id, next: AtomicU64::new(boot_id >> 1) })
     }
 
     fn next(&self) -> u64 {
@@ -77,46 +77,46 @@ impl SequenceNumbers {
 
 /// The client for one peer and traffic class.
 #[derive(Debug)]
-pub struct Peer<T> {
+pub struct PeerClient<T> {
     transport: Arc<T>,
     class: TrafficClass,
     cluster: ClusterId,
     from: NodeId,
     target: NodeId,
-    numbers: Arc<SequenceNumbers>,
+    sequence_numbers: Arc<SequenceNumbers>,
 }
 
-impl<T: PeerTransport> Peers<T> {
-    fn peer(&self, target: NodeId, member: &Member, class: TrafficClass) -> Peer<T> {
+impl<T: PeerTransport> PeerClientFactory<T> {
+    fn client_for(&self, target: NodeId, member: &Member, class: TrafficClass) -> PeerClient<T> {
         self.transport.set_address(target, member);
-        Peer {
+        PeerClient {
             transport: Arc::clone(&self.transport),
             class,
             cluster: self.cluster,
             from: self.node,
             target,
-            numbers: Arc::clone(&self.numbers),
+            sequence_numbers: Arc::clone(&self.sequence_numbers),
         }
     }
 }
 
-impl<T: PeerTransport> RaftNetworkFactory<TypeConfig> for Peers<T> {
-    type Network = Peer<T>;
+impl<T: PeerTransport> RaftNetworkFactory<TypeConfig> for PeerClientFactory<T> {
+    type Network = PeerClient<T>;
 
-    async fn new_client(&mut self, target: NodeId, member: &Member) -> Peer<T> {
-        self.peer(target, member, TrafficClass::Append)
+    async fn new_client(&mut self, target: NodeId, member: &Member) -> PeerClient<T> {
+        self.client_for(target, member, TrafficClass::Append)
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> Peer<T> {
-        self.peer(target, member, TrafficClass::Heartbeat)
+    async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> PeerClient<T> {
+        self.client_for(target, member, TrafficClass::Heartbeat)
     }
 
-    async fn new_snapshot_client(&mut self, target: NodeId, member: &Member) -> Peer<T> {
-        self.peer(target, member, TrafficClass::Snapshot)
+    async fn new_snapshot_client(&mut self, target: NodeId, member: &Member) -> PeerClient<T> {
+        self.client_for(target, member, TrafficClass::Snapshot)
     }
 }
 
-impl<T: PeerTransport> Peer<T> {
+impl<T: PeerTransport> PeerClient<T> {
     pub(crate) fn call(
         &self,
         class: TrafficClass,
@@ -139,7 +139,7 @@ impl<T: PeerTransport> Peer<T> {
     }
 
     pub(crate) fn next_number(&self) -> u64 {
-        self.numbers.next()
+        self.sequence_numbers.next()
     }
 
     fn append(
@@ -148,19 +148,19 @@ impl<T: PeerTransport> Peer<T> {
         request: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
     ) -> impl Future<Output = AppendResponse> + Send + use<T> {
-        let AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit } = request;
-        let (entries, bulk) = message::pack(entries);
-        let append = Append { position, vote, previous, committed: leader_commit, entries };
+        let AppendEntriesRequest { vote, prev_log_id: prev_log_id, entries, leader_commit } = request;
+        let (entries, bulk) = message::pack_entries(entries);
+        let append = Append { position, vote, prev_log_id, committed: leader_commit, entries };
         let response = self.call(self.class, PeerCall::Append(append), bulk, ttl);
         async move {
             match response.await.map_err(rpc_error)? {
                 PeerReply::Append(result) => Ok(result.map_err(Into::into)),
-                other => Err(unexpected(&other)),
+                other => Err(unexpected_reply(&other)),
             }
         }
     }
 
-    async fn vote_call(
+    async fn send_vote_request(
         &self,
         call: PeerCall,
         ttl: Duration,
@@ -172,7 +172,7 @@ impl<T: PeerTransport> Peer<T> {
             .map_err(rpc_error)?
         {
             PeerReply::Vote(response) => Ok(response),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply(&other)),
         }
     }
 }
@@ -180,7 +180,7 @@ impl<T: PeerTransport> Peer<T> {
 type AppendResponse = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 type InFlight = FuturesOrdered<BoxFuture<'static, AppendResponse>>;
 
-impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
+impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for PeerClient<T> {
     type SnapshotData = SnapshotHandle;
 
     async fn append_entries(
@@ -202,22 +202,22 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         // openraft sends heartbeats as streams of one, beside the replication of entries to the
         // same peer.
         let position = (self.class == TrafficClass::Append).then(|| PipelinePosition {
-            boot: self.numbers.boot,
+            boot_id: self.sequence_numbers.boot_id,
             pipeline: self.next_number(),
-            number: 0,
+            sequence: 0,
         });
         let pipeline = Pipeline {
             position,
             peer: &*self,
             // openraft's ttl is the heartbeat interval, also for entries.
-            ttl: if position.is_some() { APPEND_DEADLINE } else { option.soft_ttl() },
+            ttl: if position.is_some() { APPEND_TIMEOUT } else { option.soft_ttl() },
             input: Some(input),
             in_flight: InFlight::new(),
-            ends: VecDeque::new(),
+            last_ids_in_flight: VecDeque::new(),
             logs_match: false,
             delayed_commit: None,
         };
-        let responses = stream::unfold(Some(pipeline), Pipeline::next);
+        let responses = stream::unfold(Some(pipeline), Pipeline::next_response);
         Box::pin(async move { Ok(responses.boxed()) })
     }
 
@@ -226,7 +226,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.vote_call(PeerCall::Vote(request.into()), option.soft_ttl()).await
+        self.send_vote_request(PeerCall::Vote(request.into()), option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -234,7 +234,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.vote_call(PeerCall::PreVote(request.into()), option.soft_ttl()).await
+        self.send_vote_request(PeerCall::PreVote(request.into()), option.soft_ttl()).await
     }
 
     async fn transfer_leader(
@@ -246,7 +246,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         let response = self.call(TrafficClass::Heartbeat, call, Bytes::new(), option.soft_ttl());
         match response.await.map_err(rpc_error)? {
             PeerReply::TransferLeader(response) => Ok(response),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply(&other)),
         }
     }
 
@@ -266,13 +266,13 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
 
 /// The appends in flight to one peer. Answers come out in the order of the requests.
 struct Pipeline<'s, T, S> {
-    peer: &'s Peer<T>,
+    peer: &'s PeerClient<T>,
     position: Option<PipelinePosition>,
     ttl: Duration,
     input: Option<S>,
     in_flight: InFlight,
     /// Last entry of each request in flight.
-    ends: VecDeque<Option<LogId>>,
+    last_ids_in_flight: VecDeque<Option<LogId>>,
     /// A request of this pipeline was accepted, so the logs agree up to its end.
     logs_match: bool,
     /// A commit notice waiting for an append to carry it, and the deadline for sending it alone.
@@ -284,7 +284,7 @@ where
     T: PeerTransport,
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    async fn next(this: Option<Self>) -> Option<(AppendResponse, Option<Self>)> {
+    async fn next_response(this: Option<Self>) -> Option<(AppendResponse, Option<Self>)> {
         let mut this = this?;
         loop {
             let room = this.in_flight.len() < APPENDS_IN_FLIGHT_MAX;
@@ -330,18 +330,18 @@ where
 
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        self.ends.push_back(end);
+        self.last_ids_in_flight.push_back(end);
         let response: Pin<Box<_>> = Box::pin(self.peer.append(self.position, request, self.ttl));
         self.in_flight.push_back(response);
-        if let Some(turn) = &mut self.position {
-            turn.number += 1;
+        if let Some(position) = &mut self.position {
+            position.sequence += 1;
         }
     }
 
     /// The response for openraft, and the pipeline if it continues. An error or a partial success
     /// ends it.
     fn on_response(mut self, response: AppendResponse) -> (AppendResponse, Option<Self>) {
-        let end = self.ends.pop_front().flatten();
+        let end = self.last_ids_in_flight.pop_front().flatten();
         match response {
             Ok(Ok(matching)) => {
                 self.logs_match = true;
@@ -376,7 +376,7 @@ pub(crate) fn rpc_error(error: PeerError) -> RPCError<TypeConfig> {
     }
 }
 
-pub(crate) fn unexpected(reply: &PeerReply) -> RPCError<TypeConfig> {
+pub(crate) fn unexpected_reply(reply: &PeerReply) -> RPCError<TypeConfig> {
     match reply {
         PeerReply::Refused(refusal) => RPCError::Network(NetworkError::from_string(refusal)),
         other => {
@@ -410,7 +410,7 @@ mod tests {
             let PeerCall::Append(append) = request.call else { panic!("{request:?}") };
             let committed = append.committed.map_or(0, |id| id.index);
             self.0.lock().unwrap().push((append.entries.len(), committed));
-            let last = append.entries.last().map(|entry| entry.id).or(append.previous);
+            let last = append.entries.last().map(|entry| entry.id).or(append.prev_log_id);
             Ok(PeerReply::Append(Ok(last)))
         }
     }
@@ -434,13 +434,13 @@ mod tests {
         requests: Vec<AppendEntriesRequest<TypeConfig>>,
     ) -> Vec<(usize, u64)> {
         let transport = Arc::new(Follower::default());
-        let mut peer = Peer {
+        let mut peer = PeerClient {
             transport: Arc::clone(&transport),
             class,
             cluster: ClusterId([7; 16]),
             from: 1,
             target: 2,
-            numbers: Arc::new(SequenceNumbers::new().unwrap()),
+            sequence_numbers: Arc::new(SequenceNumbers::new().unwrap()),
         };
         let option = RPCOption::new(Duration::from_secs(60));
         let responses = peer.stream_append(stream::iter(requests), option).await.unwrap();

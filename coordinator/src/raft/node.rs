@@ -32,16 +32,16 @@ use super::compaction::Compactor;
 use super::config::{self, Config};
 use super::directory_lock::DirectoryLock;
 use super::error::{
-    MembershipError, ProposeError, ReadIndexError, StartError, StoppedError, describe,
+    MembershipError, ProposeError, ReadIndexError, StartError, StoppedError, describe_fatal,
 };
 use super::leadership;
 use super::log::{Extents, LogStore};
 use super::log_status::PeerLogStatus;
 use super::machine::Machine;
 use super::message::{PeerReply, PeerRequest};
-use super::network::{Peers, SequenceNumbers};
+use super::network::{PeerClientFactory, SequenceNumbers};
 use super::receive_append::Pipelines;
-use super::receive_snapshot::Receiver;
+use super::receive_snapshot::SnapshotReceiver;
 use super::serve::Server;
 use super::snapshot::Snapshots;
 use super::transport::PeerTransport;
@@ -117,7 +117,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         let claim = DirectoryLock::acquire(&config.dir, config.cluster, config.node)?;
         let extents = Extents::open(config.dir.join("links"));
-        let log = LogStore::open_with(&config.dir.join("log"), config.durability, extents.clone())?;
+        let log = LogStore::open_with_extents(&config.dir.join("log"), config.durability, extents.clone())?;
         let snapshots = Snapshots::open(&config.dir.join("snapshots"), config.durability)
             .map_err(StartError::Snapshots)?;
         let settings = config::openraft_config(&config)
@@ -125,17 +125,17 @@ impl Node {
             .map_err(|error| StartError::Raft { cause: error.to_string() })?;
         let numbers = SequenceNumbers::new()
             .map_err(|error| StartError::Raft { cause: error.to_string() })?;
-        let peers = Peers {
+        let peers = PeerClientFactory {
             transport,
             cluster: config.cluster,
             node: config.node,
-            numbers: Arc::new(numbers),
+            sequence_numbers: Arc::new(numbers),
         };
         let machine = Machine::new(core, segments.clone(), snapshots.clone(), extents);
         let members = machine.members();
         let built = Raft::build(config.node, Arc::new(settings), peers, log.clone(), machine).await;
         let raft = built.map_err(|error| StartError::Raft {
-            cause: error.fatal().map_or_else(|| error.to_string(), describe),
+            cause: error.fatal().map_or_else(|| error.to_string(), describe_fatal),
         })?;
         raft.runtime_config().elect(config.may_campaign);
         raft.run();
@@ -145,7 +145,7 @@ impl Node {
             log: log.clone(),
             segments: segments.clone(),
             snapshots: snapshots.clone(),
-            bounds: config.compaction,
+            thresholds: config.compaction,
         };
         let tasks = [
             AbortOnDropHandle::new(tokio::spawn(leadership::publish_changes(raft.clone(), seen))),
@@ -157,7 +157,7 @@ impl Node {
             cluster: config.cluster,
             node: config.node,
             pipelines: Pipelines::default(),
-            receiver: Receiver::new(segments, snapshots),
+            snapshot_receiver: SnapshotReceiver::new(segments, snapshots),
         };
         let guards = NodeGuards { _tasks: tasks, _lock: claim };
         let node = Self {
@@ -175,7 +175,7 @@ impl Node {
     /// Starts an election at once if this node is the only voter, without waiting for the election
     /// timeout.
     async fn elect_if_alone(&self) -> Result<(), StartError> {
-        let failed = |fatal: Fatal<TypeConfig>| StartError::Raft { cause: describe(&fatal) };
+        let failed = |fatal: Fatal<TypeConfig>| StartError::Raft { cause: describe_fatal(&fatal) };
         // Not from the metrics: they are empty until the first event.
         let voters = self.raft.with_raft_state(|state| {
             state.membership_state.effective().voter_ids().collect::<Vec<_>>()
@@ -200,7 +200,7 @@ impl Node {
         let (responder, outcome) = ProgressResponder::complete_only();
         let write =
             self.raft.write(Proposal(entry)).with_leader(leader_id_of(fence)).responder(responder);
-        write.await.map_err(|fatal| ProposeError::Stopped { cause: describe(&fatal) })?;
+        write.await.map_err(|fatal| ProposeError::Stopped { cause: describe_fatal(&fatal) })?;
         Ok(async move {
             match outcome.await {
                 Ok(Ok(written)) => Ok(written.log_id.index),
@@ -224,7 +224,7 @@ impl Node {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.log_id().index),
             Err(RaftError::Fatal(fatal)) => {
-                Err(ReadIndexError::Stopped { cause: describe(&fatal) })
+                Err(ReadIndexError::Stopped { cause: describe_fatal(&fatal) })
             }
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(ReadIndexError::NotLeader { leader: forward.leader_id })
@@ -263,12 +263,12 @@ impl Node {
 
     /// Whether it has no log, and has given no vote.
     pub(crate) async fn is_new(&self) -> Result<bool, StoppedError> {
-        Ok(!self.raft.is_initialized().await.map_err(stopped)?)
+        Ok(!self.raft.is_initialized().await.map_err(stopped_error)?)
     }
 
     /// Allows or forbids this node to stand for election.
-    pub(crate) fn set_may_campaign(&self, yes: bool) {
-        self.raft.runtime_config().elect(yes);
+    pub(crate) fn set_may_campaign(&self, may_campaign: bool) {
+        self.raft.runtime_config().elect(may_campaign);
     }
 
     /// This node's log status, for the node `requester`, whose log is empty. A leader then resends
@@ -283,14 +283,14 @@ impl Node {
         };
         // Entry 0 is only the initial membership. Entry 1 is from a leader that a majority has
         // elected.
-        let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
+        let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped_error)?;
         let mut status = PeerLogStatus { is_new: last == 0, term, leader_last_index: None };
         if !status.is_new && self.read_index().await.is_ok() {
             let allowed = self.raft.trigger().allow_next_revert(&requester, true).await;
-            if allowed.map_err(stopped)?.is_ok() {
+            if allowed.map_err(stopped_error)?.is_ok() {
                 // Report the end of the log, not the commit index: `requester` may have
                 // acknowledged entries that are about to be committed.
-                let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
+                let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped_error)?;
                 status = PeerLogStatus { is_new: false, term, leader_last_index: Some(last) };
             }
         }
@@ -309,7 +309,7 @@ impl Node {
                 Err(MembershipError::Refused { cause: error.to_string() })
             }
             Err(RaftError::Fatal(fatal)) => {
-                Err(MembershipError::Stopped { cause: describe(&fatal) })
+                Err(MembershipError::Stopped { cause: describe_fatal(&fatal) })
             }
         }
     }
@@ -318,7 +318,7 @@ impl Node {
     /// as the node starts.
     pub async fn effective_members(&self) -> Result<Members, StoppedError> {
         let read_members = |state: &RaftState| members_of(state.membership_state.effective());
-        self.raft.with_raft_state(read_members).await.map_err(stopped)
+        self.raft.with_raft_state(read_members).await.map_err(stopped_error)
     }
 
     /// The voters and learners.
@@ -326,7 +326,7 @@ impl Node {
         // Not from the metrics: they are empty until the first event.
         let read_members =
             |state: &RaftState| state.membership_state.effective().membership().clone();
-        self.raft.with_raft_state(read_members).await.map_err(stopped)
+        self.raft.with_raft_state(read_members).await.map_err(stopped_error)
     }
 
     /// Lets a node receive the log without a vote. Its id must never have been used.
@@ -351,8 +351,8 @@ impl Node {
     }
 
     /// Stands for election at once.
-    pub async fn elect(&self) -> Result<(), StoppedError> {
-        self.raft.trigger().elect(true).await.map_err(stopped)
+    pub async fn start_election(&self) -> Result<(), StoppedError> {
+        self.raft.trigger().elect(true).await.map_err(stopped_error)
     }
 
     /// Hands leadership to another voter, as before a planned stop. Watch [`Node::leader`] for the
@@ -362,12 +362,12 @@ impl Node {
         if to == *self.raft.node_id() {
             return Ok(());
         }
-        self.raft.trigger().transfer_leader(to).await.map_err(stopped)
+        self.raft.trigger().transfer_leader(to).await.map_err(stopped_error)
     }
 
     /// Takes a snapshot now, whatever the size of the log.
-    pub async fn snapshot(&self) -> Result<(), StoppedError> {
-        self.raft.trigger().snapshot().await.map_err(stopped)
+    pub async fn trigger_snapshot(&self) -> Result<(), StoppedError> {
+        self.raft.trigger().snapshot().await.map_err(stopped_error)
     }
 
     /// This node's positions in the log.
@@ -396,7 +396,7 @@ impl Node {
 
     /// If this node leads, transfers leadership to another voter, and waits until that one can
     /// commit.
-    pub async fn hand_over(&self) {
+    pub async fn hand_over_leadership(&self) {
         let mut leadership = self.leader();
         if !leadership.borrow().am_leader {
             return;
@@ -426,7 +426,7 @@ impl Node {
     }
 
     /// Waits until this node stops, and says why.
-    pub async fn stopped(&self) -> StoppedError {
+    pub async fn wait_until_stopped(&self) -> StoppedError {
         // Do not watch the metrics, which would wake this task at each turn of openraft's loop. The
         // leadership channel closes when openraft stops.
         let mut leadership = self.leadership.clone();
@@ -435,9 +435,9 @@ impl Node {
         let cause = match &state {
             Err(fatal @ Fatal::StorageError(_)) => {
                 let of_writer = self.log.writer_failure().await;
-                of_writer.map_or_else(|| describe(fatal), |error| error.to_string())
+                of_writer.map_or_else(|| describe_fatal(fatal), |error| error.to_string())
             }
-            Err(fatal) => describe(fatal),
+            Err(fatal) => describe_fatal(fatal),
             Ok(()) => "the cause is unknown; see the earlier log messages".to_owned(),
         };
         StoppedError { cause }
@@ -457,8 +457,8 @@ impl Node {
     }
 }
 
-fn stopped(fatal: Fatal<TypeConfig>) -> StoppedError {
-    StoppedError { cause: describe(&fatal) }
+fn stopped_error(fatal: Fatal<TypeConfig>) -> StoppedError {
+    StoppedError { cause: describe_fatal(&fatal) }
 }
 
 fn membership_result<T>(
@@ -466,7 +466,7 @@ fn membership_result<T>(
 ) -> Result<(), MembershipError> {
     match result {
         Ok(_) => Ok(()),
-        Err(RaftError::Fatal(fatal)) => Err(MembershipError::Stopped { cause: describe(&fatal) }),
+        Err(RaftError::Fatal(fatal)) => Err(MembershipError::Stopped { cause: describe_fatal(&fatal) }),
         Err(RaftError::APIError(error)) => Err(match error {
             ClientWriteError::ForwardToLeader(forward) => {
                 MembershipError::NotLeader { leader: forward.leader_id }

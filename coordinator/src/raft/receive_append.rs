@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::{mpsc, oneshot};
 
-use super::error::describe;
+use super::error::describe_fatal;
 use super::machine::Machine;
 use super::message::{PeerReply, PipelinePosition, Refusal};
 use super::network::APPENDS_IN_FLIGHT_MAX;
@@ -33,7 +33,7 @@ pub(crate) struct Pipelines {
 
 #[derive(Debug)]
 struct Pipeline {
-    boot: u64,
+    boot_id: u64,
     pipeline: u64,
     queue: mpsc::Sender<PendingAppend>,
 }
@@ -54,11 +54,11 @@ impl Pipelines {
         position: PipelinePosition,
         request: Request,
     ) -> PeerReply {
-        let Some(pipeline) = self.find(raft, from, position) else {
+        let Some(pipeline) = self.find_or_start(raft, from, position) else {
             return superseded("the leader has opened a newer stream of log entries");
         };
         let (response, responded) = oneshot::channel();
-        let waiting = PendingAppend { number: position.number, request, response };
+        let waiting = PendingAppend { number: position.sequence, request, response };
         if pipeline.send(waiting).await.is_err() {
             return superseded("the stream of log entries from the leader was closed");
         }
@@ -67,7 +67,7 @@ impl Pipelines {
             .unwrap_or_else(|_| superseded("the stream of log entries from the leader was closed"))
     }
 
-    fn find(
+    fn find_or_start(
         &self,
         raft: &Raft,
         from: NodeId,
@@ -77,7 +77,7 @@ impl Pipelines {
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         // A late append from a dead process briefly replaces its successor's pipeline. The
         // successor then opens a new one.
-        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == position.boot)
+        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot_id == position.boot_id)
         {
             if existing.pipeline == position.pipeline {
                 return Some(existing.queue.clone());
@@ -86,16 +86,16 @@ impl Pipelines {
                 return None;
             }
         }
-        let (waiting, turns) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
-        let PipelinePosition { boot, pipeline, .. } = position;
-        by_peer.insert(from, Pipeline { boot, pipeline, queue: waiting.clone() });
-        tokio::spawn(run(raft.clone(), turns));
+        let (waiting, appends) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
+        let PipelinePosition { boot_id, pipeline, .. } = position;
+        by_peer.insert(from, Pipeline { boot_id, pipeline, queue: waiting.clone() });
+        tokio::spawn(run_pipeline(raft.clone(), appends));
         Some(waiting)
     }
 }
 
 /// Serves one pipeline until it ends.
-async fn run(raft: Raft, mut turns: mpsc::Receiver<PendingAppend>) {
+async fn run_pipeline(raft: Raft, mut appends: mpsc::Receiver<PendingAppend>) {
     let (requests, input) = mpsc::channel::<Request>(APPENDS_IN_FLIGHT_MAX);
     let input =
         stream::unfold(input, |mut input| async move { Some((input.recv().await?, input)) });
@@ -109,7 +109,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<PendingAppend>) {
                 let Some(requester) = reply_senders.pop_front() else { return };
                 let (reply, ends) = match response {
                     Some(Ok(result)) => (PeerReply::Append(result.clone().map_err(Into::into)), result.is_err()),
-                    Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: describe(&fatal) }), true),
+                    Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: describe_fatal(&fatal) }), true),
                     None => (superseded("the stream of log entries from the leader was closed"), true),
                 };
                 // The requester may have given up; the entries are appended all the same.
@@ -118,7 +118,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<PendingAppend>) {
                     return;
                 }
             }
-            waiting = tokio::time::timeout(IDLE_TIMEOUT, turns.recv()) => {
+            waiting = tokio::time::timeout(IDLE_TIMEOUT, appends.recv()) => {
                 let Ok(Some(PendingAppend { number, request, response })) = waiting else { return };
                 // Refuse a duplicate append, and a faulty sender that has too many appends in
                 // flight.
@@ -139,6 +139,6 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<PendingAppend>) {
     }
 }
 
-fn superseded(by: &str) -> PeerReply {
-    PeerReply::Refused(Refusal::Superseded { what: by.to_owned() })
+fn superseded(reason: &str) -> PeerReply {
+    PeerReply::Refused(Refusal::Superseded { what: reason.to_owned() })
 }

@@ -23,11 +23,11 @@ use super::types::{NodeId, TypeConfig, Vote};
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
 /// Longest state file that is taken: 64 B for each of 64 million descriptors.
-const FILE_BYTES_MAX: u64 = 4 << 30;
+const STATE_FILE_BYTES_MAX: u64 = 4 << 30;
 
 /// The transfer in progress.
 #[derive(Debug)]
-pub(crate) struct Receiver {
+pub(crate) struct SnapshotReceiver {
     segments: Segments,
     snapshots: Snapshots,
     transfer: Mutex<Option<Transfer>>,
@@ -37,24 +37,24 @@ pub(crate) struct Receiver {
 struct Transfer {
     from: NodeId,
     number: u64,
-    scratch: PathBuf,
+    scratch_dir: PathBuf,
     file: Arc<File>,
     file_bytes: u64,
-    received: u64,
+    received_bytes: u64,
     /// Parsed when the file is complete.
-    heads: Option<Arc<Vec<SegmentHead>>>,
+    segment_heads: Option<Arc<Vec<SegmentHead>>>,
 }
 
 impl Drop for Transfer {
     fn drop(&mut self) {
         // The next start removes unpublished directories too. Until then this only costs space.
-        if let Err(error) = fs::remove_dir_all(&self.scratch) {
-            tracing::warn!(scratch = ?self.scratch, %error, "cannot remove the temporary files of a snapshot transfer");
+        if let Err(error) = fs::remove_dir_all(&self.scratch_dir) {
+            tracing::warn!(scratch = ?self.scratch_dir, %error, "cannot remove the temporary files of a snapshot transfer");
         }
     }
 }
 
-impl Receiver {
+impl SnapshotReceiver {
     pub(crate) fn new(segments: Segments, snapshots: Snapshots) -> Self {
         Self { segments, snapshots, transfer: Mutex::new(None) }
     }
@@ -65,19 +65,19 @@ impl Receiver {
         number: u64,
         file_bytes: u64,
     ) -> Result<PeerReply, Refusal> {
-        if file_bytes > FILE_BYTES_MAX {
+        if file_bytes > STATE_FILE_BYTES_MAX {
             return Err(malformed(format!(
                 "the snapshot's state file is too large: {file_bytes} bytes"
             )));
         }
         let mut current = self.transfer.lock().await;
         *current = None;
-        let scratch = self.snapshots.scratch("incoming").map_err(stopped)?;
+        let scratch_dir = self.snapshots.create_scratch_dir("incoming").map_err(stopped_refusal)?;
         let file =
-            File::options().read(true).write(true).create_new(true).open(scratch.join("file"));
-        let file = Arc::new(file.map_err(stopped)?);
+            File::options().read(true).write(true).create_new(true).open(scratch_dir.join("file"));
+        let file = Arc::new(file.map_err(stopped_refusal)?);
         *current =
-            Some(Transfer { from, number, scratch, file, file_bytes, received: 0, heads: None });
+            Some(Transfer { from, number, scratch_dir, file, file_bytes, received_bytes: 0, segment_heads: None });
         Ok(PeerReply::Stored)
     }
 
@@ -91,12 +91,12 @@ impl Receiver {
         let mut current = self.lock_transfer(from, number).await?;
         let transfer = active_transfer(&mut current)?;
         let end = offset + bulk.len() as u64;
-        if offset != transfer.received || end > transfer.file_bytes {
+        if offset != transfer.received_bytes || end > transfer.file_bytes {
             return Err(malformed("a part of the snapshot has the wrong offset or length"));
         }
         let file = Arc::clone(&transfer.file);
-        blocking(move || file.write_all_at(&bulk, offset)).await?;
-        transfer.received = end;
+        run_blocking(move || file.write_all_at(&bulk, offset)).await?;
+        transfer.received_bytes = end;
         Ok(PeerReply::Stored)
     }
 
@@ -106,10 +106,10 @@ impl Receiver {
         number: u64,
     ) -> Result<PeerReply, Refusal> {
         let mut current = self.lock_transfer(from, number).await?;
-        let heads = self.heads(active_transfer(&mut current)?).await?;
+        let heads = self.segment_heads(active_transfer(&mut current)?).await?;
         let segments = self.segments.clone();
         let missing =
-            blocking(move || segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other));
+            run_blocking(move || segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other));
         let mut missing = missing.await?;
         missing.truncate(MISSING_SEGMENTS_MAX);
         Ok(PeerReply::Missing(missing))
@@ -139,7 +139,7 @@ impl Receiver {
                         head.id
                     )));
                 }
-                segments.append(head.id, &bytes).map_err(io::Error::other).map_err(stopped)?;
+                segments.append(head.id, &bytes).map_err(io::Error::other).map_err(stopped_refusal)?;
             }
             if bulk.is_empty() {
                 Ok(PeerReply::Stored)
@@ -147,7 +147,7 @@ impl Receiver {
                 Err(malformed("the payload of a Raft message has trailing bytes"))
             }
         });
-        let reply = stored.await.map_err(io::Error::other).map_err(stopped)?;
+        let reply = stored.await.map_err(io::Error::other).map_err(stopped_refusal)?;
         drop(current);
         reply
     }
@@ -162,11 +162,11 @@ impl Receiver {
     ) -> Result<PeerReply, Refusal> {
         let mut current = self.lock_transfer(from, number).await?;
         let transfer = active_transfer(&mut current)?;
-        let heads = self.heads(transfer).await?;
-        let handle = SnapshotHandle { dir: transfer.scratch.clone() };
+        let heads = self.segment_heads(transfer).await?;
+        let handle = SnapshotHandle { dir: transfer.scratch_dir.clone() };
         let segments = self.segments.clone();
         let read = handle.clone();
-        let checked = blocking(move || {
+        let checked = run_blocking(move || {
             let missing = segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)?;
             Ok((missing.is_empty(), read.read()?.meta))
         });
@@ -177,7 +177,7 @@ impl Receiver {
         let snapshot = openraft::alias::SnapshotOf::<TypeConfig, _> { meta, snapshot: handle };
         let response = raft.install_full_snapshot(vote, snapshot).await;
         *current = None;
-        response.map(|response| PeerReply::Installed(response.vote)).map_err(stopped)
+        response.map(|response| PeerReply::Installed(response.vote)).map_err(stopped_refusal)
     }
 
     async fn lock_transfer(
@@ -186,28 +186,28 @@ impl Receiver {
         number: u64,
     ) -> Result<MutexGuard<'_, Option<Transfer>>, Refusal> {
         let current = self.transfer.lock().await;
-        let is_it = |transfer: &Transfer| transfer.from == from && transfer.number == number;
-        if current.as_ref().is_some_and(is_it) { Ok(current) } else { Err(superseded()) }
+        let is_requested = |transfer: &Transfer| transfer.from == from && transfer.number == number;
+        if current.as_ref().is_some_and(is_requested) { Ok(current) } else { Err(superseded()) }
     }
 
     /// The segment heads in the complete state file. The first call checks the file and gives it
     /// its final name.
-    async fn heads(&self, transfer: &mut Transfer) -> Result<Arc<Vec<SegmentHead>>, Refusal> {
-        if let Some(heads) = &transfer.heads {
+    async fn segment_heads(&self, transfer: &mut Transfer) -> Result<Arc<Vec<SegmentHead>>, Refusal> {
+        if let Some(heads) = &transfer.segment_heads {
             return Ok(Arc::clone(heads));
         }
-        if transfer.received != transfer.file_bytes {
+        if transfer.received_bytes != transfer.file_bytes {
             return Err(malformed("the snapshot's state file is not complete"));
         }
-        let handle = SnapshotHandle { dir: transfer.scratch.clone() };
-        fs::rename(transfer.scratch.join("file"), handle.state_path()).map_err(stopped)?;
+        let handle = SnapshotHandle { dir: transfer.scratch_dir.clone() };
+        fs::rename(transfer.scratch_dir.join("file"), handle.state_path()).map_err(stopped_refusal)?;
         let read = spawn_blocking(move || handle.read());
         let file: SnapshotFile =
             read.await.map_err(io::Error::other).flatten().map_err(|error| {
                 malformed(format!("cannot read the snapshot's state file: {error}"))
             })?;
-        let heads = Arc::new(file.places.iter().map(|place| place.head).collect());
-        transfer.heads = Some(Arc::clone(&heads));
+        let heads = Arc::new(file.segment_places.iter().map(|place| place.head).collect());
+        transfer.segment_heads = Some(Arc::clone(&heads));
         Ok(heads)
     }
 }
@@ -220,12 +220,12 @@ fn superseded() -> Refusal {
     Refusal::Superseded { what: "another snapshot transfer has started".to_owned() }
 }
 
-fn stopped(error: impl std::fmt::Display) -> Refusal {
+fn stopped_refusal(error: impl std::fmt::Display) -> Refusal {
     Refusal::Stopped { cause: error.to_string() }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Refusal> {
-    spawn_blocking(work).await.map_err(io::Error::other).flatten().map_err(stopped)
+    spawn_blocking(work).await.map_err(io::Error::other).flatten().map_err(stopped_refusal)
 }

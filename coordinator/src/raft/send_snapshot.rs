@@ -18,7 +18,7 @@ use openraft::raft::SnapshotResponse;
 use tokio::task::spawn_blocking;
 
 use super::message::{self, PeerCall, PeerReply};
-use super::network::{Peer, rpc_error, unexpected};
+use super::network::{PeerClient, rpc_error, unexpected_reply};
 use super::snapshot::{SnapshotFile, SnapshotHandle};
 use super::transport::{PeerTransport, TrafficClass};
 use super::types::{ENTRY_BYTES_MAX, TypeConfig, Vote};
@@ -30,13 +30,13 @@ const PART_BYTES: usize = ENTRY_BYTES_MAX;
 type SendSnapshotError = StreamingError<TypeConfig>;
 
 pub(crate) async fn send<T: PeerTransport>(
-    peer: &Peer<T>,
+    peer: &PeerClient<T>,
     vote: Vote,
     snapshot: &SnapshotHandle,
     ttl: Duration,
 ) -> Result<SnapshotResponse<TypeConfig>, SendSnapshotError> {
     let transfer = peer.next_number();
-    let places = send_file(peer, transfer, snapshot, ttl).await?;
+    let places = send_state_file(peer, transfer, snapshot, ttl).await?;
     // Bound the rounds: a follower that keeps reporting stored segments as missing would be asked
     // for ever.
     let rounds_max = places.len() / message::MISSING_SEGMENTS_MAX + 2;
@@ -50,12 +50,12 @@ pub(crate) async fn send<T: PeerTransport>(
             match call_peer(peer, PeerCall::SnapshotMissing { transfer }, Bytes::new(), ttl).await?
             {
                 PeerReply::Missing(missing) => missing,
-                other => return Err(unexpected(&other).into()),
+                other => return Err(unexpected_reply(&other).into()),
             };
         if missing.is_empty() {
             break;
         }
-        for batch in batches(&places, &missing).ok_or_else(|| {
+        for batch in group_into_messages(&places, &missing).ok_or_else(|| {
             retryable_error("the follower asked for data segments that are not in the snapshot")
         })? {
             send_segments(peer, transfer, snapshot, batch, ttl).await?;
@@ -63,14 +63,14 @@ pub(crate) async fn send<T: PeerTransport>(
     }
     match call_peer(peer, PeerCall::SnapshotInstall { transfer, vote }, Bytes::new(), ttl).await? {
         PeerReply::Installed(vote) => Ok(SnapshotResponse::new(vote)),
-        other => Err(unexpected(&other).into()),
+        other => Err(unexpected_reply(&other).into()),
     }
 }
 
-type Places = BTreeMap<SegmentId, SegmentPlace>;
+type SegmentPlaces = BTreeMap<SegmentId, SegmentPlace>;
 
 /// Groups the missing segments into messages; `None` if one is not in this snapshot.
-fn batches(places: &Places, missing: &[SegmentId]) -> Option<Vec<Vec<SegmentPlace>>> {
+fn group_into_messages(places: &SegmentPlaces, missing: &[SegmentId]) -> Option<Vec<Vec<SegmentPlace>>> {
     let mut batches: Vec<Vec<SegmentPlace>> = Vec::new();
     let mut bytes = usize::MAX;
     for id in missing {
@@ -87,14 +87,14 @@ fn batches(places: &Places, missing: &[SegmentId]) -> Option<Vec<Vec<SegmentPlac
     Some(batches)
 }
 
-async fn send_file<T: PeerTransport>(
-    peer: &Peer<T>,
+async fn send_state_file<T: PeerTransport>(
+    peer: &PeerClient<T>,
     transfer: u64,
     snapshot: &SnapshotHandle,
     ttl: Duration,
-) -> Result<Places, SendSnapshotError> {
+) -> Result<SegmentPlaces, SendSnapshotError> {
     let path = snapshot.state_path();
-    let opened = blocking(move || {
+    let opened = run_blocking(move || {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
         Ok((file, bytes))
@@ -110,7 +110,7 @@ async fn send_file<T: PeerTransport>(
     let mut offset = 0;
     while offset < file_bytes {
         let length = usize::try_from(file_bytes - offset).unwrap_or(PART_BYTES).min(PART_BYTES);
-        let read = blocking(move || {
+        let read = run_blocking(move || {
             let mut part = vec![0; length];
             file.read_exact_at(&mut part, offset)?;
             Ok((file, Bytes::from(part)))
@@ -121,12 +121,12 @@ async fn send_file<T: PeerTransport>(
         offset += length as u64;
     }
     let handle = snapshot.clone();
-    let SnapshotFile { places, .. } = blocking(move || handle.read()).await?;
-    Ok(places.into_iter().map(|place| (place.head.id, place)).collect())
+    let SnapshotFile { segment_places, .. } = run_blocking(move || handle.read()).await?;
+    Ok(segment_places.into_iter().map(|place| (place.head.id, place)).collect())
 }
 
 async fn send_segments<T: PeerTransport>(
-    peer: &Peer<T>,
+    peer: &PeerClient<T>,
     transfer: u64,
     snapshot: &SnapshotHandle,
     batch: Vec<SegmentPlace>,
@@ -134,29 +134,29 @@ async fn send_segments<T: PeerTransport>(
 ) -> Result<(), SendSnapshotError> {
     let heads: Vec<SegmentHead> = batch.iter().map(|place| place.head).collect();
     let dir = snapshot.dir.clone();
-    let read = blocking(move || {
+    let read = run_blocking(move || {
         let parts: Result<Vec<_>, _> =
             batch.into_iter().map(|place| read_linked(&dir, place)).collect();
-        Ok(message::join(parts.map_err(ReadError::into_io)?))
+        Ok(message::concat_buffers(parts.map_err(ReadError::into_io)?))
     });
     let bulk = read.await?;
     call_expecting_stored(peer, PeerCall::SnapshotSegments { transfer, heads }, bulk, ttl).await
 }
 
 async fn call_expecting_stored<T: PeerTransport>(
-    peer: &Peer<T>,
+    peer: &PeerClient<T>,
     call: PeerCall,
     bulk: Bytes,
     ttl: Duration,
 ) -> Result<(), SendSnapshotError> {
     match call_peer(peer, call, bulk, ttl).await? {
         PeerReply::Stored => Ok(()),
-        other => Err(unexpected(&other).into()),
+        other => Err(unexpected_reply(&other).into()),
     }
 }
 
 async fn call_peer<T: PeerTransport>(
-    peer: &Peer<T>,
+    peer: &PeerClient<T>,
     call: PeerCall,
     bulk: Bytes,
     ttl: Duration,
@@ -181,7 +181,7 @@ fn read_failed(error: io::Error) -> SendSnapshotError {
     ))
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, SendSnapshotError> {
     spawn_blocking(work).await.map_err(io::Error::other).flatten().map_err(read_failed)

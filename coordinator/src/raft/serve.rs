@@ -7,7 +7,7 @@ use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use super::machine::Machine;
 use super::message::{self, Append, Candidacy, PeerCall, PeerReply, PeerRequest, Refusal};
 use super::receive_append::Pipelines;
-use super::receive_snapshot::Receiver;
+use super::receive_snapshot::SnapshotReceiver;
 use super::types::{NodeId, TypeConfig};
 
 use allhands_common::id::ClusterId;
@@ -21,7 +21,7 @@ pub(crate) struct Server {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) pipelines: Pipelines,
-    pub(crate) receiver: Receiver,
+    pub(crate) snapshot_receiver: SnapshotReceiver,
 }
 
 impl Server {
@@ -43,30 +43,30 @@ impl Server {
             PeerCall::Append(append) => self.append(from, append, bulk).await,
             PeerCall::Vote(candidacy) => {
                 let request = self.vote_request(candidacy).await?;
-                self.raft.vote(request).await.map(PeerReply::Vote).map_err(stopped)
+                self.raft.vote(request).await.map(PeerReply::Vote).map_err(stopped_refusal)
             }
             PeerCall::PreVote(candidacy) => {
                 let request = self.vote_request(candidacy).await?;
-                self.raft.pre_vote(request).await.map(PeerReply::Vote).map_err(stopped)
+                self.raft.pre_vote(request).await.map(PeerReply::Vote).map_err(stopped_refusal)
             }
             PeerCall::TransferLeader(request) => {
                 let response = self.raft.handle_transfer_leader(request).await;
-                response.map(PeerReply::TransferLeader).map_err(stopped)
+                response.map(PeerReply::TransferLeader).map_err(stopped_refusal)
             }
             PeerCall::SnapshotBegin { transfer, file_bytes } => {
-                self.receiver.begin(from, transfer, file_bytes).await
+                self.snapshot_receiver.begin(from, transfer, file_bytes).await
             }
             PeerCall::SnapshotPart { transfer, offset } => {
-                self.receiver.write_part(from, transfer, offset, bulk).await
+                self.snapshot_receiver.write_part(from, transfer, offset, bulk).await
             }
             PeerCall::SnapshotMissing { transfer } => {
-                self.receiver.missing_segments(from, transfer).await
+                self.snapshot_receiver.missing_segments(from, transfer).await
             }
             PeerCall::SnapshotSegments { transfer, heads } => {
-                self.receiver.store_segments(from, transfer, heads, bulk).await
+                self.snapshot_receiver.store_segments(from, transfer, heads, bulk).await
             }
             PeerCall::SnapshotInstall { transfer, vote } => {
-                self.receiver.install(&self.raft, from, transfer, vote).await
+                self.snapshot_receiver.install(&self.raft, from, transfer, vote).await
             }
         }
     }
@@ -75,9 +75,9 @@ impl Server {
     /// node's current leader is assumed.
     async fn vote_request(&self, candidacy: Candidacy) -> Result<VoteRequest<TypeConfig>, Refusal> {
         let mut request = VoteRequest::new(candidacy.vote, candidacy.last_log_id);
-        if candidacy.is_transfer {
+        if candidacy.is_leadership_transfer {
             let leader = self.raft.with_raft_state(|state| *state.vote_ref()).await;
-            request.leadership_transfer_from = Some(leader.map_err(stopped)?);
+            request.leadership_transfer_from = Some(leader.map_err(stopped_refusal)?);
         }
         Ok(request)
     }
@@ -88,20 +88,20 @@ impl Server {
         append: Append,
         bulk: Bytes,
     ) -> Result<PeerReply, Refusal> {
-        let Append { position, vote, previous, committed, entries } = append;
-        let entries = message::unpack(entries, bulk)?;
+        let Append { position, vote, prev_log_id, committed, entries } = append;
+        let entries = message::unpack_entries(entries, bulk)?;
         let request =
-            AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed };
+            AppendEntriesRequest { vote, prev_log_id: prev_log_id, entries, leader_commit: committed };
         match position {
-            Some(turn) => Ok(self.pipelines.append(&self.raft, from, turn, request).await),
+            Some(position) => Ok(self.pipelines.append(&self.raft, from, position, request).await),
             None => {
-                let response = self.raft.append_entries(request).await.map_err(stopped)?;
+                let response = self.raft.append_entries(request).await.map_err(stopped_refusal)?;
                 Ok(PeerReply::Append(response.map_err(Into::into)))
             }
         }
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> Refusal {
+fn stopped_refusal(error: impl std::fmt::Display) -> Refusal {
     Refusal::Stopped { cause: error.to_string() }
 }

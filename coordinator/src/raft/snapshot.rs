@@ -55,17 +55,17 @@ pub(crate) struct Snapshots {
     root: PathBuf,
     durability: Durability,
     /// Raft's thread takes this lock, so it is never held while the disk works.
-    state: Arc<Mutex<Latest>>,
+    state: Arc<Mutex<LatestSnapshots>>,
     /// Held while a snapshot is named, so that the newest has the highest number.
     publish_lock: Arc<Mutex<()>>,
 }
 
 #[derive(Debug)]
-struct Latest {
+struct LatestSnapshots {
     newest: Option<(SnapshotMeta, SnapshotHandle)>,
     /// The last entry in the previous snapshot, if there is one.
     previous_index: Option<u64>,
-    next: u64,
+    next_sequence: u64,
 }
 
 impl Snapshots {
@@ -81,7 +81,7 @@ impl Snapshots {
             }
         }
         published.sort();
-        let next =
+        let next_sequence =
             published.iter().map(|((_, sequence), _)| sequence + 1).max().unwrap_or_default();
         let mut newest = None;
         let mut previous_index = None;
@@ -101,7 +101,7 @@ impl Snapshots {
                 }
             }
         }
-        let state = Arc::new(Mutex::new(Latest { newest, previous_index, next }));
+        let state = Arc::new(Mutex::new(LatestSnapshots { newest, previous_index, next_sequence }));
         Ok(Self { root: root.to_owned(), durability, state, publish_lock: Arc::default() })
     }
 
@@ -116,8 +116,8 @@ impl Snapshots {
 
     /// An empty directory, for a snapshot that is being built or received. Not a snapshot until
     /// published.
-    pub(crate) fn scratch(&self, purpose: &str) -> io::Result<PathBuf> {
-        let dir = self.root.join(format!("{purpose}-{:020}", self.next_number()));
+    pub(crate) fn create_scratch_dir(&self, purpose: &str) -> io::Result<PathBuf> {
+        let dir = self.root.join(format!("{purpose}-{:020}", self.next_sequence()));
         fs::create_dir(&dir)?;
         Ok(dir)
     }
@@ -139,7 +139,7 @@ impl Snapshots {
         }
         let _naming = self.publish_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let handle = SnapshotHandle { dir: self.root.join(name(index, self.next_number())) };
+        let handle = SnapshotHandle { dir: self.root.join(directory_name(index, self.next_sequence())) };
         fs::rename(scratch, &handle.dir)?;
         if self.durability.syncs() {
             File::open(&self.root)?.sync_all()?;
@@ -152,10 +152,10 @@ impl Snapshots {
         Ok(handle)
     }
 
-    fn next_number(&self) -> u64 {
+    fn next_sequence(&self) -> u64 {
         let mut latest = self.lock_latest();
-        latest.next += 1;
-        latest.next - 1
+        latest.next_sequence += 1;
+        latest.next_sequence - 1
     }
 
     fn prune(&self) -> io::Result<()> {
@@ -176,18 +176,18 @@ impl Snapshots {
     }
 
     /// Whether `handle` is a published snapshot of this node.
-    pub(crate) fn owns(&self, handle: &SnapshotHandle) -> bool {
+    pub(crate) fn is_published(&self, handle: &SnapshotHandle) -> bool {
         handle.dir.parent() == Some(&self.root)
             && handle.dir.file_name().and_then(|name| name.to_str()).and_then(parse_name).is_some()
     }
 
     /// Ignores poisoning, because the data under this lock is always consistent.
-    fn lock_latest(&self) -> std::sync::MutexGuard<'_, Latest> {
+    fn lock_latest(&self) -> std::sync::MutexGuard<'_, LatestSnapshots> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn name(index: u64, sequence: u64) -> String {
+fn directory_name(index: u64, sequence: u64) -> String {
     format!("snapshot-{index:020}-{sequence:020}")
 }
 
@@ -217,13 +217,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || Snapshots::open(dir.path(), Durability::Disk).unwrap();
         let publish = |snapshots: &Snapshots, index: u64| {
-            let scratch = snapshots.scratch("building").unwrap();
+            let scratch = snapshots.create_scratch_dir("building").unwrap();
             snapshots.publish(&scratch, at(index), &Bytes::from_static(b"state"), &[]).unwrap()
         };
         let whole = publish(&open(), 7);
         let written = fs::read(whole.state_path()).unwrap();
         for length in 0..=written.len() {
-            let scratch = open().scratch("building").unwrap();
+            let scratch = open().create_scratch_dir("building").unwrap();
             fs::write(scratch.join(STATE_FILE), &written[..length]).unwrap();
             let found = open();
             assert_eq!(newest(&found), Some(7), "{length} bytes");

@@ -224,7 +224,7 @@ async fn a_leader_whose_log_cannot_be_written_stops_and_acknowledges_nothing() {
     // The others go on, and the node says what happened.
     let third = cluster.write_to(&[2, 3], "three").await;
     assert!(third > second);
-    let stopped = hang(cluster.node(1).stopped()).await;
+    let stopped = hang(cluster.node(1).wait_until_stopped()).await;
     assert!(chain(&stopped).contains("not permitted"), "{stopped:?}");
 
     cluster.stop_node(1).await;

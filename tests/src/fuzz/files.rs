@@ -25,9 +25,9 @@ pub fn state_files(bytes: &[u8]) {
     assert_eq!(state_file(&again), written);
 }
 
-fn state_file(SnapshotFile { meta, state, places }: &SnapshotFile) -> Vec<u8> {
+fn state_file(SnapshotFile { meta, state, segment_places }: &SnapshotFile) -> Vec<u8> {
     let mut file = Vec::new();
-    write_state_file(&mut file, meta, state, places).expect("what was read can be written");
+    write_state_file(&mut file, meta, state, segment_places).expect("what was read can be written");
     file
 }
 
@@ -40,8 +40,8 @@ pub(super) fn corpus_of_state_files() -> Vec<Vec<u8>> {
             let head = SegmentHead::of(SegmentId(id), &segment(id));
             SegmentPlace { head, file: 0, offset: 100 * id }
         };
-        let places = (1..count).map(place).collect();
-        let mut file = state_file(&SnapshotFile { meta, state: segment(count), places });
+        let segment_places = (1..count).map(place).collect();
+        let mut file = state_file(&SnapshotFile { meta, state: segment(count), segment_places });
         file.truncate(file.len() - blake3::OUT_LEN);
         file
     };

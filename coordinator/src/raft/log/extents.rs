@@ -16,12 +16,12 @@ use raft_log::RaftLog;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::record::{PROPOSAL_OFFSET, Records};
+use super::record::{PROPOSAL_OFFSET, RecordTypes};
 use crate::raft::types::LogId;
 
 /// The size from which an entry counts as large. Copying a smaller one is cheaper than waiting for
 /// the disk.
-pub(super) const ENTRY_BYTES_MIN: u64 = 32 << 10;
+pub(super) const LARGE_ENTRY_BYTES_MIN: u64 = 32 << 10;
 /// The other coordinators may commit an entry before this one has written it. Applying the entry
 /// waits for the write until this long after its append.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -40,7 +40,7 @@ pub(crate) struct Extents {
 #[derive(Debug, Default)]
 struct ExtentState {
     /// The chunk that takes the next entry.
-    open: Option<Arc<LogFile>>,
+    open_chunk: Option<Arc<LogFile>>,
     /// The large entries that are not applied yet, by index.
     unapplied: BTreeMap<u64, AppendedEntry>,
 }
@@ -49,7 +49,7 @@ struct ExtentState {
 struct AppendedEntry {
     id: LogId,
     extent: Extent,
-    at: Instant,
+    appended_at: Instant,
     is_written: watch::Receiver<bool>,
 }
 
@@ -57,32 +57,32 @@ impl Extents {
     /// Keeps the hard links in `directory`, and removes those of an earlier process.
     pub(crate) fn open(directory: PathBuf) -> Self {
         _ = fs::remove_dir_all(&directory);
-        let made = fs::create_dir(&directory).inspect_err(|error| warn(&directory, error));
+        let made = fs::create_dir(&directory).inspect_err(|error| warn_link_failed(&directory, error));
         Self { directory: made.is_ok().then(|| directory.into()), ..Self::default() }
     }
 
     /// Returns the hard link to the chunk file `number` at `from`, and creates it if necessary.
     /// Blocks on the disk.
-    pub(crate) fn link(&self, number: u64, from: &Path) -> Option<Arc<LogFile>> {
+    pub(crate) fn link_chunk(&self, number: u64, from: &Path) -> Option<Arc<LogFile>> {
         let mut links = lock(&self.links);
         if let Some(file) = links.get(&number) {
             return Some(Arc::clone(file));
         }
         let path = self.directory.as_ref()?.join(number.to_string());
-        fs::hard_link(from, &path).inspect_err(|error| warn(&path, error)).ok()?;
+        fs::hard_link(from, &path).inspect_err(|error| warn_link_failed(&path, error)).ok()?;
         let file = Arc::new(LogFile { number, path });
         links.insert(number, Arc::clone(&file));
         Some(file)
     }
 
     /// Links the open chunk if it is new, and then removes the unused links. Blocks on the disk.
-    pub(super) fn link_open_chunk(&self, log: &RaftLog<Records>) {
+    pub(super) fn link_open_chunk(&self, log: &RaftLog<RecordTypes>) {
         let chunk = log.stat().open_chunk.chunk_id;
-        if lock(&self.state).open.as_ref().is_some_and(|open| open.number == chunk.offset()) {
+        if lock(&self.state).open_chunk.as_ref().is_some_and(|open| open.number == chunk.offset()) {
             return;
         }
-        let open = self.link(chunk.offset(), log.config().wal.chunk_path(chunk).as_ref());
-        lock(&self.state).open = open;
+        let open = self.link_chunk(chunk.offset(), log.config().wal.chunk_path(chunk).as_ref());
+        lock(&self.state).open_chunk = open;
         lock(&self.links)
             .retain(|_, file| Arc::strong_count(file) > 1 || fs::remove_file(&file.path).is_err());
     }
@@ -90,33 +90,33 @@ impl Extents {
     /// Records the extent of a large entry that is about to be appended to `log`.
     pub(super) fn record_append(
         &self,
-        log: &RaftLog<Records>,
+        log: &RaftLog<RecordTypes>,
         id: LogId,
         is_written: watch::Receiver<bool>,
     ) {
         let chunk = log.stat().open_chunk;
-        let mut known = lock(&self.state);
-        if let Some(file) = known.open.clone().filter(|open| open.number == chunk.chunk_id.offset())
+        let mut state = lock(&self.state);
+        if let Some(file) = state.open_chunk.clone().filter(|open| open.number == chunk.chunk_id.offset())
         {
             let extent = Extent { file, offset: chunk.size + PROPOSAL_OFFSET };
-            known
+            state
                 .unapplied
-                .insert(id.index, AppendedEntry { id, extent, at: Instant::now(), is_written });
+                .insert(id.index, AppendedEntry { id, extent, appended_at: Instant::now(), is_written });
         }
     }
 
     /// The extent of the proposal that is applied next, once it is written.
-    pub(crate) async fn take(&self, applied: LogId) -> Option<Extent> {
+    pub(crate) async fn take_when_written(&self, applied: LogId) -> Option<Extent> {
         // Earlier ones were truncated, or replaced by a snapshot.
         let last = lock(&self.state).unapplied.extract_if(..=applied.index, |_, _| true).last();
-        let (_, AppendedEntry { extent, at, mut is_written, .. }) =
+        let (_, AppendedEntry { extent, appended_at, mut is_written, .. }) =
             last.filter(|(_, it)| it.id == applied)?;
-        timeout_at(at + WRITE_TIMEOUT, is_written.wait_for(|is| *is)).await.ok()?.ok()?;
+        timeout_at(appended_at + WRITE_TIMEOUT, is_written.wait_for(|is| *is)).await.ok()?.ok()?;
         Some(extent)
     }
 }
 
-fn warn(path: &Path, error: &io::Error) {
+fn warn_link_failed(path: &Path, error: &io::Error) {
     tracing::warn!(?path, %error, "cannot link a file of the Raft log; its task data is written a second time");
 }
 

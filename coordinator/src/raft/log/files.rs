@@ -13,46 +13,46 @@ use raft_log::RaftLog;
 use tokio::sync::watch;
 
 use super::extents::Extents;
-use super::record::{FirstFailure, Records};
-use super::sizes::Sizes;
+use super::record::{FirstFailure, RecordTypes};
+use super::sizes::EntrySizes;
 
 /// An upper bound on the size of a record, not counting the entry's body.
 pub(super) const RECORD_OVERHEAD_BYTES: u64 = 128;
 
 #[derive(Debug)]
 pub(super) struct OpenLog {
-    pub(super) log: RaftLog<Records>,
-    pub(super) sizes: Sizes,
+    pub(super) log: RaftLog<RecordTypes>,
+    pub(super) sizes: EntrySizes,
     pub(super) extents: Extents,
     /// A lower bound on the free space in the open chunk. It is cached, because getting the exact
     /// figure collects the statistics of all chunks.
-    room_bytes: u64,
+    chunk_free_bytes: u64,
 }
 
-type Write = Box<dyn FnOnce(&mut OpenLog) -> io::Result<()> + Send>;
+type DeferredWrite = Box<dyn FnOnce(&mut OpenLog) -> io::Result<()> + Send>;
 
 /// The open log. Dropping it completes the deferred writes.
 #[derive(Debug)]
 pub(super) struct Files {
     shared: Arc<Shared>,
     /// `None` only during the drop.
-    thread: Option<(mpsc::Sender<Write>, JoinHandle<()>)>,
+    thread: Option<(mpsc::Sender<DeferredWrite>, JoinHandle<()>)>,
 }
 
 #[derive(Debug)]
 struct Shared {
-    content: RwLock<OpenLog>,
+    open_log: RwLock<OpenLog>,
     /// The number of deferred writes that are not done.
-    deferred: watch::Sender<usize>,
+    deferred_writes: watch::Sender<usize>,
     failure: FirstFailure,
 }
 
 impl Files {
-    pub(super) fn new(log: RaftLog<Records>, sizes: Sizes, extents: Extents) -> io::Result<Self> {
+    pub(super) fn new(log: RaftLog<RecordTypes>, sizes: EntrySizes, extents: Extents) -> io::Result<Self> {
         extents.link_open_chunk(&log);
-        let content = RwLock::new(OpenLog { log, sizes, extents, room_bytes: 0 });
-        let (deferred, failure) = Default::default();
-        let shared = Arc::new(Shared { content, deferred, failure });
+        let open_log = RwLock::new(OpenLog { log, sizes, extents, chunk_free_bytes: 0 });
+        let (deferred_writes, failure) = Default::default();
+        let shared = Arc::new(Shared { open_log, deferred_writes, failure });
         // Unbounded, because Raft's thread must not block. Only a few appends are in flight until
         // one is synced.
         let (queue, writes) = mpsc::channel();
@@ -74,10 +74,10 @@ impl Files {
     pub(super) async fn read(&self) -> io::Result<RwLockReadGuard<'_, OpenLog>> {
         if self.is_deferring() {
             // This cannot fail: `self` holds the sender.
-            _ = self.shared.deferred.subscribe().wait_for(|writes| *writes == 0).await;
+            _ = self.shared.deferred_writes.subscribe().wait_for(|writes| *writes == 0).await;
         }
         self.failure().check()?;
-        self.shared.content.read().map_err(panicked)
+        self.shared.open_log.read().map_err(poisoned_error)
     }
 
     /// Carries out a write of at most `bytes`, after all earlier ones. If a deferred write fails,
@@ -90,23 +90,23 @@ impl Files {
         let is_deferring = self.is_deferring();
         self.failure().check()?;
         if !is_deferring {
-            let mut content = self.shared.content.write().map_err(panicked)?;
+            let mut content = self.shared.open_log.write().map_err(poisoned_error)?;
             if content.reserve(bytes) {
-                return write(&mut content).map_err(|error| self.failure().or(error));
+                return write(&mut content).map_err(|error| self.failure().first_or(error));
             }
         }
-        self.shared.deferred.send_modify(|writes| *writes += 1);
+        self.shared.deferred_writes.send_modify(|writes| *writes += 1);
         let queued = self.thread.as_ref().and_then(|(queue, _)| queue.send(Box::new(write)).ok());
-        queued.ok_or_else(|| panicked(()))
+        queued.ok_or_else(|| poisoned_error(()))
     }
 
     /// The error that has ended the writer thread, if one has. Blocks until that thread is idle.
     pub(super) fn writer_failure(&self) -> Option<io::Error> {
-        self.shared.content.read().ok()?.log.wait_worker_idle().err()
+        self.shared.open_log.read().ok()?.log.wait_worker_idle().err()
     }
 
     fn is_deferring(&self) -> bool {
-        *self.shared.deferred.borrow() > 0
+        *self.shared.deferred_writes.borrow() > 0
     }
 }
 
@@ -120,33 +120,33 @@ impl Drop for Files {
 }
 
 impl Shared {
-    fn write_deferred(&self, write: Write) {
-        let content = self.failure.check().and_then(|()| self.content.write().map_err(panicked));
+    fn write_deferred(&self, write: DeferredWrite) {
+        let content = self.failure.check().and_then(|()| self.open_log.write().map_err(poisoned_error));
         let written = content.and_then(|mut content| {
             write(&mut content).inspect(|()| content.extents.link_open_chunk(&content.log))
         });
         if let Err(error) = written {
             self.failure.record(&error);
         }
-        self.deferred.send_modify(|writes| *writes -= 1);
+        self.deferred_writes.send_modify(|writes| *writes -= 1);
     }
 }
 
 impl OpenLog {
     /// Counts `bytes` against the open chunk. Returns whether it has room left afterwards.
     fn reserve(&mut self, bytes: u64) -> bool {
-        if self.room_bytes <= bytes {
+        if self.chunk_free_bytes <= bytes {
             let chunk_bytes = self.log.config().wal.chunk_max_size() as u64;
-            self.room_bytes = chunk_bytes.saturating_sub(self.log.stat().open_chunk.size);
+            self.chunk_free_bytes = chunk_bytes.saturating_sub(self.log.stat().open_chunk.size);
         }
-        self.room_bytes = self.room_bytes.saturating_sub(bytes);
-        self.room_bytes > 0
+        self.chunk_free_bytes = self.chunk_free_bytes.saturating_sub(bytes);
+        self.chunk_free_bytes > 0
     }
 }
 
 /// A write that panicked may have left half a step behind: the node must stop, as after a failed
 /// write.
-fn panicked<E>(_: E) -> io::Error {
+fn poisoned_error<E>(_: E) -> io::Error {
     io::Error::other("an earlier write to the raft log panicked; this is a bug in allhands")
 }
 
@@ -158,7 +158,7 @@ mod tests {
 
     fn open(dir: &tempfile::TempDir) -> Files {
         let config = raft_log::Config::new(dir.path().to_str().unwrap());
-        Files::new(RaftLog::open(Arc::new(config)).unwrap(), Sizes::default(), Extents::default())
+        Files::new(RaftLog::open(Arc::new(config)).unwrap(), EntrySizes::default(), Extents::default())
             .unwrap()
     }
 

@@ -67,7 +67,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (first, end) = bounds(&range);
+        let (first, end) = half_open_bounds(&range);
         let reader = &*self;
         // Applied in order, so a part is read only when the part before it has been taken.
         let parts = stream::try_unfold(first, move |start| async move {
@@ -86,7 +86,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
 }
 
 /// The first index of `range`, and the one after its last.
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(start) => start.saturating_add(1),

@@ -27,7 +27,7 @@ use crate::raft::types::{ENTRY_BYTES_MAX, LogId, Payload, Proposal, TypeConfig, 
 
 /// The type family that `raft-log` is opened with.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Records;
+pub(crate) struct RecordTypes;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RecordId(pub(crate) LogId);
@@ -68,7 +68,7 @@ impl FirstFailure {
     }
 
     /// The first failure, or `error` if there was none.
-    pub(crate) fn or(&self, error: io::Error) -> io::Error {
+    pub(crate) fn first_or(&self, error: io::Error) -> io::Error {
         self.check().err().unwrap_or(error)
     }
 }
@@ -91,7 +91,7 @@ impl Drop for FlushCallback {
     fn drop(&mut self) {
         if let Some(waiting) = self.listener.take() {
             let stopped = io::Error::other("the writer of the raft log has stopped");
-            waiting.notify(Err(self.failure.or(stopped)));
+            waiting.notify(Err(self.failure.first_or(stopped)));
         }
     }
 }
@@ -111,7 +111,7 @@ impl FlushListener {
     }
 }
 
-impl raft_log::Types for Records {
+impl raft_log::Types for RecordTypes {
     type LogId = RecordId;
     type LogPayload = Body;
     type Vote = RecordVote;
@@ -176,14 +176,14 @@ impl Encode for Body {
         let (kind, bytes): (u8, &[u8]) = match &self.0 {
             Payload::Blank => (0, &[]),
             Payload::Normal(Proposal(bytes)) => (1, bytes),
-            Payload::Membership(given) => {
-                layout::put_membership(given, &mut membership)?;
+            Payload::Membership(stored) => {
+                layout::put_membership(stored, &mut membership)?;
                 (2, &membership)
             }
         };
         let length = u32::try_from(bytes.len())
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let head = body_head(kind, length);
+        let head = encode_body_header(kind, length);
         w.write_all(&head)?;
         w.write_all(bytes)?;
         Ok(head.len() + bytes.len())
@@ -192,17 +192,17 @@ impl Encode for Body {
 
 impl Decode for Body {
     fn decode<R: Read>(mut r: R) -> io::Result<Self> {
-        let mut given = [0; BODY_HEAD_BYTES];
-        r.read_exact(&mut given)?;
-        let mut head = ByteReader(&given);
+        let mut stored = [0; BODY_HEAD_BYTES];
+        r.read_exact(&mut stored)?;
+        let mut head = ByteReader(&stored);
         let kind = head.u8()?;
         let length = head.u32()?;
-        if given != body_head(kind, length) {
-            return Err(invalid("a log entry's header does not match its checksum".to_owned()));
+        if stored != encode_body_header(kind, length) {
+            return Err(invalid_data("a log entry's header does not match its checksum".to_owned()));
         }
         let length = length as usize;
         if length > ENTRY_BYTES_MAX {
-            return Err(invalid(format!(
+            return Err(invalid_data(format!(
                 "a log entry has {length} bytes, the limit is {ENTRY_BYTES_MAX}"
             )));
         }
@@ -214,8 +214,8 @@ impl Decode for Body {
             0 => Ok(Self(Payload::Blank)),
             1 => Ok(Self(Payload::Normal(Proposal(bytes.into())))),
             2 => layout::read_membership(&mut ByteReader(&bytes))
-                .map(|given| Self(Payload::Membership(given))),
-            other => Err(invalid(format!(
+                .map(|stored| Self(Payload::Membership(stored))),
+            other => Err(invalid_data(format!(
                 "a log entry is of unknown kind {other}; if a newer allhands wrote it, keep the data and upgrade instead"
             ))),
         }
@@ -231,12 +231,12 @@ impl Encode for NoUserData {
 
 impl Decode for NoUserData {
     fn decode<R: Read>(mut r: R) -> io::Result<Self> {
-        let mut given = [0; NO_USER_DATA.len()];
-        r.read_exact(&mut given)?;
-        if given == NO_USER_DATA {
+        let mut stored = [0; NO_USER_DATA.len()];
+        r.read_exact(&mut stored)?;
+        if stored == NO_USER_DATA {
             Ok(Self)
         } else {
-            Err(invalid(
+            Err(invalid_data(
                 "invalid checkpoint in the Raft log: an unused field has an unexpected value"
                     .to_owned(),
             ))
@@ -249,7 +249,7 @@ const BODY_HEAD_BYTES: usize = 9;
 /// The offset of a proposal in its record. `raft-log` starts each record with a four-byte type.
 pub(super) const PROPOSAL_OFFSET: u64 = (4 + LOG_ID_BYTES + BODY_HEAD_BYTES) as u64;
 
-fn body_head(kind: u8, length: u32) -> [u8; BODY_HEAD_BYTES] {
+fn encode_body_header(kind: u8, length: u32) -> [u8; BODY_HEAD_BYTES] {
     let mut head = [0; BODY_HEAD_BYTES];
     head[0] = kind;
     head[1..5].copy_from_slice(&length.to_le_bytes());
@@ -258,6 +258,6 @@ fn body_head(kind: u8, length: u32) -> [u8; BODY_HEAD_BYTES] {
     head
 }
 
-fn invalid(what: String) -> io::Error {
+fn invalid_data(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }

@@ -8,42 +8,42 @@ use std::collections::VecDeque;
 
 /// Sizes of the entries `first..first + bytes.len()`.
 #[derive(Debug, Default)]
-pub(crate) struct Sizes {
-    first: u64,
-    bytes: VecDeque<u32>,
+pub(crate) struct EntrySizes {
+    first_index: u64,
+    sizes: VecDeque<u32>,
 }
 
-impl Sizes {
+impl EntrySizes {
     /// Records an entry. A gap (after a snapshot was installed) or an overwrite restarts from that
     /// index.
     pub(crate) fn append(&mut self, index: u64, bytes: u64) {
-        if index != self.next() {
-            if index > self.next() || index < self.first {
-                self.bytes.clear();
-                self.first = index;
+        if index != self.next_index() {
+            if index > self.next_index() || index < self.first_index {
+                self.sizes.clear();
+                self.first_index = index;
             } else {
                 self.truncate(index);
             }
         }
-        self.bytes.push_back(u32::try_from(bytes).unwrap_or(u32::MAX));
+        self.sizes.push_back(u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
     /// Forgets entry `index` and all after it.
     pub(crate) fn truncate(&mut self, index: u64) {
-        self.bytes
-            .truncate(usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX));
+        self.sizes
+            .truncate(usize::try_from(index.saturating_sub(self.first_index)).unwrap_or(usize::MAX));
     }
 
     /// Forgets all entries up to and including `index`.
     pub(crate) fn purge(&mut self, index: u64) {
-        while self.first <= index && self.bytes.pop_front().is_some() {
-            self.first += 1;
+        while self.first_index <= index && self.sizes.pop_front().is_some() {
+            self.first_index += 1;
         }
-        self.first = self.first.max(index.saturating_add(1));
+        self.first_index = self.first_index.max(index.saturating_add(1));
     }
 
     /// Bytes of the entries `start..end` that are here.
-    pub(crate) fn between(&self, start: u64, end: u64) -> u64 {
+    pub(crate) fn bytes_between(&self, start: u64, end: u64) -> u64 {
         self.range(start, end).map(|(_, bytes)| bytes).sum()
     }
 
@@ -60,18 +60,18 @@ impl Sizes {
         end
     }
 
-    fn next(&self) -> u64 {
-        self.first + self.bytes.len() as u64
+    fn next_index(&self) -> u64 {
+        self.first_index + self.sizes.len() as u64
     }
 
     fn range(&self, start: u64, end: u64) -> impl DoubleEndedIterator<Item = (u64, u64)> + '_ {
-        let slot = |index: u64| (index.clamp(self.first, self.next()) - self.first) as usize;
+        let slot = |index: u64| (index.clamp(self.first_index, self.next_index()) - self.first_index) as usize;
         let from = slot(start);
         let to = slot(end).max(slot(start));
-        self.bytes
+        self.sizes
             .range(from..to)
             .enumerate()
-            .map(move |(at, bytes)| (self.first + (from + at) as u64, u64::from(*bytes)))
+            .map(move |(at, bytes)| (self.first_index + (from + at) as u64, u64::from(*bytes)))
     }
 }
 
@@ -79,8 +79,8 @@ impl Sizes {
 mod tests {
     use super::*;
 
-    fn of(first: u64, bytes: &[u64]) -> Sizes {
-        let mut sizes = Sizes::default();
+    fn of(first: u64, bytes: &[u64]) -> EntrySizes {
+        let mut sizes = EntrySizes::default();
         sizes.purge(first - 1);
         for (at, bytes) in bytes.iter().enumerate() {
             sizes.append(first + at as u64, *bytes);
@@ -94,17 +94,17 @@ mod tests {
         assert_eq!(sizes.end_within_budget(5, 9, 20), 7);
         assert_eq!(sizes.end_within_budget(8, 9, 20), 9);
         assert_eq!(sizes.end_within_budget(5, 9, 1000), 9);
-        assert_eq!(sizes.between(6, 8), 20);
+        assert_eq!(sizes.bytes_between(6, 8), 20);
     }
 
     #[test]
     fn byte_count_of_the_raft_log_stays_correct_after_truncation_and_purge() {
         let mut sizes = of(5, &[1, 2, 3, 4]);
         sizes.truncate(7);
-        assert_eq!(sizes.between(0, 100), 3);
+        assert_eq!(sizes.bytes_between(0, 100), 3);
         sizes.purge(5);
-        assert_eq!(sizes.between(0, 100), 2);
+        assert_eq!(sizes.bytes_between(0, 100), 2);
         sizes.append(20, 9);
-        assert_eq!(sizes.between(0, 100), 9);
+        assert_eq!(sizes.bytes_between(0, 100), 9);
     }
 }

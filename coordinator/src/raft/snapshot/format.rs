@@ -20,7 +20,7 @@ use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
 
 const MAGIC: &[u8] = b"AHSNAP01";
 const DIGEST_BYTES: usize = 32;
-const PLACE_BYTES: usize = 8 + 4 + 32 + 8 + 8;
+const SEGMENT_RECORD_BYTES: usize = 8 + 4 + 32 + 8 + 8;
 
 /// A state file, read and checked.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct SnapshotFile {
     pub meta: SnapshotMeta,
     pub state: Bytes,
     /// Where the segments are in the snapshot's own directory, if it has them.
-    pub places: Vec<SegmentPlace>,
+    pub segment_places: Vec<SegmentPlace>,
 }
 
 /// Writes what [`SnapshotFile::decode`] reads.
@@ -62,25 +62,25 @@ pub fn write_state_file(
 
 impl SnapshotFile {
     pub fn decode(file: Bytes) -> io::Result<Self> {
-        let content = file.len().checked_sub(DIGEST_BYTES).ok_or_else(damaged)?;
+        let content = file.len().checked_sub(DIGEST_BYTES).ok_or_else(damaged_error)?;
         if blake3::hash(&file[..content]) != file[content..] {
-            return Err(damaged());
+            return Err(damaged_error());
         }
         let mut bytes = ByteReader(&file[..content]);
         if bytes.take(MAGIC.len())? != MAGIC {
-            return Err(damaged());
+            return Err(damaged_error());
         }
         let meta_length = bytes.u32()? as usize;
         let meta = decode_meta(bytes.take(meta_length)?)?;
-        let state_length = usize::try_from(bytes.u64()?).map_err(|_| damaged())?;
+        let state_length = usize::try_from(bytes.u64()?).map_err(|_| damaged_error())?;
         let state = file.slice_ref(bytes.take(state_length)?);
-        let count = usize::try_from(bytes.u64()?).map_err(|_| damaged())?;
-        if bytes.0.len() != count.saturating_mul(PLACE_BYTES) {
-            return Err(damaged());
+        let count = usize::try_from(bytes.u64()?).map_err(|_| damaged_error())?;
+        if bytes.0.len() != count.saturating_mul(SEGMENT_RECORD_BYTES) {
+            return Err(damaged_error());
         }
-        let places = (0..count).map(|_| read_place(&mut bytes)).collect::<io::Result<_>>()?;
+        let segment_places = (0..count).map(|_| read_place(&mut bytes)).collect::<io::Result<_>>()?;
         bytes.expect_end()?;
-        Ok(Self { meta, state, places })
+        Ok(Self { meta, state, segment_places })
     }
 }
 
@@ -121,11 +121,11 @@ fn read_optional_log_id(bytes: &mut ByteReader<'_>) -> io::Result<Option<LogId>>
     match bytes.u8()? {
         0 => Ok(None),
         1 => layout::read_log_id(bytes).map(Some),
-        _ => Err(damaged()),
+        _ => Err(damaged_error()),
     }
 }
 
-fn damaged() -> io::Error {
+fn damaged_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the snapshot is incomplete or damaged")
 }
 
@@ -159,7 +159,7 @@ mod tests {
         write_state_file(&mut out, &meta, &Bytes::from_static(b"state"), &places).unwrap();
         assert_eq!(&out[..8], MAGIC);
         let back = SnapshotFile::decode(out.clone().into()).unwrap();
-        assert_eq!((back.meta, &back.state[..], back.places), (meta, &b"state"[..], places));
+        assert_eq!((back.meta, &back.state[..], back.segment_places), (meta, &b"state"[..], places));
         for at in 0..out.len() {
             let mut flipped = out.clone();
             flipped[at] ^= 1;
