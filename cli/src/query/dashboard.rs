@@ -66,7 +66,7 @@ pub(crate) fn show_dashboard(query: &QueryArgs) -> anyhow::Result<()> {
 }
 
 fn serve_local_history(json: bool) -> anyhow::Result<()> {
-    let pages = allhands_dashboard::serve_programs(source::open_local_history()?, |link| {
+    let pages = allhands_dashboard::serve_local_programs(source::open_local_history()?, |link| {
         output::notice(
             "No cluster is configured, so the dashboard shows your local runs until Ctrl-C. This \
              login link works once:",

@@ -18,7 +18,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 
-use crate::layout::Problem;
+use crate::layout::ErrorPage;
 use crate::listener::Peer;
 use crate::site::{Site, Viewer};
 
@@ -30,14 +30,14 @@ pub(crate) async fn check_origin(
     Extension(peer): Extension<Peer>,
     request: Request,
     next: Next,
-) -> Result<Response, Problem> {
+) -> Result<Response, ErrorPage> {
     let host = header_text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
-    let host = host.ok_or_else(|| Problem::forbidden("The request has no valid Host header."))?;
+    let host = host.ok_or_else(|| ErrorPage::forbidden("The request has no valid Host header."))?;
     if site.address.ip().is_loopback() {
         // DNS rebinding: any site can point its own name at loopback.
         let name = host.host().trim_matches(['[', ']']);
         if name != "localhost" && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
-            return Err(Problem::forbidden(
+            return Err(ErrorPage::forbidden(
                 "Open the dashboard at localhost or 127.0.0.1: other host names are refused.",
             ));
         }
@@ -46,7 +46,7 @@ pub(crate) async fn check_origin(
     }
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, origin)| origin == host);
     if !request.method().is_safe() && !header_text(&request, &header::ORIGIN).is_none_or(is_own) {
-        return Err(Problem::forbidden(
+        return Err(ErrorPage::forbidden(
             "This request is refused because it came from another website.",
         ));
     }
@@ -59,7 +59,7 @@ pub(crate) async fn authenticate(
     Extension(peer): Extension<Peer>,
     mut request: Request,
     next: Next,
-) -> Result<Response, Problem> {
+) -> Result<Response, ErrorPage> {
     let cookies = header_text(&request, &header::COOKIE).unwrap_or_default().split("; ");
     let mut logins =
         cookies.filter_map(|one| site.logins.holder(one.strip_prefix(&cookie_prefix(&site))?));
@@ -87,8 +87,8 @@ pub(crate) async fn log_in(
     State(site): State<Arc<Site>>,
     Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
-) -> Result<impl IntoResponse, Problem> {
-    let secret = site.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFETIME));
+) -> Result<impl IntoResponse, ErrorPage> {
+    let secret = site.redeem_ticket(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFETIME));
     let secret =
         secret.ok_or_else(|| login_required("This link was already used, or has expired."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
@@ -124,7 +124,7 @@ fn header_text<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
     request.headers().get(name)?.to_str().ok()
 }
 
-fn login_required(why: &str) -> Problem {
+fn login_required(why: &str) -> ErrorPage {
     let text = format!("{why} Run `allhands dashboard`, and open the link that it prints.");
-    Problem { status: StatusCode::UNAUTHORIZED, text }
+    ErrorPage { status: StatusCode::UNAUTHORIZED, text }
 }

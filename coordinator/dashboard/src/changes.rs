@@ -20,13 +20,13 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Events per connection. The browser then reconnects, which checks its access again and updates
 /// the other coordinators' URLs.
-const EVENTS_MAX: u32 = 60;
+const EVENTS_PER_CONNECTION: u32 = 60;
 
 pub(crate) async fn stream(
     State(site): State<Arc<Site>>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let others = other_dashboards(&site).await;
-    Sse::new(stream::iter(0..EVENTS_MAX).then(move |number| {
+    Sse::new(stream::iter(0..EVENTS_PER_CONNECTION).then(move |number| {
         let site = Arc::clone(&site);
         let others = others.clone();
         async move {

@@ -10,25 +10,25 @@ use allhands_history::{Run, StoredJob};
 use crate::site::{Site, Viewer};
 
 /// Limit on the finished jobs that are considered, newest first.
-const FINISHED_MAX: usize = 1000;
+const FINISHED_JOBS_MAX: usize = 1000;
 
 /// Limit on the running jobs that are read. Each is a request to the leader.
-const RUNNING_MAX: usize = 16;
+const RUNNING_JOBS_MAX: usize = 16;
 
 /// Limit on the details that are read for all these jobs together: a quarter of the most that one
 /// job may have.
-const BYTES_MAX: u64 = 8 << 20;
+const DETAILS_BYTES_MAX: u64 = 8 << 20;
 
 /// The summary of each concurrent job, and the location of its attempts if they are to be read.
 #[derive(Debug, Default)]
-pub(crate) struct ConcurrentJobs(Vec<(Summary, Option<Attempts>)>);
+pub(crate) struct ConcurrentJobs(Vec<(Summary, Option<AttemptSources>)>);
 
-type Attempts = (StoredJob, Option<LiveJob>);
+type AttemptSources = (StoredJob, Option<LiveJob>);
 
 impl ConcurrentJobs {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
         let history = site.history();
-        let mut all = match site.ask(viewer, AdminRequest::RunningJobs).await {
+        let mut all = match site.ask_leader(viewer, AdminRequest::RunningJobs).await {
             Ok(AdminResponse::Summaries(running)) => running.jobs,
             _ => Vec::new(),
         };
@@ -39,25 +39,25 @@ impl ConcurrentJobs {
         let Some(own) = own.filter(|own| viewer.can_see(own)) else { return Self::default() };
         all.retain(|other| overlap(&own, other));
         let mut lives = Vec::new();
-        for other in all.iter().take(RUNNING_MAX) {
+        for other in all.iter().take(RUNNING_JOBS_MAX) {
             lives.push(
-                site.ask(viewer, AdminRequest::LiveJob(other.job))
+                site.ask_leader(viewer, AdminRequest::LiveJob(other.job))
                     .await
                     .ok()
                     .and_then(AdminResponse::into_live_job),
             );
         }
         if !lives.is_empty() {
-            site.catch_up().await;
+            site.sync_history().await;
         }
         let running: Vec<_> = all.iter().map(|one| one.job).collect();
         let unasked = lives.len()..running.len();
         let is_wanted =
             move |other: &Summary| overlap(&own, other) && !running.contains(&other.job);
-        all.extend(history.finished_jobs(FINISHED_MAX, is_wanted).await.jobs);
+        all.extend(history.finished_jobs(FINISHED_JOBS_MAX, is_wanted).await.jobs);
         let mut found = Vec::new();
         let mut lives = lives.into_iter();
-        let mut room = BYTES_MAX;
+        let mut room = DETAILS_BYTES_MAX;
         for (place, other) in all.into_iter().enumerate() {
             let stored = history.locate_job(other.job).await;
             let live = lives.next().flatten();
@@ -69,7 +69,7 @@ impl ConcurrentJobs {
     }
 
     /// Reads the jobs' attempts from disk, and computes when each job occupied slots.
-    pub(crate) fn read(self, run: &Run, viewer: &Viewer) -> Vec<ConcurrentJob> {
+    pub(crate) fn read_slot_usage(self, run: &Run, viewer: &Viewer) -> Vec<ConcurrentJob> {
         let each = self.0.into_iter().map(|(summary, attempts)| {
             let mut neighbour = match attempts.and_then(|(stored, live)| stored.run(live)) {
                 Some(other) => ConcurrentJob::of(&other, run),

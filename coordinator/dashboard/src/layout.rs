@@ -12,7 +12,7 @@ use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 use serde::Serialize;
 
-const SECTIONS: [(&str, &str); 4] =
+const NAV_SECTIONS: [(&str, &str); 4] =
     [("Jobs", "/"), ("Workers", "/workers"), ("Data", "/data"), ("Coordinators", "/coordinators")];
 
 /// The content of a page, which is rendered inside the common layout.
@@ -51,7 +51,7 @@ impl IntoResponse for Page {
                     header {
                         a.brand href="/" { img src="/icon.svg" alt="" width="20" height="20"; "allhands" }
                         nav aria-label="Cluster" {
-                            @for (name, path) in SECTIONS {
+                            @for (name, path) in NAV_SECTIONS {
                                 a href=(path) aria-current=[(path == self.section).then_some("page")] { (name) }
                             }
                         }
@@ -69,12 +69,12 @@ impl IntoResponse for Page {
 
 /// An error page: what went wrong, and what to do.
 #[derive(Debug, Clone)]
-pub(crate) struct Problem {
+pub(crate) struct ErrorPage {
     pub(crate) status: StatusCode,
     pub(crate) text: String,
 }
 
-impl Problem {
+impl ErrorPage {
     pub(crate) fn not_found(text: impl Into<String>) -> Self {
         Self { status: StatusCode::NOT_FOUND, text: text.into() }
     }
@@ -89,7 +89,7 @@ impl Problem {
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ErrorPage {
     fn into_response(self) -> Response {
         let title = self.status.canonical_reason().unwrap_or_default();
         let is_transient = self.status == StatusCode::SERVICE_UNAVAILABLE;
@@ -152,7 +152,7 @@ pub(crate) fn badge(state: &str) -> Markup {
     html! { span.badge data-state=(state) { (state) } }
 }
 
-pub(crate) fn search(text: &str, hint: &str) -> Markup {
+pub(crate) fn search_box(text: &str, hint: &str) -> Markup {
     html! { form role="search" { input type="search" name="q" value=(text) placeholder=(hint) aria-label=(hint) data-key="/"; } }
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn matches_search(search: &str, text: impl FnOnce() -> String) -> boo
 }
 
 /// A time in UTC. The script converts it to the browser's zone.
-pub(crate) fn time(ms: u64) -> Markup {
+pub(crate) fn time_element(ms: u64) -> Markup {
     let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
     html! { time datetime=(text) { (text) } }
 }
@@ -175,7 +175,7 @@ pub(crate) fn percent(share: f64) -> String {
 }
 
 /// A progress bar of the ended tasks out of `total`. Renders nothing if the total is unknown.
-pub(crate) fn progress(counts: &Counts, total: Option<u64>) -> Markup {
+pub(crate) fn progress_bar(counts: &Counts, total: Option<u64>) -> Markup {
     let Some(tasks) = total else { return html! {} };
     let Counts { done, failed, cancelled, .. } = *counts;
     let parts = [("idle", done + failed + cancelled), ("fails", done + failed), ("runs", done)];
@@ -198,6 +198,6 @@ pub(crate) fn job_duration(job: &Summary) -> Markup {
 
 /// Whether a job ended long enough ago that its last attempts and its report have arrived.
 pub(crate) fn is_settled(job: &Summary) -> bool {
-    const SETTLED_MS: u64 = 3000;
-    job.ended_ms.is_some_and(|ended_ms| ended_ms + SETTLED_MS < now_ms())
+    const SETTLE_TIME_MS: u64 = 3000;
+    job.ended_ms.is_some_and(|ended_ms| ended_ms + SETTLE_TIME_MS < now_ms())
 }

@@ -42,7 +42,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use listener::Limits;
-use site::{Site, Source};
+use site::{Site, DataSource};
 
 /// How long the login link to the dashboard of local programs is valid.
 const TICKET_LIFETIME: Duration = Duration::from_hours(1);
@@ -87,7 +87,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
         _ => format!("https://{address}"),
     });
     let is_open = address.ip().is_loopback() && !needs_login;
-    let site = Site::new(Source::Cluster(Box::new(observer), identity), address, is_open);
+    let site = Site::new(DataSource::Cluster(Box::new(observer), identity), address, is_open);
     let tls = Some(TlsAcceptor::from(Arc::new(tls)));
     match listener::serve(listener, tls, router(site).merge(open), Limits::DEFAULT).await {}
 }
@@ -98,7 +98,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
 ///
 /// # Errors
 /// There is no port, or no random bytes.
-pub async fn serve_programs(
+pub async fn serve_local_programs(
     programs: LocalPrograms,
     announce: impl FnOnce(String),
 ) -> io::Result<()> {
@@ -109,7 +109,7 @@ pub async fn serve_programs(
     let ticket =
         ticket.ok_or_else(|| io::Error::other("cannot get random bytes from the system"))?;
     announce(format!("http://{address}/login/{ticket}"));
-    let site = Site::new(Source::Programs(programs, tickets), address, false);
+    let site = Site::new(DataSource::Programs(programs, tickets), address, false);
     match listener::serve(listener, None, router(site), Limits::DEFAULT).await {}
 }
 
@@ -124,7 +124,7 @@ fn router(site: Site) -> Router {
         .route("/page.css", asset("text/css", include_str!("../assets/page.css")))
         .route("/page.js", asset("text/javascript", include_str!("../assets/page.js")))
         .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
-        .fallback(async || layout::Problem::not_found("There is no such page."))
+        .fallback(async || layout::ErrorPage::not_found("There is no such page."))
         .layer(map_response(access::add_security_headers))
         .with_state(site)
 }

@@ -24,7 +24,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 /// The first byte of a TLS handshake. No method of HTTP begins with it.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// Limit on the head of a request. A browser sends the cookies of all ports of a host, up to 4 KiB
 /// each.
@@ -117,7 +117,7 @@ async fn negotiate_tls(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Resul
     stream.set_nodelay(true)?;
     let mut first = [0];
     stream.peek(&mut first).await?;
-    let Some(tls) = tls.filter(|_| first == [HANDSHAKE]) else {
+    let Some(tls) = tls.filter(|_| first == [TLS_HANDSHAKE_BYTE]) else {
         return Ok((Either::Left(stream), Peer::default()));
     };
     let stream = tls.accept(stream).await?;

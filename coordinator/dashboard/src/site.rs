@@ -16,17 +16,17 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::layout::Problem;
+use crate::layout::ErrorPage;
 
 /// Limit on runs loaded at once. Loading the largest takes 200 MB and a second of CPU time.
-const RUNS_MAX: usize = 2;
+const LOADED_RUNS_MAX: usize = 2;
 
 /// How long a page waits for the history to catch up with the leader's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the data of pages comes from.
 #[derive(Debug)]
-pub(crate) enum Source {
+pub(crate) enum DataSource {
     /// The coordinator that serves them.
     Cluster(Box<Observer>, Identity),
     /// A user's programs without a cluster, and the ticket of that user's link.
@@ -35,12 +35,12 @@ pub(crate) enum Source {
 
 #[derive(Debug)]
 pub(crate) struct Site {
-    source: Source,
+    source: DataSource,
     pub(crate) address: SocketAddr,
     /// Whether anybody may view the pages without a login.
     pub(crate) allows_anonymous: bool,
     pub(crate) logins: Secrets,
-    readers: Arc<Semaphore>,
+    load_permits: Arc<Semaphore>,
 }
 
 /// The user behind a request.
@@ -73,60 +73,60 @@ impl Viewer {
 }
 
 impl Site {
-    pub(crate) fn new(source: Source, address: SocketAddr, allows_anonymous: bool) -> Self {
-        let readers = Arc::new(Semaphore::new(RUNS_MAX));
-        Self { source, address, allows_anonymous, logins: Secrets::default(), readers }
+    pub(crate) fn new(source: DataSource, address: SocketAddr, allows_anonymous: bool) -> Self {
+        let load_permits = Arc::new(Semaphore::new(LOADED_RUNS_MAX));
+        Self { source, address, allows_anonymous, logins: Secrets::default(), load_permits }
     }
 
     /// `None` without a cluster.
     pub(crate) fn observer(&self) -> Option<&Observer> {
         match &self.source {
-            Source::Cluster(observer, _) => Some(observer),
-            Source::Programs(..) => None,
+            DataSource::Cluster(observer, _) => Some(observer),
+            DataSource::Programs(..) => None,
         }
     }
 
     pub(crate) fn history(&self) -> &History {
         match &self.source {
-            Source::Cluster(observer, _) => observer.history(),
-            Source::Programs(programs, _) => programs.history(),
+            DataSource::Cluster(observer, _) => observer.history(),
+            DataSource::Programs(programs, _) => programs.history(),
         }
     }
 
     /// Redeems a login ticket, and returns the user who requested it. A ticket works once.
-    pub(crate) fn redeem(&self, ticket: &str) -> Option<Requester> {
+    pub(crate) fn redeem_ticket(&self, ticket: &str) -> Option<Requester> {
         match &self.source {
-            Source::Cluster(observer, _) => observer.redeem_ticket(ticket),
-            Source::Programs(_, tickets) => tickets.redeem(ticket),
+            DataSource::Cluster(observer, _) => observer.redeem_ticket(ticket),
+            DataSource::Programs(_, tickets) => tickets.redeem(ticket),
         }
     }
 
     pub(crate) fn is_revoked(&self, name: &str) -> bool {
-        matches!(&self.source, Source::Cluster(_, identity) if identity.is_revoked(name))
+        matches!(&self.source, DataSource::Cluster(_, identity) if identity.is_revoked(name))
     }
 
     /// Asks the leader on behalf of `viewer`.
-    pub(crate) async fn ask(
+    pub(crate) async fn ask_leader(
         &self,
         viewer: &Viewer,
         request: AdminRequest,
-    ) -> Result<AdminResponse, Problem> {
+    ) -> Result<AdminResponse, ErrorPage> {
         match &self.source {
-            Source::Cluster(observer, _) => {
-                observer.ask_leader(viewer.name(), request).await.ok_or_else(Problem::no_leader)
+            DataSource::Cluster(observer, _) => {
+                observer.ask_leader(viewer.name(), request).await.ok_or_else(ErrorPage::no_leader)
             }
-            Source::Programs(programs, _) => Ok(programs.ask(request).await),
+            DataSource::Programs(programs, _) => Ok(programs.ask(request).await),
         }
     }
 
     /// Copies the leader's newest history. Call it after asking the leader, so that the history has
     /// what the leader has dropped.
-    pub(crate) async fn catch_up(&self) {
+    pub(crate) async fn sync_history(&self) {
         match &self.source {
-            Source::Cluster(observer, _) => {
+            DataSource::Cluster(observer, _) => {
                 _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up_history()).await;
             }
-            Source::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
+            DataSource::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
         }
     }
 
@@ -137,16 +137,16 @@ impl Site {
         viewer: Viewer,
         job: JobId,
         make: impl FnOnce(&Run, &Viewer) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
-        let permit = Arc::clone(&self.readers).acquire_owned().await;
-        let response = self.ask(&viewer, AdminRequest::LiveJob(job)).await;
+    ) -> Result<T, ErrorPage> {
+        let permit = Arc::clone(&self.load_permits).acquire_owned().await;
+        let response = self.ask_leader(&viewer, AdminRequest::LiveJob(job)).await;
         let missing = response.as_ref().err().cloned().unwrap_or_else(|| {
-            Problem::not_found(format!(
+            ErrorPage::not_found(format!(
                 "There is no job {job}, or it is too old to be in the job history."
             ))
         });
         if response.is_ok() {
-            self.catch_up().await;
+            self.sync_history().await;
         }
         let stored = self.history().locate_job(job).await;
         let made = spawn_blocking(move || {
@@ -156,7 +156,7 @@ impl Site {
                 .map(|run| make(&run, &viewer))
                 .ok_or(missing)
         });
-        made.await.map_err(|_| Problem {
+        made.await.map_err(|_| ErrorPage {
             status: StatusCode::INTERNAL_SERVER_ERROR,
             text: "Cannot render this page (this is a bug in allhands).".into(),
         })?

@@ -17,7 +17,7 @@ use super::colour::Colour;
 const EDGES_MAX: usize = 120;
 
 /// Limit on the characters of a title.
-const TITLE_MAX: usize = 32;
+const TITLE_CHARS_MAX: usize = 32;
 
 /// Width of a character of the monospaced font, in pixels.
 const CHAR_WIDTH: f64 = 7.9;
@@ -26,7 +26,7 @@ const LINE_HEIGHT: f64 = 15.0;
 
 pub(crate) struct Node {
     pub(crate) title: String,
-    pub(crate) text: String,
+    pub(crate) subtitle: String,
     pub(crate) link: String,
     pub(crate) is_group: bool,
     pub(crate) has_failed: bool,
@@ -34,7 +34,7 @@ pub(crate) struct Node {
 }
 
 /// A relation's CSS class, its label, and its explanation in the legend.
-const fn names(relation: Relation) -> [&'static str; 3] {
+const fn relation_labels(relation: Relation) -> [&'static str; 3] {
     match relation {
         Relation::Child => ["child", "calls", "a task submits another"],
         Relation::Argument => ["argument", "feeds", "a task's result is an argument of another"],
@@ -53,7 +53,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
         let itself = if from == to { " itself" } else { "" };
         let relations = edges.get(&(from, to)).into_iter().flatten();
         relations
-            .map(|(relation, tasks)| match (names(*relation)[1], tasks) {
+            .map(|(relation, tasks)| match (relation_labels(*relation)[1], tasks) {
                 (word, 1) => format!("{word}{itself}"),
                 (word, _) => format!("{word}{itself} ×{}", count(*tasks)),
             })
@@ -61,7 +61,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
     };
     let nodes = nodes.iter().enumerate().filter_map(|(id, node)| {
         let node = node.as_ref()?;
-        Some((id.to_string(), node, [vec![node.text.clone()], lines(id, id)].concat()))
+        Some((id.to_string(), node, [vec![node.subtitle.clone()], lines(id, id)].concat()))
     });
     let nodes: Vec<_> = nodes.collect();
     let mut arrows: Vec<_> = edges.iter().filter(|((from, to), _)| from != to).collect();
@@ -72,13 +72,13 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
     let mut graph =
         Graph::with_options(GraphOptions { directed: true, multigraph: true, compound: true });
     for (id, node, lines) in &nodes {
-        let (width, height) = size(lines);
-        let width = width.max(title(node).chars().count() as f64 * CHAR_WIDTH) + 24.0;
+        let (width, height) = text_size(lines);
+        let width = width.max(truncated_title(node).chars().count() as f64 * CHAR_WIDTH) + 24.0;
         graph
             .set_node(id, Some(NodeLabel { width, height: height + 30.0, ..NodeLabel::default() }));
     }
     for ((from, to), _) in &arrows {
-        let (width, height) = size(&lines(*from, *to));
+        let (width, height) = text_size(&lines(*from, *to));
         let label = EdgeLabel { width, height, labelpos: LabelPos::Center, ..EdgeLabel::default() };
         graph.set_edge(from.to_string(), to.to_string(), Some(label), None);
     }
@@ -93,9 +93,9 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
                 marker id="tip" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="6" markerHeight="6" orient="auto" { path d="M0 0 8 4 0 8z" {} }
                 @for ((from, to), relations) in arrows {
                     @if let Some((edge, relation)) = graph.edge(&from.to_string(), &to.to_string(), None).zip(relations.keys().next_back()) {
-                        g.edge.(names(*relation)[0]) {
-                            path d=(curve(&edge.points)) marker-end="url(#tip)" {}
-                            (text(&lines(*from, *to), edge.x.unwrap_or_default(), edge.y.unwrap_or_default() - edge.height / 2.0))
+                        g.edge.(relation_labels(*relation)[0]) {
+                            path d=(smooth_path(&edge.points)) marker-end="url(#tip)" {}
+                            (draw_text_lines(&lines(*from, *to), edge.x.unwrap_or_default(), edge.y.unwrap_or_default() - edge.height / 2.0))
                         }
                     }
                 }
@@ -103,7 +103,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
             }
         }
         p.legend {
-            @for [class, word, meaning] in [Relation::Child, Relation::Argument, Relation::Returned].map(names) {
+            @for [class, word, meaning] in [Relation::Child, Relation::Argument, Relation::Returned].map(relation_labels) {
                 span { i.(class) {} (word) span.quiet { (meaning) } }
             }
             @if left_out > 0 { span { (left_out) " arrows with the fewest tasks are hidden to keep the graph readable." } }
@@ -124,30 +124,30 @@ fn draw_node(node: &Node, lines: &[String], place: &NodeLabel) -> Markup {
             title { (node.title) }
             @if node.is_group { (card(4.0)) }
             (card(0.0))
-            text.name x=(x) y=(top + 19.0) { (title(node)) }
-            (text(lines, x, top + 24.0))
+            text.name x=(x) y=(top + 19.0) { (truncated_title(node)) }
+            (draw_text_lines(lines, x, top + 24.0))
         }
     }
 }
 
-fn title(node: &Node) -> String {
-    match node.title.char_indices().nth(TITLE_MAX) {
+fn truncated_title(node: &Node) -> String {
+    match node.title.char_indices().nth(TITLE_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &node.title[..end]),
         None => node.title.clone(),
     }
 }
 
-fn size(lines: &[String]) -> (f64, f64) {
+fn text_size(lines: &[String]) -> (f64, f64) {
     let letters = lines.iter().map(|line| line.chars().count()).max().unwrap_or(0);
     (letters as f64 * SMALL_CHAR_WIDTH, lines.len() as f64 * LINE_HEIGHT)
 }
 
-fn text(lines: &[String], x: f64, top: f64) -> Markup {
+fn draw_text_lines(lines: &[String], x: f64, top: f64) -> Markup {
     html! { @for (number, line) in lines.iter().enumerate() { text x=(x) y=(top + 11.0 + number as f64 * LINE_HEIGHT) { (line) } } }
 }
 
 /// A smooth path through points that lie in columns.
-fn curve(points: &[Point]) -> String {
+fn smooth_path(points: &[Point]) -> String {
     let mut path =
         points.first().map(|first| format!("M{} {}", first.x, first.y)).unwrap_or_default();
     for (number, [from, to]) in points.array_windows().enumerate() {

@@ -36,14 +36,14 @@ pub(crate) struct Row<'r, 'a> {
 
 /// Bars that are drawn as one.
 struct Shape<'r, 'a> {
-    first: &'r Bar<'a>,
-    during: Range<u64>,
+    first_bar: &'r Bar<'a>,
+    interval: Range<u64>,
     tasks: u64,
-    failed: u64,
+    failed_tasks: u64,
     /// The time of its bars, without the gaps between them.
-    busy: u64,
+    busy_us: u64,
     /// The busy time of each function.
-    functions: BTreeMap<u32, u64>,
+    busy_us_by_function: BTreeMap<u32, u64>,
     is_single_bar: bool,
 }
 
@@ -68,11 +68,11 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
     let width = window.end - window.start;
     let x = |at: u64| percent((at - window.start) as f64 / width as f64);
     let narrow = width / ROW_SHAPES_MAX.min(SHAPES_MAX / rows.len()).max(1) as u64;
-    let rows: Vec<_> = rows.iter().map(|row| (row, shapes(&row.bars, window, narrow))).collect();
+    let rows: Vec<_> = rows.iter().map(|row| (row, merge_into_shapes(&row.bars, window, narrow))).collect();
     let all = || rows.iter().flat_map(|(_, shapes)| shapes);
-    let phases = all().map(|shape| shape.first.phase).filter(|phase| *phase != Phase::Running);
+    let phases = all().map(|shape| shape.first_bar.phase).filter(|phase| *phase != Phase::Running);
     let functions =
-        all().filter_map(|shape| shape.function(run)).map(|name| (Colour::of(run, name), name));
+        all().filter_map(|shape| shape.dominant_function(run)).map(|name| (Colour::for_function(run, name), name));
     let ticks = ticks(window);
     let losses = run.worker_losses().collect::<Vec<_>>();
     html! {
@@ -88,7 +88,7 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
                     div.label { (row.label) }
                     svg.bars {
                         @for shape in shapes {
-                            (shape.draw(run, &x(shape.during.start), width, row.worker.is_some()))
+                            (shape.draw(run, &x(shape.interval.start), width, row.worker.is_some()))
                         }
                         @for (at, _) in losses.iter().filter(|(at, worker)| row.worker == Some(*worker) && window.contains(at)) {
                             g.mark { text x=(x(*at)) dx="5" y="15" { "✕ worker lost" } }
@@ -99,7 +99,7 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
         }
         p.legend {
             @for (colour, name) in functions.collect::<BTreeSet<_>>() { span { i.(colour.class()) {} (short_name(name)) } }
-            @for phase in phases.collect::<BTreeSet<_>>() { span { i.(class(phase)) {} (phase.text()) @if phase == Phase::Blocked { " after starting" } } }
+            @for phase in phases.collect::<BTreeSet<_>>() { span { i.(css_class(phase)) {} (phase.text()) @if phase == Phase::Blocked { " after starting" } } }
             span.quiet { "Drag to zoom." }
         }
     }
@@ -108,17 +108,17 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
 impl Shape<'_, '_> {
     /// The function with the most run time in this shape. `None` unless the shape shows running
     /// tasks.
-    fn function<'n>(&self, run: &'n Run) -> Option<&'n str> {
-        let (most, _) = self.functions.iter().max_by_key(|(_, us)| **us)?;
+    fn dominant_function<'n>(&self, run: &'n Run) -> Option<&'n str> {
+        let (most, _) = self.busy_us_by_function.iter().max_by_key(|(_, us)| **us)?;
         let name = run.functions.get(*most as usize).map_or("?", String::as_str);
-        (self.first.phase == Phase::Running).then_some(name)
+        (self.first_bar.phase == Phase::Running).then_some(name)
     }
 
     fn draw(&self, run: &Run, x: &str, width: u64, is_track: bool) -> Markup {
-        let Bar { span, phase, .. } = self.first;
-        let us = self.during.end - self.during.start;
+        let Bar { span, phase, .. } = self.first_bar;
+        let us = self.interval.end - self.interval.start;
         let (who, what) = match self.is_single_bar {
-            true => (run.title(span), self.first.text(run)),
+            true => (run.title(span), self.first_bar.text(run)),
             false if is_track => (format!("{} tasks", count(self.tasks)), phase.text().into()),
             false => ("several tasks".into(), phase.text().into()),
         };
@@ -126,17 +126,17 @@ impl Shape<'_, '_> {
             true => task_link(run.summary.job, span.stretch.first_task()),
             false => format!(
                 "/jobs/{}/timeline?from={}&to={}",
-                run.summary.job, self.during.start, self.during.end
+                run.summary.job, self.interval.start, self.interval.end
             ),
         };
         let share = (us as f64 / width as f64).max(0.001);
-        let is_sparse = is_track && self.busy < us / 2;
-        let partly_failed = *phase == Phase::Running && self.failed > 0;
+        let is_sparse = is_track && self.busy_us < us / 2;
+        let partly_failed = *phase == Phase::Running && self.failed_tasks > 0;
         let colour =
-            self.function(run).map_or_else(|| class(*phase), |name| Colour::of(run, name).class());
+            self.dominant_function(run).map_or_else(|| css_class(*phase), |name| Colour::for_function(run, name).class());
         html! {
             a.(colour).sparse[is_sparse] href=(link) tabindex="-1" {
-                title { (who) ": " (what) ", " (duration(us.min(self.busy))) @if partly_failed { "; " (count(self.failed)) " failed" } }
+                title { (who) ": " (what) ", " (duration(us.min(self.busy_us))) @if partly_failed { "; " (count(self.failed_tasks)) " failed" } }
                 rect.edged[share > 0.004] x=(x) y="2" width=(percent(share)) height="18" rx="2" {}
                 @if partly_failed { rect.fails x=(x) y="17" width=(percent(share)) height="3" {} }
                 @if share >= LABEL_SHARE_MIN {
@@ -157,40 +157,40 @@ impl Shape<'_, '_> {
 
 /// Merges bars into shapes. A bar joins the last shape of its phase if it overlaps that shape, or
 /// is narrow and near it.
-fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<Shape<'r, 'a>> {
+fn merge_into_shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<Shape<'r, 'a>> {
     let mut shapes: Vec<Shape<'r, 'a>> = Vec::new();
     for bar in
         bars.iter().filter(|bar| bar.during.end > window.start && bar.during.start < window.end)
     {
-        let during = bar.during.start.max(window.start)..bar.during.end.min(window.end);
+        let interval = bar.during.start.max(window.start)..bar.during.end.min(window.end);
         let tasks = bar.span.stretch.range.len().into();
-        let failed = bar.span.stretch.failed_tasks.into();
-        let busy = during.end - during.start;
+        let failed_tasks = bar.span.stretch.failed_tasks.into();
+        let busy_us = interval.end - interval.start;
         let is_narrow = |during: &Range<u64>| during.end - during.start < narrow;
-        let last = shapes.iter_mut().rfind(|shape| shape.first.phase == bar.phase).filter(|last| {
-            let is_small = is_narrow(&during) && (is_narrow(&last.during) || !last.is_single_bar);
-            during.start
-                < last.during.end
+        let last = shapes.iter_mut().rfind(|shape| shape.first_bar.phase == bar.phase).filter(|last| {
+            let is_small = is_narrow(&interval) && (is_narrow(&last.interval) || !last.is_single_bar);
+            interval.start
+                < last.interval.end
                     + if is_small && bars.len() > UNMERGED_BARS_MAX { narrow } else { 0 }
         });
         match last {
             Some(last) => {
-                last.during.end = last.during.end.max(during.end);
-                last.busy += busy;
-                *last.functions.entry(bar.span.function).or_default() += busy;
+                last.interval.end = last.interval.end.max(interval.end);
+                last.busy_us += busy_us;
+                *last.busy_us_by_function.entry(bar.span.function).or_default() += busy_us;
                 last.tasks += tasks;
-                last.failed += failed;
+                last.failed_tasks += failed_tasks;
                 last.is_single_bar = false;
             }
             None => {
-                let functions = BTreeMap::from([(bar.span.function, busy)]);
+                let busy_us_by_function = BTreeMap::from([(bar.span.function, busy_us)]);
                 shapes.push(Shape {
-                    first: bar,
-                    during,
+                    first_bar: bar,
+                    interval,
                     tasks,
-                    failed,
-                    busy,
-                    functions,
+                    failed_tasks,
+                    busy_us,
+                    busy_us_by_function,
                     is_single_bar: true,
                 });
             }
@@ -215,7 +215,7 @@ fn ticks(window: &Range<u64>) -> Vec<(u64, String)> {
     moments.map(|at| (at, format!("{} {name}", at as f64 / unit as f64))).collect()
 }
 
-const fn class(phase: Phase) -> &'static str {
+const fn css_class(phase: Phase) -> &'static str {
     match phase {
         Phase::Running => "runs",
         Phase::Failing | Phase::Killed => "fails",

@@ -14,20 +14,20 @@ use bytesize::ByteSize;
 use futures_util::future::join_all;
 use maud::{Markup, html};
 
-use crate::layout::{Page, Problem, Refresh, badge, table};
+use crate::layout::{Page, ErrorPage, Refresh, badge, table};
 use crate::site::{Site, Viewer};
 
 /// Rows of a table of data.
-const ROWS: usize = 200;
+const TABLE_ROWS_MAX: usize = 200;
 
-pub(super) async fn workers(
+pub(super) async fn workers_page(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
-) -> Result<Page, Problem> {
+) -> Result<Page, ErrorPage> {
     check_access(&site, &viewer)?;
-    let mut status = status(&site, &viewer).await.ok_or_else(Problem::no_leader)?;
+    let mut status = fetch_cluster_status(&site, &viewer).await.ok_or_else(ErrorPage::no_leader)?;
     status.workers.sort_by_cached_key(|worker| (worker.name.len(), worker.name.clone()));
-    let loads: BTreeMap<_, _> = match site.ask(&viewer, AdminRequest::Usage).await {
+    let loads: BTreeMap<_, _> = match site.ask_leader(&viewer, AdminRequest::Usage).await {
         Ok(AdminResponse::Usage(usage)) => {
             usage.workers.into_iter().map(|(id, _, load)| (id, load)).collect()
         }
@@ -65,20 +65,20 @@ pub(super) async fn workers(
     Ok(page("Workers", "/workers", &body))
 }
 
-pub(super) async fn data(
+pub(super) async fn data_page(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
-) -> Result<Page, Problem> {
+) -> Result<Page, ErrorPage> {
     check_access(&site, &viewer)?;
-    let AdminResponse::Blobs(mut all) = site.ask(&viewer, AdminRequest::Blobs).await? else {
-        return Err(Problem::no_leader());
+    let AdminResponse::Blobs(mut all) = site.ask_leader(&viewer, AdminRequest::Blobs).await? else {
+        return Err(ErrorPage::no_leader());
     };
     all.blobs.sort_by_key(|blob| Reverse(blob.bytes));
-    let cache = site.ask(&viewer, AdminRequest::Cache(CacheRequest::Functions)).await?;
+    let cache = site.ask_leader(&viewer, AdminRequest::Cache(CacheRequest::Functions)).await?;
     let body = html! {
         h2 { "Arrays and large results" small { (count(all.blobs.len() as u64 + all.omitted)) " in all" } }
         (table(&["Blob", "#Size", "On workers", "Offered by", "#Workers waiting"], html! {
-            @for blob in all.blobs.iter().take(ROWS) {
+            @for blob in all.blobs.iter().take(TABLE_ROWS_MAX) {
                 tr {
                     td title=(blob.blob) { code { (blob.blob.to_string()[..12]) } }
                     td.number { (ByteSize(blob.bytes)) }
@@ -95,7 +95,7 @@ pub(super) async fn data(
         @if let AdminResponse::Cache(CacheResponse::Failed { cause }) = &cache { p.notice { "Cannot read the cache: " (cause) } }
         @if let AdminResponse::Cache(CacheResponse::Functions { functions, .. }) = &cache {
             (table(&["Function", "Owner", "#Results", "#Hits", "#Misses", "#Size", "#Time saved"], html! {
-                @for one in functions.iter().take(ROWS) {
+                @for one in functions.iter().take(TABLE_ROWS_MAX) {
                     tr {
                         td.wraps { (one.function) " " span.quiet { (one.namespace) } }
                         td { (one.owner) }
@@ -111,10 +111,10 @@ pub(super) async fn data(
 }
 
 /// This page works without a leader, which is when it is needed most.
-pub(super) async fn coordinators(
+pub(super) async fn coordinators_page(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
-) -> Result<Page, Problem> {
+) -> Result<Page, ErrorPage> {
     let observer = check_access(&site, &viewer)?;
     let members = observer.members().coordinators;
     let own = members.iter().map(async |one| {
@@ -126,14 +126,14 @@ pub(super) async fn coordinators(
             _ => None,
         }
     });
-    let (own, status) = tokio::join!(join_all(own), status(&site, &viewer));
+    let (own, status) = tokio::join!(join_all(own), fetch_cluster_status(&site, &viewer));
     let seen = status.map(|status| status.coordinators).unwrap_or_default();
     let rows = html! {
         @for (member, own) in members.iter().zip(own) {
             @let seen = seen.iter().find(|one| one.coordinator == member.coordinator);
             tr {
                 td { (member.coordinator) @if member.coordinator == observer.id() { span.quiet { " (this coordinator)" } } }
-                td { (badge(own.as_ref().map_or("silent", state))) }
+                td { (badge(own.as_ref().map_or("silent", coordinator_state))) }
                 td { (member.address) }
                 td { @if let Some(leader) = own.and_then(|own| own.leader) { "coordinator " (leader) } }
                 td.number { @if let Some(ms) = seen.and_then(|seen| seen.since_contact_ms) { (duration(ms * 1000)) " ago" } }
@@ -152,7 +152,7 @@ pub(super) async fn coordinators(
     Ok(page("Coordinators", "/coordinators", &table(&headings, rows)))
 }
 
-fn state(own: &NodeStatusView) -> &'static str {
+fn coordinator_state(own: &NodeStatusView) -> &'static str {
     match own.leader {
         _ if !own.is_log_complete => "copying",
         Some(leader) if leader == own.coordinator => "leader",
@@ -161,19 +161,19 @@ fn state(own: &NodeStatusView) -> &'static str {
     }
 }
 
-async fn status(site: &Site, viewer: &Viewer) -> Option<Status> {
-    match site.ask(viewer, AdminRequest::Status).await {
+async fn fetch_cluster_status(site: &Site, viewer: &Viewer) -> Option<Status> {
+    match site.ask_leader(viewer, AdminRequest::Status).await {
         Ok(AdminResponse::Status(status)) => Some(status),
         _ => None,
     }
 }
 
-fn check_access<'a>(site: &'a Site, viewer: &Viewer) -> Result<&'a Observer, Problem> {
+fn check_access<'a>(site: &'a Site, viewer: &Viewer) -> Result<&'a Observer, ErrorPage> {
     let observer = site.observer().ok_or_else(|| {
-        Problem::not_found("This page is available only on a cluster, not for local runs.")
+        ErrorPage::not_found("This page is available only on a cluster, not for local runs.")
     })?;
     match viewer {
-        Viewer::Owner(_) => Err(Problem::forbidden(
+        Viewer::Owner(_) => Err(ErrorPage::forbidden(
             "This page is for operators. Your certificate gives access only to your own jobs.",
         )),
         Viewer::Local | Viewer::Operator(_) => Ok(observer),

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::layout::{pager, query_link, task_link};
 
 /// Groups, or errors of one group, on a page.
-const ROWS: usize = 50;
+const ROWS_PER_PAGE: usize = 50;
 
 /// How many tasks a collapsed group lists.
-const EXAMPLES: usize = 12;
+const EXAMPLE_TASKS_MAX: usize = 12;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -33,40 +33,40 @@ pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
             (0, _) => p.quiet { "Tasks have failed, but their details were not recorded. The job's overview shows the first error." },
             _ => p.quiet { "Every failed attempt is counted, even if a retry succeeded." },
         }
-        @for group in groups.chunks(ROWS).nth(page).unwrap_or_default() {
+        @for group in groups.chunks(ROWS_PER_PAGE).nth(page).unwrap_or_default() {
             section.group {
                 h2 { (count(group.count)) " ×" }
                 pre.error { (group.errors[0].cause) }
                 p.facts {
-                    @for error in group.errors.iter().take(EXAMPLES) {
+                    @for error in group.errors.iter().take(EXAMPLE_TASKS_MAX) {
                         a href=(task_link(run.summary.job, error.task)) { (run.task_title(error.task)) }
                     }
                     @if group.errors.len() > 1 {
-                        a.button href=(link(Some(group), 0)) { "All " (count(group.errors.len() as u64)) " tasks" }
+                        a.button href=(page_link(Some(group), 0)) { "All " (count(group.errors.len() as u64)) " tasks" }
                     }
                 }
             }
         }
-        (pager(page, groups.len().div_ceil(ROWS), |page| link(None, page)))
+        (pager(page, groups.len().div_ceil(ROWS_PER_PAGE), |page| page_link(None, page)))
     }
 }
 
 fn expanded_group(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
-    let pages = pager(page, group.errors.len().div_ceil(ROWS), |page| link(Some(group), page));
+    let pages = pager(page, group.errors.len().div_ceil(ROWS_PER_PAGE), |page| page_link(Some(group), page));
     html! {
         p.facts {
-            a href=(link(None, 0)) { "Back to all errors" }
+            a href=(page_link(None, 0)) { "Back to all errors" }
             span { b { (count(group.count)) } " attempts failed with this cause" }
             span.quiet { "Below: the last error of each of the " (count(group.errors.len() as u64)) " tasks whose details were kept." }
         }
         (pages)
-        @for error in group.errors.chunks(ROWS).nth(page).unwrap_or_default() {
+        @for error in group.errors.chunks(ROWS_PER_PAGE).nth(page).unwrap_or_default() {
             pre.error { a href=(task_link(run.summary.job, error.task)) { (run.task_title(error.task)) } "\n" (error.cause) }
         }
         (pages)
     }
 }
 
-fn link(group: Option<&ErrorGroup<'_>>, page: usize) -> String {
+fn page_link(group: Option<&ErrorGroup<'_>>, page: usize) -> String {
     query_link(&Params { kind: group.map(|group| group.kind.clone()), page })
 }

@@ -10,7 +10,7 @@ use allhands_history::graph::{self, Edge};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
-use super::task::state;
+use super::task::state_label;
 use crate::draw::colour::Colour;
 use crate::draw::graph::{Edges, Node, draw};
 use crate::layout::{query_link, task_link};
@@ -49,7 +49,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
                 others.map(|(number, what)| format!(", {} {what}", count(*number))).collect();
             Some(Node {
                 title: short_name(name).into(),
-                text: format!(
+                subtitle: format!(
                     "{} task{}{others}",
                     count(counts.tasks),
                     if counts.tasks == 1 { "" } else { "s" }
@@ -57,13 +57,13 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
                 link: query_link(&Params { open: Some(name.clone()), skip: 0 }),
                 is_group: counts.tasks > 1,
                 has_failed: counts.failed > 0,
-                colour: Colour::of(run, name),
+                colour: Colour::for_function(run, name),
             })
         })
         .collect();
     if let Some(Some(last)) = nodes.last_mut().filter(|_| job.functions.len() > FUNCTIONS_MAX) {
         last.title = "other functions".into();
-        last.text = String::new();
+        last.subtitle = String::new();
     }
     let place = |name: &String| functions.iter().position(|(other, _)| other == name);
     let places: Vec<_> =
@@ -82,7 +82,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
             .filter(|next| *next < all)
             .unwrap_or(0);
         nodes[open] = nodes[open].take().filter(|_| opened.len() < all).map(|node| Node {
-            text: format!("{} more", count((all - opened.len()) as u64)),
+            subtitle: format!("{} more", count((all - opened.len()) as u64)),
             link: query_link(&Params { skip, ..params }),
             ..node
         });
@@ -92,11 +92,11 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         let link = task_link(job.job, span.stretch.first_task());
         Some(Node {
             title,
-            text: state(span),
+            subtitle: state_label(span),
             link,
             is_group: false,
             has_failed: span.stretch.failed_tasks > 0,
-            colour: Colour::of(run, run.function_path(span)),
+            colour: Colour::for_function(run, run.function_path(span)),
         })
     }));
     let batches = run.spans.iter().filter_map(|span| Some((span.stretch.batch, node_of(span)?)));

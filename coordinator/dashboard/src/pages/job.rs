@@ -15,7 +15,7 @@ use axum::routing::{MethodRouter, get};
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
-use crate::layout::{Page, Problem, Refresh, badge, is_settled, job_duration, progress, time};
+use crate::layout::{Page, ErrorPage, Refresh, badge, is_settled, job_duration, progress_bar, time_element};
 use crate::site::{Site, Viewer};
 
 /// Name, path and shortcut key of each tab.
@@ -28,17 +28,17 @@ const TABS: [(&str, &str, &str); 5] = [
 ];
 
 /// The route of a tab. `body` renders it from the run and the query.
-pub(super) fn tab<Q: DeserializeOwned + Send + 'static>(
+pub(super) fn tab_route<Q: DeserializeOwned + Send + 'static>(
     name: &'static str,
     body: fn(&Run, Q) -> Markup,
 ) -> MethodRouter<Arc<Site>> {
     get(move |site: State<Arc<Site>>, Extension(viewer), Path(job), Query(params)| async move {
-        site.with_run(viewer, job, move |run, viewer| frame(run, viewer, name, &body(run, params)))
+        site.with_run(viewer, job, move |run, viewer| wrap_in_job_page(run, viewer, name, &body(run, params)))
             .await
     })
 }
 
-pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Page {
+pub(super) fn wrap_in_job_page(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Page {
     let job = &run.summary;
     let counts = run.summary.counts;
     let path = format!("/jobs/{}", job.job);
@@ -61,9 +61,9 @@ pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Pag
             span { b { (count(counts.done)) } @if let Some(total) = job.total_tasks() { " of " (count(total)) } " tasks done" }
             @for (number, what) in others { @if number > 0 { span { b { (count(number)) } " " (what) } } }
             span { (job_duration(job)) }
-            span.quiet { (job.program) ", started by " (job.owner) " on " (time(job.started_ms)) }
+            span.quiet { (job.program) ", started by " (job.owner) " on " (time_element(job.started_ms)) }
         }
-        (progress(&counts, job.total_tasks()))
+        (progress_bar(&counts, job.total_tasks()))
         @if let Some(text) = exit_text(job) { pre.error.exit { (text) } }
         nav.tabs aria-label="Job" {
             @for (name, end, key) in TABS {
@@ -87,11 +87,11 @@ pub(super) fn cancel_button(viewer: &Viewer, path: &str, text: &str) -> Markup {
     }
 }
 
-pub(super) async fn trace(
+pub(super) async fn download_trace(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path(job): Path<JobId>,
-) -> Result<impl IntoResponse, Problem> {
+) -> Result<impl IntoResponse, ErrorPage> {
     let bytes = site.with_run(viewer, job, |run, _| allhands_history::trace::trace(run)).await?;
     Ok(([(CONTENT_DISPOSITION, format!("attachment; filename=job-{job}.pftrace"))], bytes))
 }
@@ -100,13 +100,13 @@ pub(super) async fn cancel(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path(job): Path<JobId>,
-) -> Result<Redirect, Problem> {
-    site.with_run(viewer.clone(), job, |_, viewer| may_cancel(viewer)).await??;
-    site.ask(&viewer, AdminRequest::CancelJob(job)).await?;
+) -> Result<Redirect, ErrorPage> {
+    site.with_run(viewer.clone(), job, |_, viewer| check_may_cancel(viewer)).await??;
+    site.ask_leader(&viewer, AdminRequest::CancelJob(job)).await?;
     Ok(Redirect::to(&format!("/jobs/{job}")))
 }
 
-pub(super) fn may_cancel(viewer: &Viewer) -> Result<(), Problem> {
-    let refusal = || Problem::forbidden("To cancel, log in with `allhands dashboard`.");
+pub(super) fn check_may_cancel(viewer: &Viewer) -> Result<(), ErrorPage> {
+    let refusal = || ErrorPage::forbidden("To cancel, log in with `allhands dashboard`.");
     viewer.can_cancel().then_some(()).ok_or_else(refusal)
 }

@@ -14,13 +14,13 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{
-    Page, Refresh, badge, count_cell, is_settled, job_duration, matches_search, progress,
-    query_link, search, tasks_unit, time, wrapping_table,
+    Page, Refresh, badge, count_cell, is_settled, job_duration, matches_search, progress_bar,
+    query_link, search_box, tasks_unit, time_element, wrapping_table,
 };
 use crate::site::{Site, Viewer};
 
 /// Finished jobs per page.
-const ROWS: usize = 100;
+const JOBS_PER_PAGE: usize = 100;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -53,9 +53,9 @@ pub(super) async fn page(
     Extension(viewer): Extension<Viewer>,
     Query(params): Query<Params>,
 ) -> Page {
-    let (mut jobs, problem) = match site.ask(&viewer, AdminRequest::RunningJobs).await {
+    let (mut jobs, problem) = match site.ask_leader(&viewer, AdminRequest::RunningJobs).await {
         Ok(AdminResponse::Summaries(running)) => {
-            site.catch_up().await;
+            site.sync_history().await;
             (
                 running.jobs,
                 (running.omitted > 0)
@@ -69,14 +69,14 @@ pub(super) async fn page(
     };
     let q = params.q.clone();
     let wanted = move |job: &Summary| viewer.can_see(job) && params.matches(job);
-    let over = site.history().finished_jobs(ROWS, wanted.clone()).await;
+    let over = site.history().finished_jobs(JOBS_PER_PAGE, wanted.clone()).await;
     jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
     let before = over.jobs.last().filter(|_| over.omitted > 0).map(|last| last.job.0);
     jobs.extend(over.jobs);
     jobs.sort_by_key(|job| (job.ended_ms.is_some(), Reverse(job.job)));
     let is_still = problem.is_none() && jobs.iter().all(is_settled);
     let body = html! {
-        div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
+        div.heading { h1 { "Jobs" } (search_box(&q, "Search by name, owner, state or error")) }
         @if let Some(problem) = problem { p.notice { (problem) } }
         @if site.observer().is_none() {
             p.quiet {
@@ -106,13 +106,13 @@ fn row(job: &Summary) -> Markup {
                 }
             }
             td { (badge(job.state())) }
-            td { (progress(&job.counts, job.total_tasks())) }
+            td { (progress_bar(&job.counts, job.total_tasks())) }
             td.number data-unit=(tasks_unit(job.total_tasks())) {
                 @match job.total_tasks() { Some(total) => (count(total)), None => { (count(job.counts.tasks)) "+" } }
             }
             (count_cell(job.counts.failed, "failed"))
             td { (job_duration(job)) }
-            td.aside { (time(job.started_ms)) }
+            td.aside { (time_element(job.started_ms)) }
             td.aside { (job.owner) }
         }
     }

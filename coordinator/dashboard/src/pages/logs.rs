@@ -7,7 +7,7 @@ use allhands_history::formatting::{count, duration};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::layout::{badge, matches_search, search, task_link, wrapping_table};
+use crate::layout::{badge, matches_search, search_box, task_link, wrapping_table};
 
 const LINES_MAX: usize = 500;
 
@@ -19,13 +19,13 @@ pub(super) struct Params {
 
 pub(super) fn body(run: &Run, Params { q }: Params) -> Markup {
     html! {
-        div.heading { (search(&q, "Search by level, task or text")) }
-        (lines(run, |task, line| matches_search(&q, || format!("{} {} {line}", line.origin(), run.task_title(task)))))
+        div.heading { (search_box(&q, "Search by level, task or text")) }
+        (log_table(run, |task, line| matches_search(&q, || format!("{} {} {line}", line.origin(), run.task_title(task)))))
     }
 }
 
 /// A table of the last log lines that `is_wanted` selects.
-pub(super) fn lines(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Markup {
+pub(super) fn log_table(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Markup {
     let lines: Vec<_> = run.lines().filter(|(_, task, _, line)| is_wanted(*task, line)).collect();
     let earlier = lines.len().saturating_sub(LINES_MAX);
     html! {

@@ -14,31 +14,31 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};
 
-use super::job::frame;
+use super::job::wrap_in_job_page;
 use super::running;
 use crate::concurrent_jobs::ConcurrentJobs;
 use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, track_rows};
 use crate::layout::{
-    Page, Problem, count_cell, percent, progress, task_link, tasks_unit, wrapping_table,
+    Page, ErrorPage, count_cell, percent, progress_bar, task_link, tasks_unit, wrapping_table,
 };
 use crate::site::{Site, Viewer};
 
 /// Causes with a smaller share are not shown.
-const SHARE_MIN: f64 = 0.07;
+const CAUSE_SHARE_MIN: f64 = 0.07;
 
 /// Limit on the timeline rows in the overview.
-const ROWS: usize = 24;
+const TIMELINE_ROWS_MAX: usize = 24;
 
 pub(super) async fn page(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path(job): Path<JobId>,
-) -> Result<Page, Problem> {
+) -> Result<Page, ErrorPage> {
     let neighbours = ConcurrentJobs::find(&site, &viewer, job).await;
     let running = running::fetch(&site, &viewer, job).await;
     site.with_run(viewer, job, move |run, viewer| {
-        frame(run, viewer, "Overview", &body(run, &neighbours.read(run, viewer), &running))
+        wrap_in_job_page(run, viewer, "Overview", &body(run, &neighbours.read_slot_usage(run, viewer), &running))
     })
     .await
 }
@@ -58,34 +58,34 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
             h2 { "First error" }
             pre.error { a href=(task_link(job.job, error.task)) { (short_name(&error.call)) } "\n" (error.cause) }
         }
-        (running::section(job.job, running))
+        (running::overview_section(job.job, running))
         @if !run.spans.is_empty() {
             h2 { "Where the time went" small { "in percent of the total time of all slots; a slot runs one task at a time" } }
             ol.causes {
-                @for (cause, share) in breakdown(run, &tracks, neighbours) { @if share >= SHARE_MIN {
+                @for (cause, share) in breakdown(run, &tracks, neighbours) { @if share >= CAUSE_SHARE_MIN {
                     li {
                         b.number { (format!("{:.0} %", share * 100.0)) }
-                        svg.meter aria-hidden="true" { rect.(class(cause)) height="100%" width=(percent(share)) {} }
+                        svg.meter aria-hidden="true" { rect.(css_class(cause)) height="100%" width=(percent(share)) {} }
                         span { b { (cause.title()) "." } " " span.quiet { (cause.detail(run, &tracks, neighbours)) } }
                     }
                 } }
             }
         }
-        h2 { "Timeline" @if rows.len() > ROWS { small { a href={ "/jobs/" (job.job) "/timeline" } { "all " (rows.len()) " rows" } } } }
-        (draw(run, &rows[..rows.len().min(ROWS)], &(0..run.end)))
+        h2 { "Timeline" @if rows.len() > TIMELINE_ROWS_MAX { small { a href={ "/jobs/" (job.job) "/timeline" } { "all " (rows.len()) " rows" } } } }
+        (draw(run, &rows[..rows.len().min(TIMELINE_ROWS_MAX)], &(0..run.end)))
         h2 { "Functions" }
         (wrapping_table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time", "#Processor", "#Peak memory"], html! {
             @for (name, counts) in &job.functions {
                 tr {
-                    td.wraps title=(name) { i.swatch.(Colour::of(run, name).class()) {} (short_name(name)) }
-                    td { (progress(counts, total_of(counts.tasks))) }
+                    td.wraps title=(name) { i.swatch.(Colour::for_function(run, name).class()) {} (short_name(name)) }
+                    td { (progress_bar(counts, total_of(counts.tasks))) }
                     td.number data-unit=(tasks_unit(total_of(counts.tasks))) {
                         @match total_of(counts.tasks) { Some(total) => (count(total)), None => { (count(counts.tasks)) @if job.ended_ms.is_none() { "+" } } }
                     }
                     (count_cell(counts.failed, "failed"))
                     (count_cell(counts.retries, "retries"))
                     (count_cell(counts.cached, "cache hits"))
-                    td.number data-unit="each" { (mean_us(run, name).map(duration).unwrap_or_default()) }
+                    td.number data-unit="each" { (mean_run_us(run, name).map(duration).unwrap_or_default()) }
                     @let used = job.report.function_usage.iter().find(|(of, _)| of == name).map(|(_, used)| used);
                     @let percent = used.and_then(|used| used.cpu_percent());
                     td.number.zero[percent.is_none()] data-unit="of a core" { @if let Some(percent) = percent { (percent) " %" } }
@@ -97,7 +97,7 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
 }
 
 /// The mean run time of a function's tasks, among those with a known time.
-fn mean_us(run: &Run, function: &str) -> Option<u64> {
+fn mean_run_us(run: &Run, function: &str) -> Option<u64> {
     let function = run.functions.iter().position(|name| name == function)? as u32;
     let timed =
         run.spans.iter().filter(|span| span.function == function && span.stretch.run_us > 0);
@@ -108,7 +108,7 @@ fn mean_us(run: &Run, function: &str) -> Option<u64> {
 }
 
 /// The CSS class of a cause, matching the timeline's colours.
-const fn class(cause: Cause) -> &'static str {
+const fn css_class(cause: Cause) -> &'static str {
     match cause {
         Cause::Work => "runs",
         Cause::Failures | Cause::Killed => "fails",

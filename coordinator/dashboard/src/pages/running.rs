@@ -12,47 +12,47 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};
 
-use super::job::frame;
-use crate::layout::{Page, Problem, Refresh, badge, task_link, wrapping_table};
+use super::job::wrap_in_job_page;
+use crate::layout::{Page, ErrorPage, Refresh, badge, task_link, wrapping_table};
 use crate::site::{Site, Viewer};
 
 /// Rows in the overview.
-const ROWS: usize = 12;
+const OVERVIEW_ROWS_MAX: usize = 12;
 
 /// Fetches the running tasks of a job, or none if the leader does not respond. The caller checks
 /// that `viewer` may see the job.
 pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTasks {
-    match site.ask(viewer, AdminRequest::Tasks { job, capture_stacks: false }).await {
+    match site.ask_leader(viewer, AdminRequest::Tasks { job, capture_stacks: false }).await {
         Ok(AdminResponse::Tasks(running)) => running,
         _ => RunningTasks::default(),
     }
 }
 
 /// The overview's section.
-pub(super) fn section(job: JobId, running: &RunningTasks) -> Markup {
+pub(super) fn overview_section(job: JobId, running: &RunningTasks) -> Markup {
     html! {
         @if !running.tasks.is_empty() {
-            h2 { "Running now" @if running.tasks.len() > ROWS { small { "the " (ROWS) " oldest" } } }
-            (table(job, running.tasks.iter().take(ROWS), false))
+            h2 { "Running now" @if running.tasks.len() > OVERVIEW_ROWS_MAX { small { "the " (OVERVIEW_ROWS_MAX) " oldest" } } }
+            (table(job, running.tasks.iter().take(OVERVIEW_ROWS_MAX), false))
             p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Show stacks" } }
         }
     }
 }
 
-pub(super) async fn stacks(
+pub(super) async fn stacks_page(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path(job): Path<JobId>,
-) -> Result<Page, Problem> {
+) -> Result<Page, ErrorPage> {
     // Capturing stacks interrupts tasks, so first check that the viewer may see the job.
     site.with_run(viewer.clone(), job, |_, _| ()).await?;
-    let running = fetch_stacks(job, |request| site.ask(&viewer, request)).await?;
+    let running = fetch_stacks(job, |request| site.ask_leader(&viewer, request)).await?;
     let body = html! {
         h2 { "Stacks" small { "innermost call first" @if running.is_truncated { "; only the oldest tasks are shown" } } }
         @if running.tasks.is_empty() { p { "No task is running." } } @else { (table(job, running.tasks.iter(), true)) }
         p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Look again" } }
     };
-    let page = site.with_run(viewer, job, move |run, viewer| frame(run, viewer, "Stacks", &body));
+    let page = site.with_run(viewer, job, move |run, viewer| wrap_in_job_page(run, viewer, "Stacks", &body));
     Ok(Page { refresh: Refresh::Never, ..page.await? })
 }
 

@@ -14,22 +14,22 @@ use axum::extract::{self, Path};
 use axum::response::Redirect;
 use maud::{Markup, html};
 
-use super::job::{cancel_button, frame, may_cancel};
-use super::logs::lines;
+use super::job::{cancel_button, wrap_in_job_page, check_may_cancel};
+use super::logs::log_table;
 use crate::draw::timeline::{Row, draw};
-use crate::layout::{Page, Problem, task_link};
+use crate::layout::{Page, ErrorPage, task_link};
 use crate::site::{Site, Viewer};
 
 /// Attempts, errors and arguments that are listed.
-const LISTED_MAX: usize = 50;
+const LIST_ITEMS_MAX: usize = 50;
 
 pub(super) async fn page(
     site: extract::State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path((job, task)): Path<(JobId, String)>,
-) -> Result<Page, Problem> {
+) -> Result<Page, ErrorPage> {
     let task = task.parse().map_err(|_| unknown_task())?;
-    let response = site.ask(&viewer, AdminRequest::Explain(task)).await;
+    let response = site.ask_leader(&viewer, AdminRequest::Explain(task)).await;
     let page = site.with_run(viewer, job, move |run, viewer| {
         // Use the leader's response only for a task of this job: the viewer may not be allowed to
         // see others.
@@ -47,7 +47,7 @@ pub(super) async fn page(
             ul.explanation { @for line in explanation { li { (headline(&line)) } } }
             (details(run, task))
         };
-        Ok(frame(run, viewer, "A task", &body))
+        Ok(wrap_in_job_page(run, viewer, "A task", &body))
     });
     page.await?
 }
@@ -57,10 +57,10 @@ fn details(run: &Run, task: TaskId) -> Markup {
     let tries = run.tries(task);
     let Some(last) = tries.last() else { return html! {} };
     let link = |task| html! { a href=(task_link(job, task)) { (run.task_title(task)) } };
-    let rows = tries[tries.len().saturating_sub(LISTED_MAX)..].iter().map(|span| {
+    let rows = tries[tries.len().saturating_sub(LIST_ITEMS_MAX)..].iter().map(|span| {
         let worker = span.stretch.attempt.map(|(_, worker)| run.worker_name(worker));
         let label =
-            html! { span { (state(span)) @if let Some(worker) = worker { " on " (worker) } } };
+            html! { span { (state_label(span)) @if let Some(worker) = worker { " on " (worker) } } };
         Row { label, worker: None, bars: Cow::Owned(bars(run, span)) }
     });
     let start = tries[0].stretch.submitted_at.0;
@@ -75,7 +75,7 @@ fn details(run: &Run, task: TaskId) -> Markup {
         }
         p.facts {
             @if let Some(parent) = last.parent { span { "called by " (link(parent)) } }
-            @for edge in arguments.take(LISTED_MAX) { span { "takes " (link(edge.target)) } }
+            @for edge in arguments.take(LIST_ITEMS_MAX) { span { "takes " (link(edge.target)) } }
             @if run.spans.iter().any(|span| span.parent == Some(task)) {
                 a href={ "/jobs/" (job) "/timeline?by=calls&under=" (task) } { "its calls" }
             }
@@ -88,9 +88,9 @@ fn details(run: &Run, task: TaskId) -> Markup {
         h2 { "Attempts" @if last.stretch.range.len() > 1 { small { "the task ran in a batch, shown as " (run.title(last)) } } }
         (draw(run, &rows.collect::<Vec<_>>(), &window))
         @if !errors.is_empty() { h2 { "Errors" } }
-        @for (error, _) in errors.iter().take(LISTED_MAX) { pre.error { (error.cause) } }
+        @for (error, _) in errors.iter().take(LIST_ITEMS_MAX) { pre.error { (error.cause) } }
         h2 { "Log" }
-        (lines(run, |of, _| of == task))
+        (log_table(run, |of, _| of == task))
     }
 }
 
@@ -98,18 +98,18 @@ pub(super) async fn cancel(
     site: extract::State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path((job, task)): Path<(JobId, String)>,
-) -> Result<Redirect, Problem> {
+) -> Result<Redirect, ErrorPage> {
     let task = task.parse().map_err(|_| unknown_task())?;
-    may_cancel(&viewer)?;
+    check_may_cancel(&viewer)?;
     if site.with_run(viewer.clone(), job, move |run, _| run.tries(task).is_empty()).await? {
         return Err(unknown_task());
     }
-    site.ask(&viewer, AdminRequest::CancelTask(task)).await?;
+    site.ask_leader(&viewer, AdminRequest::CancelTask(task)).await?;
     Ok(Redirect::to(&task_link(job, task)))
 }
 
 /// The state of a span's tasks. The dashboard distinguishes fewer states than the command line.
-pub(super) fn state(span: &Span) -> String {
+pub(super) fn state_label(span: &Span) -> String {
     let stretch = &span.stretch;
     let word = match State::of(stretch) {
         State::Failed if stretch.range.len() > 1 => {
@@ -127,6 +127,6 @@ pub(super) fn state(span: &Span) -> String {
     word.into()
 }
 
-fn unknown_task() -> Problem {
-    Problem::not_found("This job has no record of that task.")
+fn unknown_task() -> ErrorPage {
+    ErrorPage::not_found("This job has no record of that task.")
 }

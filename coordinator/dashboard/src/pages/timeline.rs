@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::draw::timeline::{Row, draw, track_rows};
 use crate::layout::{pager, query_link, task_link};
 
-const ROWS: usize = 100;
+const ROWS_PER_PAGE: usize = 100;
 
 /// Levels of the tree that are open at once.
 const DEPTH_MAX: usize = 8;
@@ -46,17 +46,17 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     let from = params.from.unwrap_or(0).min(run.end - 1);
     let window = from..params.to.unwrap_or(run.end).clamp(from + 1, run.end);
     let under = params.under.as_ref().and_then(|task| task.parse().ok());
-    let first = params.page.saturating_mul(ROWS);
+    let first = params.page.saturating_mul(ROWS_PER_PAGE);
     let (all, chart) = match params.by {
         GroupBy::Workers => {
             let tracks = Tracks::of(run);
             let rows = track_rows(run, &tracks);
-            (rows.len(), draw(run, rows.chunks(ROWS).nth(params.page).unwrap_or_default(), &window))
+            (rows.len(), draw(run, rows.chunks(ROWS_PER_PAGE).nth(params.page).unwrap_or_default(), &window))
         }
         GroupBy::Calls => {
-            let tree = Tree::new(run, &window);
+            let tree = CallTree::new(run, &window);
             let nodes = tree.visible_nodes(under);
-            let rows = nodes.iter().skip(first).take(ROWS).map(|node| tree.row(*node, &params));
+            let rows = nodes.iter().skip(first).take(ROWS_PER_PAGE).map(|node| tree.row(*node, &params));
             (nodes.len(), draw(run, &rows.collect::<Vec<_>>(), &window))
         }
     };
@@ -76,7 +76,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
             (zoom_buttons(run, &window, &params))
         }
         (chart)
-        (pager(params.page, all.div_ceil(ROWS), page))
+        (pager(params.page, all.div_ceil(ROWS_PER_PAGE), page))
     }
 }
 
@@ -102,57 +102,57 @@ fn zoom_buttons(run: &Run, window: &Range<u64>, params: &Params) -> Markup {
 }
 
 /// The call tree of a run.
-struct Tree<'a> {
+struct CallTree<'a> {
     run: &'a Run,
     window: &'a Range<u64>,
     /// The spans that each task has called, by start time. `None` is the program.
-    calls: BTreeMap<Option<TaskId>, Vec<&'a Span>>,
+    spans_by_caller: BTreeMap<Option<TaskId>, Vec<&'a Span>>,
 }
 
 #[derive(Clone, Copy)]
 struct Node<'a> {
     span: &'a Span,
     depth: usize,
-    is_open: bool,
+    is_expanded: bool,
 }
 
-impl<'a> Tree<'a> {
+impl<'a> CallTree<'a> {
     fn new(run: &'a Run, window: &'a Range<u64>) -> Self {
-        let mut calls = BTreeMap::<_, Vec<&Span>>::new();
+        let mut spans_by_caller = BTreeMap::<_, Vec<&Span>>::new();
         for span in run.spans_by_task().filter(|span| span.stretch.counts_as_try()) {
-            calls.entry(span.parent).or_default().push(span);
+            spans_by_caller.entry(span.parent).or_default().push(span);
         }
         // Calls of an unrecorded task go to the top level.
         let is_unknown =
             |task: &Option<TaskId>| task.is_some_and(|task| run.tries(task).is_empty());
-        let orphans: Vec<_> = calls.extract_if(.., |task, _| is_unknown(task)).collect();
-        calls.entry(None).or_default().extend(orphans.into_iter().flat_map(|(_, spans)| spans));
-        for spans in calls.values_mut() {
+        let orphans: Vec<_> = spans_by_caller.extract_if(.., |task, _| is_unknown(task)).collect();
+        spans_by_caller.entry(None).or_default().extend(orphans.into_iter().flat_map(|(_, spans)| spans));
+        for spans in spans_by_caller.values_mut() {
             spans.sort_by_cached_key(|span| span.stretch.started_at.map_or(u64::MAX, |at| at.0));
         }
-        Self { run, window, calls }
+        Self { run, window, spans_by_caller }
     }
 
     /// The calls of `under`'s span, or of the program, with as many levels below them as fit on a
     /// page.
     fn visible_nodes(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
-        let closed = |span, depth| Node { span, depth, is_open: false };
+        let closed = |span, depth| Node { span, depth, is_expanded: false };
         let top = match under.and_then(|task| self.run.tries(task).pop()) {
             Some(caller) => self.children(caller).collect(),
-            None => self.calls[&None].clone(),
+            None => self.spans_by_caller[&None].clone(),
         };
         let top = top.into_iter().filter(|span| self.is_shown(span));
         let mut nodes: Vec<_> = top.map(|span| closed(span, 0)).collect();
         for depth in 1..DEPTH_MAX {
             let deeper = nodes.iter().flat_map(|node| {
                 let children =
-                    (!node.is_open).then(|| self.children(node.span)).into_iter().flatten();
+                    (!node.is_expanded).then(|| self.children(node.span)).into_iter().flatten();
                 let children =
                     children.filter(|span| self.is_shown(span)).map(|span| closed(span, depth));
-                std::iter::once(Node { is_open: true, ..*node }).chain(children)
+                std::iter::once(Node { is_expanded: true, ..*node }).chain(children)
             });
-            let deeper: Vec<_> = deeper.take(ROWS + 1).collect();
-            if deeper.len() > ROWS {
+            let deeper: Vec<_> = deeper.take(ROWS_PER_PAGE + 1).collect();
+            if deeper.len() > ROWS_PER_PAGE {
                 break;
             }
             nodes = deeper;
@@ -163,7 +163,7 @@ impl<'a> Tree<'a> {
     fn children(&self, span: &Span) -> impl Iterator<Item = &'a Span> {
         let first = span.stretch.first_task();
         let end = span.stretch.range.end;
-        let theirs = self.calls.range(Some(first)..Some(TaskId { index: end, ..first }));
+        let theirs = self.spans_by_caller.range(Some(first)..Some(TaskId { index: end, ..first }));
         theirs.flat_map(|(_, spans)| spans).copied()
     }
 
@@ -175,9 +175,9 @@ impl<'a> Tree<'a> {
         stretch.submitted_at.0 <= self.window.end && (!is_over || self.children(span).next().is_some())
     }
 
-    fn row(&self, Node { span, depth, is_open }: Node<'a>, params: &Params) -> Row<'a, 'a> {
+    fn row(&self, Node { span, depth, is_expanded }: Node<'a>, params: &Params) -> Row<'a, 'a> {
         let title = self.run.title(span);
-        let caller = self.children(span).next().and_then(|child| child.parent).filter(|_| !is_open);
+        let caller = self.children(span).next().and_then(|child| child.parent).filter(|_| !is_expanded);
         let label = html! {
             span.indent { ("\u{2003}".repeat(depth)) }
             a href=(task_link(self.run.summary.job, span.stretch.first_task())) title=(title) { (title) }
