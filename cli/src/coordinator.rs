@@ -75,7 +75,7 @@ fn build_config(command: &CoordinatorArgs) -> anyhow::Result<Config> {
         members,
         cache_bytes: command.cache_bytes,
         cache_namespace_bytes: command.cache_namespace_bytes,
-        history: Retention { time: command.history, bytes: command.history_bytes },
+        history: Retention { max_age: command.history, max_bytes: command.history_bytes },
         programs_max: command.programs_max,
         durability: command.durability.into(),
     })

@@ -46,7 +46,7 @@ pub(crate) async fn replicate(history: History, node: Node, peers: Arc<QuicPeers
             copy_from_peer(&history, &peers, other).await;
         }
         // Any request makes the history remove expired files.
-        history.list().await;
+        history.list_files().await;
     }
 }
 
@@ -67,6 +67,6 @@ pub(crate) async fn copy_from_peer(history: &History, peers: &QuicPeers, other: 
         let asked =
             peers.request_quietly(other, PeerFrame::HistoryTail { file: remote_file.file, offset });
         let Some(PeerResponseFrame::HistoryTail(tail)) = asked.await else { return };
-        history.extend(remote_file, offset, tail.bytes).await;
+        history.append_copied(remote_file, offset, tail.bytes).await;
     }
 }

@@ -190,7 +190,7 @@ impl Observer {
         if response != AdminResponse::Batches(Vec::new()) {
             return Some(response);
         }
-        let Some((job, batch)) = self.history.find(prefix).await else { return Some(response) };
+        let Some((job, batch)) = self.history.find_batch(prefix).await else { return Some(response) };
         let is_visible = matches!(
             self.server.request(requester.clone(), AdminRequest::Job(job)).await?,
             AdminResponse::Job(_)
@@ -213,7 +213,7 @@ impl Observer {
             }
         };
         let stored = self.history.locate_job(job).await;
-        let excerpt = spawn_blocking(move || stored.excerpt(from)).await.ok()?;
+        let excerpt = spawn_blocking(move || stored.read_page(from)).await.ok()?;
         let is_visible =
             excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.may_access(&job.owner));
         Some(if is_visible {
@@ -231,11 +231,11 @@ impl Observer {
     ) -> Option<AdminResponse> {
         let response = self.respond(requester.clone(), AdminRequest::Explain(task)).await?;
         let AdminResponse::NotFound(_) = response else { return Some(response) };
-        let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(response) };
+        let Some((job, _)) = self.history.find_batch(task.batch.0).await else { return Some(response) };
         let live = self.request_as_operator(AdminRequest::LiveJob(job)).await?.into_live_job();
         let stored = self.history.locate_job(job).await;
         let explain = move || {
-            stored.run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task)
+            stored.load_run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task)
         };
         Some(spawn_blocking(explain).await.ok()?.map_or(response, AdminResponse::Explanation))
     }

@@ -80,10 +80,10 @@ impl PeerService {
                 PeerFrame::Members => PeerResponseFrame::Members(self.observer.members()),
                 PeerFrame::OwnView => PeerResponseFrame::OwnView(self.observer.node_status().await),
                 PeerFrame::HistoryFiles => {
-                    PeerResponseFrame::HistoryFiles(self.observer.history.list().await)
+                    PeerResponseFrame::HistoryFiles(self.observer.history.list_files().await)
                 }
                 PeerFrame::HistoryTail { file, offset } => {
-                    let tail = self.observer.history.tail(file, offset).await;
+                    let tail = self.observer.history.read_file_from(file, offset).await;
                     PeerResponseFrame::HistoryTail(Bytes::from(tail).into())
                 }
                 // Logins are only for those who have shown their certificate to this coordinator.

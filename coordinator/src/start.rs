@@ -349,7 +349,7 @@ impl Coordinator {
             task.abort();
         }
         // This flushes the history, which responds only after it has handled all earlier requests.
-        _ = timeout(HAND_OVER_TIMEOUT, self.observer.history.list()).await;
+        _ = timeout(HAND_OVER_TIMEOUT, self.observer.history.list_files()).await;
         // A failure loses nothing, because the log has the segments too. Syncing saves work at the
         // next start.
         _ = spawn_blocking(move || self.segments.sync()).await;

@@ -41,7 +41,7 @@ impl ErrorsView {
             // The error of a killed task lacks its arguments, so take them from the recorded
             // samples.
             call: run
-                .call(error.task)
+                .call_text(error.task)
                 .filter(|_| !error.call.contains('('))
                 .unwrap_or(&error.call)
                 .into(),

@@ -30,7 +30,7 @@ impl Display for DotGraph<'_> {
         let run = &self.0.run;
         let nodes = build_nodes(self.0);
         let mut arrows = BTreeSet::new();
-        for Edge { from, to, tasks, relation, is_handle } in edges(run) {
+        for Edge { from, to, target_count, relation, is_handle } in edges(run) {
             let style = match relation {
                 Relation::Child => "dashed",
                 Relation::Argument if is_handle => "dotted",
@@ -39,7 +39,7 @@ impl Display for DotGraph<'_> {
                 // from the leader's record.
                 Relation::Returned => continue,
             };
-            let theirs = nodes.range(node_id(&nodes, to)..TaskId { index: to.index + tasks, ..to });
+            let theirs = nodes.range(node_id(&nodes, to)..TaskId { index: to.index + target_count, ..to });
             arrows.extend(theirs.map(|(to, _)| (node_id(&nodes, from), *to, style)));
         }
         writeln!(f, "digraph \"job {}\" {{", run.summary.job)?;
@@ -49,7 +49,7 @@ impl Display for DotGraph<'_> {
             let function = run.function_path(last_span).replace('\\', "\\\\").replace('"', "\\\"");
             let many = if *task_count > 1 { format!(" ×{task_count}") } else { String::new() };
             let again = if *attempt_count > 1 { format!(", {attempt_count} attempts") } else { String::new() };
-            let state = State::of(&last_span.stretch);
+            let state = State::from_stretch(&last_span.stretch);
             let label = format!("{function}{many}\\n{}{again}", state.text());
             writeln!(f, "  \"{id}\" [label=\"{label}\", fillcolor={}];", color(state))?;
         }

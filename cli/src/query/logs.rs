@@ -48,7 +48,7 @@ impl LogsView {
     }
 
     pub(crate) fn from_history(run: Run) -> Self {
-        let lines: Vec<_> = run.lines().map(LineView::new).collect();
+        let lines: Vec<_> = run.log_lines().map(LineView::new).collect();
         let now_us = lines.last().map_or(0, |last| last.at_us);
         Self { job: run.summary.job.0, now_us, lines, forgotten: 0 }
     }

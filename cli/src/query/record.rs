@@ -24,7 +24,7 @@ pub(crate) struct Record {
 impl Record {
     pub(super) fn from_history(mut run: Run) -> Self {
         let ends = run.spans.iter().filter_map(|span| span.stretch.finished_at);
-        run.end = ends.max().unwrap_or_default().0;
+        run.end_us = ends.max().unwrap_or_default().0;
         Self { run, dropped_attempts: 0, omitted_waiting: 0, is_from_history: true }
     }
 
@@ -33,7 +33,7 @@ impl Record {
         let (now, omitted_waiting) =
             pages.last().map_or((0, 0), |last| (last.now.0, last.omitted_waiting));
         let mut run = Run::in_cluster_time(job, pages.into_iter().map(Details::from).collect());
-        run.end = now;
+        run.end_us = now;
         Self { run, dropped_attempts, omitted_waiting, is_from_history: false }
     }
 
@@ -50,7 +50,7 @@ impl Record {
 
 /// Whether a span's tasks wait, for others or for a slot.
 pub(super) fn is_waiting(span: &Span) -> bool {
-    matches!(State::of(&span.stretch), State::Waiting | State::Queued)
+    matches!(State::from_stretch(&span.stretch), State::Waiting | State::Queued)
 }
 
 impl Serialize for Record {
@@ -61,7 +61,7 @@ impl Serialize for Record {
         let [waiting, attempts] = [waiting, attempts]
             .map(|spans| spans.into_iter().map(|span| Row::new(run, span)).collect());
         let job = run.summary.job.0;
-        let now_us = run.end;
+        let now_us = run.end_us;
         RecordJson { job, now_us, forgotten: dropped_attempts, attempts, waiting, more_waiting: omitted_waiting }.serialize(serializer)
     }
 }
@@ -144,7 +144,7 @@ impl<'a> Row<'a> {
             parent: span.parent.map(|parent| parent.to_string()),
             attempt: attempt.map(|(attempt, _)| attempt.to_string()),
             worker: attempt.map(|(_, worker)| run.worker_name(worker)),
-            state: State::of(stretch),
+            state: State::from_stretch(stretch),
             submitted_us: stretch.submitted_at,
             ready_us: stretch.ready_at,
             assigned_us: stretch.assigned_at,

@@ -8,7 +8,7 @@ use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
 use allhands_history::formatting::{duration, short_name};
-use allhands_history::running::{NO_STACK, fetch_stacks, straggler_note};
+use allhands_history::running::{NO_STACK_TEXT, fetch_stacks, straggler_note};
 use serde::Serialize;
 
 use super::source::JobSource;
@@ -106,7 +106,7 @@ impl Display for StackTraces<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for task in &self.0.running_now {
             let head = task.table_cells().join("  ");
-            let stack = task.stack.as_deref().unwrap_or(NO_STACK);
+            let stack = task.stack.as_deref().unwrap_or(NO_STACK_TEXT);
             writeln!(f, "{}\n    {}\n", printable(head.trim_end()), hanging_indent(stack))?;
         }
         match self.0 {

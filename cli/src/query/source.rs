@@ -22,7 +22,7 @@ impl JobSource<'_> {
     ) -> Result<AdminResponse, AdminError> {
         match self {
             Self::Cluster(operator) => operator.request(request).await,
-            Self::LocalHistory(programs) => match programs.ask(request.clone()).await {
+            Self::LocalHistory(programs) => match programs.handle_request(request.clone()).await {
                 AdminResponse::NotFound(what) => Err(AdminError::NotFound { what }),
                 AdminResponse::Refused(why) => Err(AdminError::Refused { why }),
                 response => Ok(response),

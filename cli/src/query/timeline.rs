@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use allhands_common::wire::admin::BatchPrefix;
 use allhands_common::wire::history::Span;
 use allhands_history::formatting::duration;
-use allhands_history::phase::{Bar, Phase, bars};
+use allhands_history::phase::{Bar, Phase, phase_bars};
 use allhands_history::{Run, State};
 
 use super::record::{Record, is_waiting};
@@ -47,9 +47,9 @@ impl Display for Timeline<'_> {
         }
         let hidden = all.len().saturating_sub(self.max_rows);
         let shown = &all[hidden..];
-        let start_us = shown.iter().map(|row| row.stretch.submitted_at.0).min().unwrap_or(run.end);
-        let ends = shown.iter().map(|row| row.stretch.finished_at.map_or(run.end, |at| at.0));
-        let end = ends.max().unwrap_or(run.end);
+        let start_us = shown.iter().map(|row| row.stretch.submitted_at.0).min().unwrap_or(run.end_us);
+        let ends = shown.iter().map(|row| row.stretch.finished_at.map_or(run.end_us, |at| at.0));
+        let end = ends.max().unwrap_or(run.end_us);
         let cells: Vec<_> = shown.iter().map(|row| label_cells(run, row)).collect();
         let widths: [usize; 4] = std::array::from_fn(|column| {
             cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
@@ -92,7 +92,7 @@ fn label_cells(run: &Run, span: &Span) -> [String; 4] {
     };
     let function = format!("{:.FUNCTION_COLUMNS_MAX$}{many}", run.function_path(span));
     let worker = stretch.attempt.map_or_else(|| "-".into(), |(_, worker)| run.worker_name(worker));
-    let state = match State::of(stretch) {
+    let state = match State::from_stretch(stretch) {
         State::Failed if range.len() > 1 => format!("{} failed", stretch.failed_tasks),
         State::Round if range.len() > 1 => format!("{} rounds", stretch.finished_rounds),
         state => state.text().to_owned(),
@@ -121,18 +121,18 @@ impl TimeScale {
     fn draw_bar(&self, run: &Run, span: &Span) -> String {
         let mut bar = vec![' '; self.columns];
         let mut fill = |from: usize, to: usize, sign| bar[from.min(to)..to].fill(sign);
-        for Bar { phase, during, .. } in bars(run, span) {
+        for Bar { phase, interval, .. } in phase_bars(run, span) {
             let sign = match phase {
                 Phase::Waiting | Phase::Delayed => WAITING_GLYPH,
                 Phase::Queued(_) | Phase::Assigned => QUEUED_GLYPH,
                 _ => RUNNING_GLYPH,
             };
-            fill(self.column(during.start, false), self.column(during.end, true), sign);
+            fill(self.column(interval.start, false), self.column(interval.end, true), sign);
             // Rounded inwards, so that short runs between two pauses stay visible.
             if phase == Phase::Blocked {
                 fill(
-                    self.column(during.start, true),
-                    self.column(during.end, false),
+                    self.column(interval.start, true),
+                    self.column(interval.end, false),
                     BLOCKED_GLYPH,
                 );
             }

@@ -61,8 +61,8 @@ impl ConcurrentJobs {
         for (place, other) in all.into_iter().enumerate() {
             let stored = history.locate_job(other.job).await;
             let live = lives.next().flatten();
-            let is_read = stored.bytes() <= room && !unasked.contains(&place);
-            room -= if is_read { stored.bytes() } else { 0 };
+            let is_read = stored.details_bytes() <= room && !unasked.contains(&place);
+            room -= if is_read { stored.details_bytes() } else { 0 };
             found.push((other, is_read.then_some((stored, live))));
         }
         Self(found)
@@ -71,8 +71,8 @@ impl ConcurrentJobs {
     /// Reads the jobs' attempts from disk, and computes when each job occupied slots.
     pub(crate) fn read_slot_usage(self, run: &Run, viewer: &Viewer) -> Vec<ConcurrentJob> {
         let each = self.0.into_iter().map(|(summary, attempts)| {
-            let mut neighbour = match attempts.and_then(|(stored, live)| stored.run(live)) {
-                Some(other) => ConcurrentJob::of(&other, run),
+            let mut neighbour = match attempts.and_then(|(stored, live)| stored.load_run(live)) {
+                Some(other) => ConcurrentJob::from_run(&other, run),
                 None => ConcurrentJob::estimated(&summary, run),
             };
             neighbour.name.take_if(|_| !viewer.can_see(&summary));

@@ -115,7 +115,7 @@ impl Site {
             DataSource::Cluster(observer, _) => {
                 observer.ask_leader(viewer.name(), request).await.ok_or_else(ErrorPage::no_leader)
             }
-            DataSource::Programs(programs, _) => Ok(programs.ask(request).await),
+            DataSource::Programs(programs, _) => Ok(programs.handle_request(request).await),
         }
     }
 
@@ -126,7 +126,7 @@ impl Site {
             DataSource::Cluster(observer, _) => {
                 _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up_history()).await;
             }
-            DataSource::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
+            DataSource::Programs(programs, _) => _ = programs.handle_request(AdminRequest::FinishedJobs).await,
         }
     }
 
@@ -151,7 +151,7 @@ impl Site {
         let stored = self.history().locate_job(job).await;
         let made = spawn_blocking(move || {
             let _permit = permit;
-            let run = stored.run(response.ok().and_then(AdminResponse::into_live_job));
+            let run = stored.load_run(response.ok().and_then(AdminResponse::into_live_job));
             run.filter(|run| viewer.can_see(&run.summary))
                 .map(|run| make(&run, &viewer))
                 .ok_or(missing)

@@ -30,17 +30,17 @@ pub enum Cause {
     FetchingData,
     LostWorker,
     UnreadResults,
-    Memory,
-    Resource,
+    MemoryShortage,
+    ResourceShortage,
     ConcurrencyLimit,
     OtherJobs,
-    Starting,
+    ProgramStartup,
     ShortTasks,
-    Handover,
-    Queue,
+    QueuedOnWorker,
+    NoSuitableWorker,
     Dependencies,
-    Tail,
-    Delay,
+    TooFewTasksLeft,
+    ScheduledDelay,
     NothingSubmitted,
 }
 
@@ -50,11 +50,11 @@ pub fn breakdown(
     tracks: &Tracks<'_>,
     neighbours: &[ConcurrentJob],
 ) -> Vec<(Cause, f64)> {
-    let mut changes: Vec<(u64, Cause, i64)> = vec![(run.end, Cause::NothingSubmitted, 0)];
-    for (cause, during) in intervals(run, tracks) {
+    let mut changes: Vec<(u64, Cause, i64)> = vec![(run.end_us, Cause::NothingSubmitted, 0)];
+    for (cause, during) in cause_intervals(run, tracks) {
         changes.extend([(during.start, cause, 1), (during.end, cause, -1)]);
     }
-    for (during, slots) in neighbours.iter().flat_map(|other| &other.busy) {
+    for (during, slots) in neighbours.iter().flat_map(|other| &other.busy_intervals) {
         let cause = Cause::OtherJobs;
         let slots = i64::from(*slots);
         changes.extend([(during.start, cause, slots), (during.end, cause, -slots)]);
@@ -63,7 +63,7 @@ pub fn breakdown(
     changes.sort_unstable_by_key(|(at, ..)| *at);
     let worked: u32 = run.workers.values().map(|worker| worker.slots).sum();
     // A cluster that has lost a worker may never have been seen with all its slots.
-    let slots = i64::from(run.slots.max(run.worker_losses().next().map_or(1, |_| worked)));
+    let slots = i64::from(run.peak_slots.max(run.worker_losses().next().map_or(1, |_| worked)));
     let mut now = BTreeMap::<Cause, i64>::new();
     let mut sums = BTreeMap::<Cause, f64>::new();
     let mut since = 0;
@@ -80,18 +80,18 @@ pub fn breakdown(
                     idle -= count;
                 }
                 reason = reason.min(match cause {
-                    Cause::Work | Cause::Failures | Cause::Cancelled => Cause::Tail,
-                    Cause::LostWorker | Cause::OtherJobs | Cause::Starting => {
+                    Cause::Work | Cause::Failures | Cause::Cancelled => Cause::TooFewTasksLeft,
+                    Cause::LostWorker | Cause::OtherJobs | Cause::ProgramStartup => {
                         Cause::NothingSubmitted
                     }
-                    Cause::FetchingData | Cause::Killed if is_queued(&now) => Cause::Tail,
+                    Cause::FetchingData | Cause::Killed if has_ready_tasks(&now) => Cause::TooFewTasksLeft,
                     cause => cause,
                 });
             }
             // Tasks were ready, so the job would have used the slots that these causes kept from
             // it.
-            if let Cause::Handover | Cause::Queue = reason {
-                for cause in [Cause::OtherJobs, Cause::Starting] {
+            if let Cause::QueuedOnWorker | Cause::NoSuitableWorker = reason {
+                for cause in [Cause::OtherJobs, Cause::ProgramStartup] {
                     let kept = now.get(&cause).map_or(0, |count| idle.min(*count).max(0));
                     add(cause, kept);
                     idle -= kept;
@@ -104,7 +104,7 @@ pub fn breakdown(
         *now.entry(cause).or_default() += change;
     }
     // If attempts are missing from the record, it is unknown whether a slot was idle.
-    sums.retain(|cause, _| !run.is_truncated || *cause < Cause::Tail);
+    sums.retain(|cause, _| !run.is_truncated || *cause < Cause::TooFewTasksLeft);
     let all: f64 = sums.values().sum();
     let mut shares: Vec<_> = sums.into_iter().map(|(cause, sum)| (cause, sum / all)).collect();
     shares.retain(|(_, share)| *share > 0.0);
@@ -113,9 +113,9 @@ pub fn breakdown(
 }
 
 /// Whether any tasks are ready to start. If none are, idle slots wait for the slow tasks.
-fn is_queued(now: &BTreeMap<Cause, i64>) -> bool {
+fn has_ready_tasks(now: &BTreeMap<Cause, i64>) -> bool {
     let limited = now.range(Cause::UnreadResults..=Cause::ConcurrencyLimit);
-    limited.chain(now.range(Cause::Handover..=Cause::Queue)).any(|(_, count)| *count > 0)
+    limited.chain(now.range(Cause::QueuedOnWorker..=Cause::NoSuitableWorker)).any(|(_, count)| *count > 0)
 }
 
 /// The mean run time of the attempts that have run to their end.
@@ -139,12 +139,12 @@ fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64
         begun
             .entry(track.worker)
             .or_default()
-            .extend(track.bars.first().map(|bar| bar.during.start));
+            .extend(track.bars.first().map(|bar| bar.interval.start));
     }
     let each = given.into_iter().flat_map(|(worker, since)| {
         let mut begun = begun.remove(&worker).unwrap_or_default();
         let slots = run.workers.get(&worker).map_or(1, |info| info.slots as usize);
-        begun.resize(slots, begun.iter().copied().max().unwrap_or(run.end));
+        begun.resize(slots, begun.iter().copied().max().unwrap_or(run.end_us));
         begun.into_iter().map(move |until| (worker, since..until.max(since)))
     });
     each.collect()
@@ -152,29 +152,29 @@ fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64
 
 /// The intervals during which each cause holds. A cause that occupies slots has one interval per
 /// slot.
-fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
+fn cause_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
     let mut all: Vec<(Cause, Range<u64>)> = Vec::new();
     for bar in tracks.waits.values().flatten() {
         match all.last_mut() {
-            Some((cause, last)) if *cause == Cause::of(bar) && last.contains(&bar.during.start) => {
-                last.end = last.end.max(bar.during.end);
+            Some((cause, last)) if *cause == Cause::from_bar(bar) && last.contains(&bar.interval.start) => {
+                last.end = last.end.max(bar.interval.end);
             }
-            _ => all.push((Cause::of(bar), bar.during.clone())),
+            _ => all.push((Cause::from_bar(bar), bar.interval.clone())),
         }
     }
     let slots = || tracks.slots.iter();
     let next_start = |worker: Option<WorkerId>, at: u64| {
         let theirs = slots().filter(|track| worker.is_none_or(|worker| worker == track.worker));
         let next = theirs.filter_map(|track| {
-            track.bars.get(track.bars.partition_point(|bar| bar.during.start <= at))
+            track.bars.get(track.bars.partition_point(|bar| bar.interval.start <= at))
         });
-        next.map(|bar| bar.during.start).min().unwrap_or(run.end).max(at)
+        next.map(|bar| bar.interval.start).min().unwrap_or(run.end_us).max(at)
     };
     let losses: Vec<_> = run.worker_losses().collect();
     for track in slots() {
         all.extend(track.bars.iter().map(|bar| {
-            let is_lost = losses.contains(&(bar.during.end, track.worker));
-            (if is_lost { Cause::LostWorker } else { Cause::of(bar) }, bar.during.clone())
+            let is_lost = losses.contains(&(bar.interval.end, track.worker));
+            (if is_lost { Cause::LostWorker } else { Cause::from_bar(bar) }, bar.interval.clone())
         }));
         let own = losses.iter().filter(|(_, worker)| *worker == track.worker);
         all.extend(
@@ -182,7 +182,7 @@ fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
         );
     }
     all.extend(
-        startup_intervals(run, tracks).into_iter().map(|(_, during)| (Cause::Starting, during)),
+        startup_intervals(run, tracks).into_iter().map(|(_, during)| (Cause::ProgramStartup, during)),
     );
     let unread = run.events.iter().filter(|(_, event)| *event == Event::ResultsUnread);
     all.extend(unread.map(|(at, _)| (Cause::UnreadResults, at.0..next_start(None, at.0))));
@@ -190,20 +190,20 @@ fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
 }
 
 impl Cause {
-    const fn of(bar: &Bar<'_>) -> Self {
+    const fn from_bar(bar: &Bar<'_>) -> Self {
         match (bar.phase, bar.span.queue_reason) {
             (Phase::Running, _) => Self::Work,
             (Phase::Failing, _) => Self::Failures,
             (Phase::Killed, _) => Self::Killed,
             (Phase::GivenUp, _) => Self::Cancelled,
             (Phase::Fetching, _) => Self::FetchingData,
-            (Phase::Queued(_) | Phase::Assigned, QueueReason::Memory) => Self::Memory,
-            (Phase::Queued(_) | Phase::Assigned, QueueReason::Resource) => Self::Resource,
+            (Phase::Queued(_) | Phase::Assigned, QueueReason::Memory) => Self::MemoryShortage,
+            (Phase::Queued(_) | Phase::Assigned, QueueReason::Resource) => Self::ResourceShortage,
             (Phase::Queued(_), QueueReason::ConcurrencyLimit) => Self::ConcurrencyLimit,
-            (Phase::Queued(_), QueueReason::Slot | QueueReason::Cache) => Self::Queue,
-            (Phase::Assigned, _) => Self::Handover,
+            (Phase::Queued(_), QueueReason::Slot | QueueReason::Cache) => Self::NoSuitableWorker,
+            (Phase::Assigned, _) => Self::QueuedOnWorker,
             (Phase::Waiting | Phase::Blocked, _) => Self::Dependencies,
-            (Phase::Delayed, _) => Self::Delay,
+            (Phase::Delayed, _) => Self::ScheduledDelay,
         }
     }
 
@@ -216,19 +216,19 @@ impl Cause {
             Self::FetchingData => "Tasks waited for data",
             Self::LostWorker => "A worker was lost",
             Self::UnreadResults => "Slots were idle: the program had unread results",
-            Self::Memory => "Slots were idle: tasks waited for memory",
-            Self::Resource => "Slots were idle: tasks waited for a resource that they requested",
+            Self::MemoryShortage => "Slots were idle: tasks waited for memory",
+            Self::ResourceShortage => "Slots were idle: tasks waited for a resource that they requested",
             Self::ConcurrencyLimit => "Slots were idle: the n_jobs limit was reached",
             Self::OtherJobs => "Other jobs were using the slots",
-            Self::Starting => "Slots were idle: workers were starting the program",
+            Self::ProgramStartup => "Slots were idle: workers were starting the program",
             Self::ShortTasks => "Slots were idle: tasks finished faster than new ones arrived",
-            Self::Handover => {
+            Self::QueuedOnWorker => {
                 "Slots were idle: tasks were assigned to a worker but had not started"
             }
-            Self::Queue => "Slots were idle: no worker could take the tasks",
+            Self::NoSuitableWorker => "Slots were idle: no worker could take the tasks",
             Self::Dependencies => "Slots were idle: tasks waited for other tasks",
-            Self::Tail => "Slots were idle: too few tasks were left to fill them",
-            Self::Delay => "Slots were idle: tasks were scheduled to start later",
+            Self::TooFewTasksLeft => "Slots were idle: too few tasks were left to fill them",
+            Self::ScheduledDelay => "Slots were idle: tasks were scheduled to start later",
             Self::NothingSubmitted => "Slots were idle: there were no tasks to run",
         }
     }
@@ -236,7 +236,7 @@ impl Cause {
     /// A text that names the tasks or workers concerned, and what would help.
     pub fn detail(self, run: &Run, tracks: &Tracks<'_>, neighbours: &[ConcurrentJob]) -> String {
         let bars = || tracks.slots.iter().flat_map(|track| &track.bars);
-        let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;
+        let us = |bar: &Bar<'_>| bar.interval.end - bar.interval.start;
         let text = match self {
             Self::Work => "Time spent on useful work.",
             Self::Failures => "See the errors page for the causes.",
@@ -244,11 +244,11 @@ impl Cause {
             Self::UnreadResults => {
                 "The program has to read the finished results before more tasks start."
             }
-            Self::Memory => {
+            Self::MemoryShortage => {
                 "The workers have too little memory to run one of these tasks in every slot. \
                  Request less memory per task, or add memory."
             }
-            Self::Resource => {
+            Self::ResourceShortage => {
                 "These tasks need a resource, and the workers have too little of it to run one task in every slot."
             }
             Self::ConcurrencyLimit => {
@@ -262,7 +262,7 @@ impl Cause {
                     name.unwrap_or("a job of another user")
                 );
             }
-            Self::Starting => {
+            Self::ProgramStartup => {
                 let each = startup_intervals(run, tracks).into_iter();
                 let longest =
                     each.map(|(worker, during)| (during.end - during.start, worker)).max();
@@ -278,22 +278,22 @@ impl Cause {
                      more. Give each task more to do."
                 );
             }
-            Self::Handover => {
+            Self::QueuedOnWorker => {
                 let held = tracks.waits.get(&Phase::Assigned).into_iter().flatten();
                 let Some(longest) = held.max_by_key(|bar| us(bar)) else { return String::new() };
                 let worker = longest.span.stretch.attempt.unwrap_or_default().1;
                 let worker = run.worker_name(worker);
-                let title = run.title(longest.span);
+                let title = run.span_title(longest.span);
                 return format!(
                     "The task that waited longest to start is {title}: {} on {worker}.",
                     duration(us(longest))
                 );
             }
-            Self::Queue => {
+            Self::NoSuitableWorker => {
                 "The tasks were ready to run. Open a waiting task to see what the workers lack."
             }
             Self::Dependencies => "Too few tasks could run at once. More workers would not help.",
-            Self::Delay => "Tasks waited for their start delay, or for a retry.",
+            Self::ScheduledDelay => "Tasks waited for their start delay, or for a retry.",
             Self::NothingSubmitted if run.has_unrecorded_tasks() => {
                 "This share may be too high: some tasks were not recorded, and their time counts as idle."
             }
@@ -332,9 +332,9 @@ impl Cause {
                      job had fewer slots. Its log may say why."
                 );
             }
-            Self::Tail => {
+            Self::TooFewTasksLeft => {
                 let Some(longest) = bars().max_by_key(|bar| us(bar)) else { return String::new() };
-                let title = run.title(longest.span);
+                let title = run.span_title(longest.span);
                 let time = duration(us(longest));
                 return format!(
                     "The longest task is {title}, with {time}. Split long tasks, or start them first."
@@ -359,7 +359,7 @@ mod tests {
     }
 
     fn percent_of(run: &Run, neighbours: &[ConcurrentJob]) -> Vec<(Cause, u32)> {
-        let shares = breakdown(run, &Tracks::of(run), neighbours).into_iter();
+        let shares = breakdown(run, &Tracks::from_run(run), neighbours).into_iter();
         shares.map(|(cause, share)| (cause, (share * 100.0).round() as u32)).collect()
     }
 
@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn time_breakdown_identifies_a_slow_program_start() {
-        assert_eq!(percent_of(&late(), &[]), [(Cause::Starting, 80), (Cause::Work, 20)]);
+        assert_eq!(percent_of(&late(), &[]), [(Cause::ProgramStartup, 80), (Cause::Work, 20)]);
     }
 
     #[test]
@@ -382,10 +382,10 @@ mod tests {
         let (mut run, mut other) = (late(), run(details(vec![ran(0, 1, 0..9), ran(1, 2, 0..9)])));
         run.summary.started_ms = 2000;
         other.summary.name = "sweep".into();
-        let neighbours = [ConcurrentJob::of(&other, &run)];
+        let neighbours = [ConcurrentJob::from_run(&other, &run)];
         let found = percent_of(&run, &neighbours);
-        assert_eq!(found, [(Cause::OtherJobs, 70), (Cause::Work, 20), (Cause::Starting, 10)]);
-        let detail = Cause::OtherJobs.detail(&run, &Tracks::of(&run), &neighbours);
+        assert_eq!(found, [(Cause::OtherJobs, 70), (Cause::Work, 20), (Cause::ProgramStartup, 10)]);
+        let detail = Cause::OtherJobs.detail(&run, &Tracks::from_run(&run), &neighbours);
         assert!(detail.ends_with("job 0 (sweep)."), "{detail}");
     }
 
@@ -393,7 +393,7 @@ mod tests {
     fn time_breakdown_does_not_blame_another_job_for_cores_this_job_did_not_need() {
         let run = run(details(vec![ran(0, 1, 0..10)]));
         let neighbours = [ConcurrentJob::estimated(&run.summary, &run)];
-        assert_eq!(percent_of(&run, &neighbours), [(Cause::Work, 50), (Cause::Tail, 50)]);
+        assert_eq!(percent_of(&run, &neighbours), [(Cause::Work, 50), (Cause::TooFewTasksLeft, 50)]);
     }
 
     #[test]
@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn time_breakdown_identifies_a_straggler() {
         let found = percent(vec![ran(0, 1, 0..2), ran(1, 2, 0..9)], vec![]);
-        assert_eq!(found, [(Cause::Work, 55), (Cause::Tail, 35), (Cause::NothingSubmitted, 10)]);
+        assert_eq!(found, [(Cause::Work, 55), (Cause::TooFewTasksLeft, 35), (Cause::NothingSubmitted, 10)]);
     }
 
     #[test]
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn time_breakdown_identifies_a_memory_shortage() {
         let queued = Span { queue_reason: QueueReason::Memory, ..ran(1, 1, 8..10) };
-        assert_eq!(percent(vec![ran(0, 1, 0..8), queued], vec![])[1], (Cause::Memory, 40));
+        assert_eq!(percent(vec![ran(0, 1, 0..8), queued], vec![])[1], (Cause::MemoryShortage, 40));
     }
 
     #[test]

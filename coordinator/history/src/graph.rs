@@ -19,7 +19,7 @@ pub enum Relation {
 pub struct Edge {
     pub from: TaskId,
     pub to: TaskId,
-    pub tasks: u32,
+    pub target_count: u32,
     pub relation: Relation,
     /// Whether the argument is a handle, for which the task does not wait.
     pub is_handle: bool,
@@ -27,16 +27,16 @@ pub struct Edge {
 
 /// The edges of a run. A task counts once, however often it was tried.
 pub fn edges(run: &Run) -> Vec<Edge> {
-    let edge = |from, to, relation| Edge { from, to, tasks: 1, relation, is_handle: false };
+    let edge = |from, to, relation| Edge { from, to, target_count: 1, relation, is_handle: false };
     let mut edges = Vec::new();
     let mut counted = None;
     for Span { stretch, parent, .. } in run.spans_by_task().filter(|span| span.stretch.counts_as_try()) {
         let task = |index| TaskId { batch: stretch.batch, index };
         let first = counted.unwrap_or_else(|| stretch.first_task()).max(stretch.first_task());
-        let tasks = stretch.range.end.saturating_sub(first.index);
-        counted = Some(task(first.index + tasks));
-        let parent = parent.filter(|_| tasks > 0);
-        edges.extend(parent.map(|parent| Edge { tasks, ..edge(parent, first, Relation::Child) }));
+        let target_count = stretch.range.end.saturating_sub(first.index);
+        counted = Some(task(first.index + target_count));
+        let parent = parent.filter(|_| target_count > 0);
+        edges.extend(parent.map(|parent| Edge { target_count, ..edge(parent, first, Relation::Child) }));
         edges.extend(stretch.edges.iter().filter(|one| one.dependent_index >= first.index).map(|one| Edge {
             is_handle: one.kind == DependencyKind::Handle,
             ..edge(one.target, task(one.dependent_index), Relation::Argument)
@@ -68,7 +68,7 @@ mod tests {
             span.stretch.edges.push(Dependency { dependent_index: 5, target, kind: DependencyKind::Handle });
         }
         let edges = edges(&run(details(vec![retry, caller, range])));
-        let edges = edges.iter().map(|one| (one.relation, one.to.index, one.tasks, one.is_handle));
+        let edges = edges.iter().map(|one| (one.relation, one.to.index, one.target_count, one.is_handle));
         assert!(edges.eq([(Relation::Child, 0, 8, false), (Relation::Argument, 5, 1, true)]));
     }
 }

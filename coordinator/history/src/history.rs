@@ -20,13 +20,13 @@ use crate::journal::{Extent, FileId, FileInfo, Journal, Retention};
 use crate::run::Run;
 
 /// Capacity of the request queue. A restart replays the ends of all jobs in the log at once.
-const REQUESTS_MAX: usize = 16_384;
+const QUEUED_REQUESTS_MAX: usize = 16_384;
 
 /// Limit on queued details. Each has at most 256 KiB, and usually far less.
-const DETAILS_MAX: usize = 1024;
+const QUEUED_DETAILS_MAX: usize = 1024;
 
 /// An excerpt ends after this many bytes. With one more frame it still fits into a reply.
-const EXCERPT_BYTES: u64 = 384 << 10;
+const PAGE_BYTES: u64 = 384 << 10;
 
 /// Time limit on searching the files for a batch. The requester waits for five seconds.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,13 +34,13 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two warnings that the history cannot be written.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
-type Request = Box<dyn FnOnce(&mut Journal) -> io::Result<()> + Send>;
+type JournalRequest = Box<dyn FnOnce(&mut Journal) -> io::Result<()> + Send>;
 
 /// A coordinator's history. Cheap to clone; its thread ends with the last clone.
 #[derive(Debug, Clone)]
 pub struct History {
-    requests: mpsc::Sender<Request>,
-    details: Arc<Semaphore>,
+    requests: mpsc::Sender<JournalRequest>,
+    details_permits: Arc<Semaphore>,
 }
 
 impl History {
@@ -49,13 +49,13 @@ impl History {
     /// # Errors
     /// No thread can be started.
     pub fn open(dir: PathBuf, own: CoordinatorId, retention: Retention) -> io::Result<Self> {
-        let (requests, mut received) = mpsc::channel::<Request>(REQUESTS_MAX);
-        _ = requests.try_send(Box::new(Journal::load));
+        let (requests, mut received) = mpsc::channel::<JournalRequest>(QUEUED_REQUESTS_MAX);
+        _ = requests.try_send(Box::new(Journal::index_files));
         thread::Builder::new().name("allhands-history".into()).spawn(move || {
             let mut journal = Journal::new(dir.clone(), own, retention);
             let mut warned_at: Option<Instant> = None;
             while let Some(request) = received.blocking_recv() {
-                journal.advance(now_ms());
+                journal.apply_retention(now_ms());
                 if let Err(error) = request(&mut journal)
                     && warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL)
                 {
@@ -64,7 +64,7 @@ impl History {
                 }
             }
         })?;
-        Ok(Self { requests, details: Arc::new(Semaphore::new(DETAILS_MAX)) })
+        Ok(Self { requests, details_permits: Arc::new(Semaphore::new(QUEUED_DETAILS_MAX)) })
     }
 
     /// Keeps the summary of a job that is over, unless the disk is far behind.
@@ -79,8 +79,8 @@ impl History {
 
     /// Keeps details, unless the disk is far behind.
     pub fn add_details(&self, details: Vec<Details>) {
-        let count = details.len().min(DETAILS_MAX) as u32;
-        let Ok(permit) = Arc::clone(&self.details).try_acquire_many_owned(count) else { return };
+        let count = details.len().min(QUEUED_DETAILS_MAX) as u32;
+        let Ok(permit) = Arc::clone(&self.details_permits).try_acquire_many_owned(count) else { return };
         _ = self.requests.try_send(Box::new(move |journal| {
             drop(permit);
             details.into_iter().try_for_each(|details| journal.add_details(details))
@@ -116,7 +116,7 @@ impl History {
     /// Finds a batch and its job by a prefix of the batch's id. The index knows only the batch of
     /// each job's first error. For other batches, jobs are read from disk, newest first, for a few
     /// seconds.
-    pub async fn find<const N: usize>(&self, prefix: [u8; N]) -> Option<(JobId, BatchId)> {
+    pub async fn find_batch<const N: usize>(&self, prefix: [u8; N]) -> Option<(JobId, BatchId)> {
         let has_error = move |job: &Summary| {
             job.first_error.iter().any(|one| one.task.batch.0.starts_with(&prefix))
         };
@@ -128,7 +128,7 @@ impl History {
         while begun.elapsed() < SEARCH_TIMEOUT {
             job = self.with_journal(move |journal| journal.job_before(job)).await?;
             let stored = self.locate_job(job).await;
-            if let Some(batch) = spawn_blocking(move || stored.find(&prefix)).await.ok()? {
+            if let Some(batch) = spawn_blocking(move || stored.find_batch(&prefix)).await.ok()? {
                 return Some((job, batch));
             }
         }
@@ -137,13 +137,13 @@ impl History {
 
     /// Reads what programs without a cluster have added to the files. Returns those that still run,
     /// with their sockets.
-    pub(crate) async fn follow_programs(&self) -> Vec<(JobId, PathBuf)> {
-        self.with_journal(Journal::follow_programs).await
+    pub(crate) async fn rescan_programs(&self) -> Vec<(JobId, PathBuf)> {
+        self.with_journal(Journal::rescan_programs).await
     }
 
     /// The local files.
-    pub async fn list(&self) -> Vec<FileInfo> {
-        self.with_journal(|journal| journal.list()).await
+    pub async fn list_files(&self) -> Vec<FileInfo> {
+        self.with_journal(|journal| journal.list_files()).await
     }
 
     /// The first of another coordinator's files that is longer than the local copy, and the offset
@@ -156,20 +156,20 @@ impl History {
     }
 
     /// The bytes of a file from `offset` on, up to a limit. Empty if the file is gone.
-    pub async fn tail(&self, file: FileId, offset: u64) -> Vec<u8> {
-        self.with_journal(move |journal| journal.tail(file, offset)?.read().ok())
+    pub async fn read_file_from(&self, file: FileId, offset: u64) -> Vec<u8> {
+        self.with_journal(move |journal| journal.extent_from(file, offset)?.read().ok())
             .await
             .unwrap_or_default()
     }
 
     /// Appends bytes from another coordinator's [`Self::tail`].
-    pub async fn extend(
+    pub async fn append_copied(
         &self,
         theirs: FileInfo,
         offset: u64,
         bytes: impl AsRef<[u8]> + Send + 'static,
     ) {
-        let extend = move |journal: &mut Journal| journal.extend(theirs, offset, bytes.as_ref());
+        let extend = move |journal: &mut Journal| journal.append_copied(theirs, offset, bytes.as_ref());
         _ = self.requests.send(Box::new(extend)).await;
     }
 
@@ -199,17 +199,17 @@ pub struct StoredJob {
 
 impl StoredJob {
     /// Builds the run. Returns `None` unless the job has a stored summary or is `live`.
-    pub fn run(&self, live: Option<LiveJob>) -> Option<Run> {
+    pub fn load_run(&self, live: Option<LiveJob>) -> Option<Run> {
         let summary = live.as_ref().map(|live| live.summary.clone()).or_else(|| self.summary())?;
         Some(Run::new(summary, self.details.iter().filter_map(decode).collect(), live))
     }
 
     /// As many details as fit into a reply, starting with number `from`.
-    pub fn excerpt(&self, from: u64) -> HistoryPage {
+    pub fn read_page(&self, from: u64) -> HistoryPage {
         let mut excerpt = HistoryPage { summary: self.summary(), details: Vec::new(), next_page: None };
         let mut bytes = 0;
         for (number, extent) in (0..).zip(&self.details).filter(|(number, _)| *number >= from) {
-            if bytes > EXCERPT_BYTES {
+            if bytes > PAGE_BYTES {
                 return HistoryPage { next_page: Some(number), ..excerpt };
             }
             bytes += extent.bytes;
@@ -219,7 +219,7 @@ impl StoredJob {
     }
 
     /// The length of the job's details.
-    pub fn bytes(&self) -> u64 {
+    pub fn details_bytes(&self) -> u64 {
         self.details.iter().map(|extent| extent.bytes).sum()
     }
 
@@ -227,7 +227,7 @@ impl StoredJob {
         Some(Summary { report: self.report.clone(), ..decode(self.summary.as_ref()?)? })
     }
 
-    fn find(&self, prefix: &[u8]) -> Option<BatchId> {
+    fn find_batch(&self, prefix: &[u8]) -> Option<BatchId> {
         let names = |bytes: Vec<u8>| memchr::memmem::find(&bytes, prefix).is_some();
         let naming = self.details.iter().filter(|extent| extent.read().is_ok_and(names));
         let spans = naming.filter_map(decode).flat_map(|details: Details| details.spans);

@@ -28,13 +28,13 @@ const JOB_BYTES_MAX: u64 = 32 << 20;
 const JOBS_MAX: usize = 100_000;
 
 /// The retention limits, in bytes and in time, are spread over this many files.
-const RETENTION_FILES: u64 = 32;
+const FILES_PER_RETENTION: u64 = 32;
 
 /// Limit on a file's size: it is read whole at start.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// Bytes copied per request: more than any frame.
-const COPIED_BYTES_MAX: u64 = 2 << 20;
+const COPY_REQUEST_BYTES_MAX: u64 = 2 << 20;
 
 /// Free disk space that is left to the replicated log.
 const RESERVED_DISK_BYTES: u64 = 128 << 20;
@@ -42,13 +42,13 @@ const RESERVED_DISK_BYTES: u64 = 128 << 20;
 /// How much history is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    pub time: Duration,
-    pub bytes: u64,
+    pub max_age: Duration,
+    pub max_bytes: u64,
 }
 
 impl Default for Retention {
     fn default() -> Self {
-        Self { time: Duration::from_hours(30 * 24), bytes: 1 << 30 }
+        Self { max_age: Duration::from_hours(30 * 24), max_bytes: 1 << 30 }
     }
 }
 
@@ -64,7 +64,7 @@ pub struct FileId {
 pub struct FileInfo {
     pub file: FileId,
     pub bytes: u64,
-    written_ms: u64,
+    last_written_ms: u64,
 }
 
 /// Bytes of a file, which any thread can read.
@@ -92,53 +92,53 @@ struct FrameLocation {
 }
 
 #[derive(Debug, Default)]
-struct Job {
-    brief: Option<Summary>,
+struct IndexedJob {
+    brief_summary: Option<Summary>,
     /// The job's latest report, and the time at which it was written.
     report: Option<(u64, Report)>,
     frames: Vec<FrameLocation>,
-    bytes: u64,
+    total_frame_bytes: u64,
 }
 
-impl Job {
+impl IndexedJob {
     /// Updates the brief summary from a frame. The summary and the report have different writers,
     /// so they come in any order.
     fn apply_frame(&mut self, frame: &Frame<'_>) {
         match frame.kind {
-            SUMMARY => self.brief = codec::decode(frame.payload).ok(),
+            SUMMARY => self.brief_summary = codec::decode(frame.payload).ok(),
             REPORT if self.report.as_ref().is_none_or(|(at_ms, _)| *at_ms <= frame.unix_ms) => {
                 self.report = codec::decode(frame.payload).ok().map(|report| (frame.unix_ms, report));
             }
             _ => return,
         }
         let report = self.report.as_ref().map(|(_, report)| report.clone()).unwrap_or_default();
-        self.brief = self.brief.take().map(|summary| Summary { report, ..summary }.brief());
+        self.brief_summary = self.brief_summary.take().map(|summary| Summary { report, ..summary }.brief());
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Journal {
     dir: PathBuf,
-    own: CoordinatorId,
+    own_id: CoordinatorId,
     retention: Retention,
     files: BTreeMap<FileId, FileInfo>,
-    jobs: BTreeMap<JobId, Job>,
+    jobs: BTreeMap<JobId, IndexedJob>,
     /// The file that this process writes.
-    writing: Option<FileId>,
+    current_file: Option<FileId>,
     /// Files last written up to this time were evicted for space, and are not copied again.
-    evicted_ms: u64,
+    evicted_until_ms: u64,
     now_ms: u64,
 }
 
 impl Journal {
-    pub(crate) fn new(dir: PathBuf, own: CoordinatorId, retention: Retention) -> Self {
+    pub(crate) fn new(dir: PathBuf, own_id: CoordinatorId, retention: Retention) -> Self {
         let files = BTreeMap::new();
         let jobs = BTreeMap::new();
-        Self { dir, own, retention, files, jobs, writing: None, evicted_ms: 0, now_ms: 0 }
+        Self { dir, own_id, retention, files, jobs, current_file: None, evicted_until_ms: 0, now_ms: 0 }
     }
 
     /// Indexes the frames in the files that are not indexed yet.
-    pub(crate) fn load(&mut self) -> io::Result<()> {
+    pub(crate) fn index_files(&mut self) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let names = fs::read_dir(&self.dir)?.flatten().map(|entry| entry.file_name());
         let files = names.filter_map(|name| {
@@ -150,18 +150,18 @@ impl Journal {
             let path = self.path(file);
             let offset = self.files.get(&file).map_or(0, |it| it.bytes);
             let bytes = fs::metadata(&path).map_or(0, |it| it.len()).saturating_sub(offset);
-            self.index(file, &Extent { path, offset, bytes }.read().unwrap_or_default());
+            self.index_frames(file, &Extent { path, offset, bytes }.read().unwrap_or_default());
         }
         Ok(())
     }
 
     /// See [`History::follow_programs`](crate::History::follow_programs).
-    pub(crate) fn follow_programs(&mut self) -> Vec<(JobId, PathBuf)> {
+    pub(crate) fn rescan_programs(&mut self) -> Vec<(JobId, PathBuf)> {
         if self.files.keys().any(|file| !self.path(*file).exists()) {
             (self.files, self.jobs) = Default::default();
         }
-        _ = self.load();
-        let open = self.jobs.iter().filter(|(_, job)| job.brief.is_none()).map(|(id, _)| *id);
+        _ = self.index_files();
+        let open = self.jobs.iter().filter(|(_, job)| job.brief_summary.is_none()).map(|(id, _)| *id);
         let mut running = Vec::new();
         for id in open.collect::<Vec<_>>() {
             let Some(socket) = self.frames(id, SOCKET).pop() else { continue };
@@ -172,7 +172,7 @@ impl Journal {
                 running.extend(path.map(|path| (id, path.into())));
             } else {
                 // The program may just have exited normally and written its summary.
-                _ = self.load();
+                _ = self.index_files();
                 self.take_interim_as_summary(id);
             }
         }
@@ -181,19 +181,19 @@ impl Journal {
 
     fn take_interim_as_summary(&mut self, id: JobId) -> Option<()> {
         let bytes = self.frames(id, INTERIM_SUMMARY).pop()?.read().ok()?;
-        let job = self.jobs.get_mut(&id).filter(|job| job.brief.is_none())?;
+        let job = self.jobs.get_mut(&id).filter(|job| job.brief_summary.is_none())?;
         job.frames.iter_mut().rfind(|frame| frame.kind == INTERIM_SUMMARY)?.kind = SUMMARY;
         job.apply_frame(&Frame { kind: SUMMARY, ..Frame::read(&bytes)? });
         Some(())
     }
 
     /// Sets the time, and removes files beyond the retention limits.
-    pub(crate) fn advance(&mut self, now_ms: u64) {
+    pub(crate) fn apply_retention(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        while let Some(&oldest) = self.files.values().min_by_key(|one| one.written_ms) {
-            if self.files.values().map(|one| one.bytes).sum::<u64>() > self.retention.bytes {
-                self.evicted_ms = oldest.written_ms;
-            } else if self.is_within_retention(oldest.written_ms) {
+        while let Some(&oldest) = self.files.values().min_by_key(|one| one.last_written_ms) {
+            if self.files.values().map(|one| one.bytes).sum::<u64>() > self.retention.max_bytes {
+                self.evicted_until_ms = oldest.last_written_ms;
+            } else if self.is_within_retention(oldest.last_written_ms) {
                 return;
             }
             // A file that cannot be removed is found again at the next start.
@@ -201,34 +201,34 @@ impl Journal {
             self.files.remove(&oldest.file);
             self.jobs.retain(|_, job| {
                 job.frames.retain(|frame| frame.file != oldest.file);
-                job.bytes = job.frames.iter().map(|frame| u64::from(frame.bytes)).sum();
-                job.brief.take_if(|_| job.frames.iter().all(|frame| frame.kind != SUMMARY));
+                job.total_frame_bytes = job.frames.iter().map(|frame| u64::from(frame.bytes)).sum();
+                job.brief_summary.take_if(|_| job.frames.iter().all(|frame| frame.kind != SUMMARY));
                 !job.frames.is_empty()
             });
         }
     }
 
     pub(crate) fn add_summary(&mut self, summary: &Summary) -> io::Result<()> {
-        let previous = self.jobs.get(&summary.job).and_then(|job| job.brief.as_ref());
+        let previous = self.jobs.get(&summary.job).and_then(|job| job.brief_summary.as_ref());
         let is_new = previous.is_none_or(|previous| previous.started_ms != summary.started_ms);
         match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_within_retention(ended_ms))
         {
-            true => self.add(SUMMARY, summary.job, summary),
+            true => self.write_frame(SUMMARY, summary.job, summary),
             false => Ok(()),
         }
     }
 
     pub(crate) fn add_report(&mut self, job: JobId, report: &Report) -> io::Result<()> {
         match self.is_within_retention(self.now_ms) {
-            true => self.add(REPORT, job, report),
+            true => self.write_frame(REPORT, job, report),
             false => Ok(()),
         }
     }
 
     pub(crate) fn add_details(&mut self, mut details: Details) -> io::Result<()> {
         let job = details.job;
-        let room = JOB_BYTES_MAX.min(self.retention.bytes / 4);
-        let taken = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.bytes);
+        let room = JOB_BYTES_MAX.min(self.retention.max_bytes / 4);
+        let taken = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.total_frame_bytes);
         if taken(self) >= room || !self.is_within_retention(self.now_ms) {
             return Ok(());
         }
@@ -238,9 +238,9 @@ impl Journal {
                 details.events.extract_if(.., |(_, one)| matches!(one, Event::Logged { .. }));
             details.is_truncated |= lines.count() > 0;
         }
-        self.add(DETAILS, job, &details)?;
+        self.write_frame(DETAILS, job, &details)?;
         if taken(self) >= room {
-            self.add(
+            self.write_frame(
                 DETAILS,
                 job,
                 &Details { job, term: details.term, is_truncated: true, ..Details::default() },
@@ -254,8 +254,8 @@ impl Journal {
         self.jobs
             .values()
             .rev()
-            .filter(|job| self.is_shown(job))
-            .filter_map(|job| job.brief.as_ref())
+            .filter(|job| self.is_retained(job))
+            .filter_map(|job| job.brief_summary.as_ref())
     }
 
     /// How the program of a job has ended, as far as that is known.
@@ -271,7 +271,7 @@ impl Journal {
 
     /// The locations of a job's frames of one kind.
     pub(crate) fn frames(&self, job: JobId, kind: u32) -> Vec<Extent> {
-        let job = self.jobs.get(&job).filter(|job| self.is_shown(job));
+        let job = self.jobs.get(&job).filter(|job| self.is_retained(job));
         let frames = job.into_iter().flat_map(|job| &job.frames).filter(|one| one.kind == kind);
         frames
             .map(|one| Extent {
@@ -283,7 +283,7 @@ impl Journal {
     }
 
     /// The files, the newest first.
-    pub(crate) fn list(&self) -> Vec<FileInfo> {
+    pub(crate) fn list_files(&self) -> Vec<FileInfo> {
         self.files.values().rev().copied().collect()
     }
 
@@ -292,40 +292,40 @@ impl Journal {
     pub(crate) fn copy_offset(&self, theirs: FileInfo) -> Option<u64> {
         let here = self.files.get(&theirs.file).map_or(0, |entry| entry.bytes);
         let is_wanted =
-            theirs.written_ms > self.evicted_ms && self.is_within_retention(theirs.written_ms);
+            theirs.last_written_ms > self.evicted_until_ms && self.is_within_retention(theirs.last_written_ms);
         (here < theirs.bytes && is_wanted && self.check_disk_space().is_ok()).then_some(here)
     }
 
     /// The next bytes of a file, for another coordinator.
-    pub(crate) fn tail(&self, file: FileId, offset: u64) -> Option<Extent> {
-        let bytes = self.files.get(&file)?.bytes.checked_sub(offset)?.min(COPIED_BYTES_MAX);
+    pub(crate) fn extent_from(&self, file: FileId, offset: u64) -> Option<Extent> {
+        let bytes = self.files.get(&file)?.bytes.checked_sub(offset)?.min(COPY_REQUEST_BYTES_MAX);
         Some(Extent { path: self.path(file), offset, bytes })
     }
 
     /// Appends the complete frames in `bytes`, copied from `offset` of another coordinator's file,
     /// unless they are here already.
-    pub(crate) fn extend(&mut self, theirs: FileInfo, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn append_copied(&mut self, theirs: FileInfo, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.copy_offset(theirs) == Some(offset) {
             let whole = Frame::read_all(bytes).map(|frame| frame.encoded_len()).sum();
             let here = self.append(theirs.file, &bytes[..whole])?;
-            here.written_ms = here.written_ms.max(theirs.written_ms);
+            here.last_written_ms = here.last_written_ms.max(theirs.last_written_ms);
         }
         Ok(())
     }
 
-    fn add(&mut self, kind: u32, job: JobId, value: &impl Serialize) -> io::Result<()> {
+    fn write_frame(&mut self, kind: u32, job: JobId, value: &impl Serialize) -> io::Result<()> {
         self.check_disk_space()?;
-        let open = self.writing.and_then(|file| self.files.get(&file)).filter(|open| {
+        let open = self.current_file.and_then(|file| self.files.get(&file)).filter(|open| {
             let age = Duration::from_millis(self.now_ms.saturating_sub(open.file.created_ms));
-            open.bytes < FILE_BYTES_MAX.min(self.retention.bytes / RETENTION_FILES)
-                && age < self.retention.time / RETENTION_FILES as u32
+            open.bytes < FILE_BYTES_MAX.min(self.retention.max_bytes / FILES_PER_RETENTION)
+                && age < self.retention.max_age / FILES_PER_RETENTION as u32
         });
         let file = open.map(|open| open.file).unwrap_or_else(|| {
             // Later than all other files, whatever the clock says, so that no name is used twice.
             let newest = self.files.keys().next_back().map_or(0, |file| file.created_ms);
-            FileId { created_ms: self.now_ms.max(newest.saturating_add(1)), writer: self.own }
+            FileId { created_ms: self.now_ms.max(newest.saturating_add(1)), writer: self.own_id }
         });
-        self.writing = Some(file);
+        self.current_file = Some(file);
         let frame = frames::write(kind, job, self.now_ms, value).map_err(io::Error::other)?;
         self.append(file, &frame).map(drop)
     }
@@ -335,20 +335,20 @@ impl Journal {
         let open =
             File::options().write(true).create(true).truncate(false).open(self.path(file))?;
         open.write_all_at(frames, offset)?;
-        Ok(self.index(file, frames))
+        Ok(self.index_frames(file, frames))
     }
 
     /// Indexes frames that were appended to a file.
-    fn index(&mut self, file: FileId, frames: &[u8]) -> &mut FileInfo {
-        let listed = self.files.entry(file).or_insert(FileInfo { file, bytes: 0, written_ms: 0 });
+    fn index_frames(&mut self, file: FileId, frames: &[u8]) -> &mut FileInfo {
+        let listed = self.files.entry(file).or_insert(FileInfo { file, bytes: 0, last_written_ms: 0 });
         for frame in Frame::read_all(frames) {
             let job = self.jobs.entry(frame.job).or_default();
             let bytes = frame.encoded_len() as u32;
             job.frames.push(FrameLocation { file, offset: listed.bytes, bytes, kind: frame.kind });
-            job.bytes += u64::from(bytes);
+            job.total_frame_bytes += u64::from(bytes);
             job.apply_frame(&frame);
             listed.bytes += u64::from(bytes);
-            listed.written_ms = listed.written_ms.max(frame.unix_ms);
+            listed.last_written_ms = listed.last_written_ms.max(frame.unix_ms);
             if self.jobs.len() > JOBS_MAX {
                 self.jobs.pop_first();
             }
@@ -366,15 +366,15 @@ impl Journal {
         }
     }
 
-    fn is_shown(&self, job: &Job) -> bool {
-        job.brief
+    fn is_retained(&self, job: &IndexedJob) -> bool {
+        job.brief_summary
             .as_ref()
             .and_then(|brief| brief.ended_ms)
             .is_none_or(|at| self.is_within_retention(at))
     }
 
     fn is_within_retention(&self, at_ms: u64) -> bool {
-        Duration::from_millis(self.now_ms.saturating_sub(at_ms)) < self.retention.time
+        Duration::from_millis(self.now_ms.saturating_sub(at_ms)) < self.retention.max_age
     }
 
     fn path(&self, file: FileId) -> PathBuf {

@@ -63,14 +63,14 @@ impl Phase {
 pub struct Bar<'a> {
     pub span: &'a Span,
     pub phase: Phase,
-    pub during: Range<u64>,
+    pub interval: Range<u64>,
 }
 
 impl Bar<'_> {
     /// Describes the phase, with the names of the tasks that it waits for.
-    pub fn text(&self, run: &Run) -> String {
+    pub fn description(&self, run: &Run) -> String {
         let stretch = &self.span.stretch;
-        let pause = stretch.pauses.iter().rfind(|pause| pause.since.0 <= self.during.start);
+        let pause = stretch.pauses.iter().rfind(|pause| pause.since.0 <= self.interval.start);
         let (verb, on, more) = match (self.phase, pause) {
             (Phase::Blocked, Some(pause)) => ("blocked on", pause.awaited.clone(), pause.omitted),
             (Phase::Waiting, _) => {
@@ -88,14 +88,14 @@ impl Bar<'_> {
 }
 
 /// The phases of a span, in order and without a gap.
-pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
+pub fn phase_bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     let stretch = &span.stretch;
-    let end = stretch.finished_at.map_or(run.end, |at| at.0);
+    let end = stretch.finished_at.map_or(run.end_us, |at| at.0);
     let mut bars = Vec::new();
     let mut at = stretch.submitted_at.0.min(end);
     let mut until = |phase, moment: Option<Moment>| {
         let to = moment.map_or(end, |moment| moment.0).clamp(at, end);
-        bars.extend((to > at).then_some(Bar { span, phase, during: at..to }));
+        bars.extend((to > at).then_some(Bar { span, phase, interval: at..to }));
         at = to;
     };
     let depends = stretch.edges.iter().any(|edge| edge.kind.delays_start());
@@ -118,7 +118,7 @@ pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     let is_link =
         stretch.ready_at.is_none() && stretch.edges.iter().any(|edge| edge.target.batch == stretch.batch);
     until(if depends && is_link { Phase::Waiting } else { Phase::Assigned }, started);
-    let fetches = stretch.attempt.and_then(|(attempt, _)| run.fetches.get(&attempt));
+    let fetches = stretch.attempt.and_then(|(attempt, _)| run.fetch_intervals.get(&attempt));
     let fetches = fetches.into_iter().flatten();
     let fetches = fetches.map(|one| (Moment(one.start), Some(Moment(one.end)), Phase::Fetching));
     let pauses = stretch.pauses.iter().map(|pause| (pause.since, pause.until, Phase::Blocked));

@@ -23,7 +23,7 @@ use crate::journal::Retention;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The id that a program uses internally for its own job.
-const OWN_JOB: JobId = JobId(0);
+const INTERNAL_JOB_ID: JobId = JobId(0);
 
 /// A handle on the history of programs.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ impl LocalPrograms {
     /// No thread can be started.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
         // The programs remove old files.
-        let everything = Retention { time: Duration::MAX, bytes: u64::MAX };
+        let everything = Retention { max_age: Duration::MAX, max_bytes: u64::MAX };
         History::open(directory, CoordinatorId(0), everything).map(Self)
     }
 
@@ -43,12 +43,12 @@ impl LocalPrograms {
         &self.0
     }
 
-    pub async fn ask(&self, request: AdminRequest) -> AdminResponse {
-        let running = self.0.follow_programs().await;
+    pub async fn handle_request(&self, request: AdminRequest) -> AdminResponse {
+        let running = self.0.rescan_programs().await;
         let of_all = async |request: AdminRequest| {
             let mut responses = Vec::new();
             for (job, socket) in &running {
-                responses.extend(ask(*job, socket, &request).await);
+                responses.extend(query_program(*job, socket, &request).await);
             }
             responses.into_iter()
         };
@@ -72,7 +72,7 @@ impl LocalPrograms {
                 AdminResponse::Summaries(self.0.finished_jobs(JOBS_SHOWN_MAX, |_| true).await)
             }
             AdminRequest::History { job, cursor } => {
-                AdminResponse::History(Box::new(self.0.locate_job(*job).await.excerpt(*cursor)))
+                AdminResponse::History(Box::new(self.0.locate_job(*job).await.read_page(*cursor)))
             }
             AdminRequest::Job(job)
             | AdminRequest::LogsAndProgress(job)
@@ -80,7 +80,7 @@ impl LocalPrograms {
             | AdminRequest::AttemptRecord { job, .. }
             | AdminRequest::Tasks { job, .. }
             | AdminRequest::CancelJob(job) => {
-                let job = std::mem::replace(job, OWN_JOB);
+                let job = std::mem::replace(job, INTERNAL_JOB_ID);
                 let Some((_, socket)) = running.iter().find(|(number, _)| *number == job) else {
                     return AdminResponse::NotFound(format!(
                         "job {job} is not running on this machine: `allhands jobs` lists the jobs"
@@ -88,7 +88,7 @@ impl LocalPrograms {
                 };
                 let silent =
                     || AdminResponse::NotFound(format!("the program of job {job} does not answer"));
-                ask(job, socket, &own).await.unwrap_or_else(silent)
+                query_program(job, socket, &own).await.unwrap_or_else(silent)
             }
             AdminRequest::Batches(prefix) => {
                 let found = of_all(request)
@@ -97,7 +97,7 @@ impl LocalPrograms {
                 match found {
                     Some(found) => found,
                     None => AdminResponse::Batches(
-                        self.0.find(*prefix).await.map(|(_, batch)| batch).into_iter().collect(),
+                        self.0.find_batch(*prefix).await.map(|(_, batch)| batch).into_iter().collect(),
                     ),
                 }
             }
@@ -123,20 +123,20 @@ impl LocalPrograms {
     }
 
     async fn explain(&self, task: TaskId, running: &[(JobId, PathBuf)]) -> Option<Vec<String>> {
-        let (job, _) = self.0.find(task.batch.0).await?;
+        let (job, _) = self.0.find_batch(task.batch.0).await?;
         let live = match running.iter().find(|(number, _)| *number == job) {
             Some((_, socket)) => {
-                ask(job, socket, &AdminRequest::LiveJob(OWN_JOB)).await?.into_live_job()
+                query_program(job, socket, &AdminRequest::LiveJob(INTERNAL_JOB_ID)).await?.into_live_job()
             }
             None => None,
         };
-        self.0.locate_job(job).await.run(live)?.explain(task)
+        self.0.locate_job(job).await.load_run(live)?.explain(task)
     }
 }
 
 /// Sends a request to the program of `job`, and replaces the program's internal job id in the
 /// response with `job`.
-async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminResponse> {
+async fn query_program(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminResponse> {
     let mut bytes = Vec::new();
     codec::encode(request, &mut bytes).ok()?;
     let exchange = async {
@@ -163,7 +163,7 @@ async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminR
         AdminResponse::LiveJob(live) => (live.summary.job, live.details.job) = (job, job),
         AdminResponse::AttemptRecord(page) => page.job = job,
         AdminResponse::Done(text) | AdminResponse::NotFound(text) => {
-            *text = text.replace(&format!("job {OWN_JOB} "), &format!("job {job} "));
+            *text = text.replace(&format!("job {INTERNAL_JOB_ID} "), &format!("job {job} "));
         }
         _ => {}
     }

@@ -19,9 +19,9 @@ use crate::formatting::{count, duration, short_name};
 pub struct Run {
     pub summary: Summary,
     /// When it ended; now, if it has not.
-    pub end: u64,
+    pub end_us: u64,
     /// The most slots that the cluster had.
-    pub slots: u32,
+    pub peak_slots: u32,
     /// The function names that spans refer to by index.
     pub functions: Vec<String>,
     pub workers: BTreeMap<WorkerId, Worker>,
@@ -32,13 +32,13 @@ pub struct Run {
     /// For each leader after the first, the time of its first finished span.
     pub leader_changes: Vec<u64>,
     /// When attempts waited for data.
-    pub fetches: BTreeMap<AttemptId, Vec<Range<u64>>>,
+    pub fetch_intervals: BTreeMap<AttemptId, Vec<Range<u64>>>,
     /// Whether parts of the record are missing.
     pub is_truncated: bool,
-    calls: BTreeMap<TaskId, String>,
+    call_texts: BTreeMap<TaskId, String>,
     /// An interval index, sorted by first task. Each entry has a span's position in `spans`, and
     /// the highest range end in its batch up to that span.
-    index: Vec<(usize, u32)>,
+    span_index: Vec<(usize, u32)>,
 }
 
 /// A worker that had tasks of a run.
@@ -64,7 +64,7 @@ impl Run {
     pub fn new(summary: Summary, mut details: Vec<Details>, live: Option<LiveJob>) -> Self {
         let now_ms =
             live.as_ref().map_or(0, |live| live.details.clock_offset_ms + live.now.0 / 1000);
-        let mut run = Self { end: summary.duration_ms(now_ms) * 1000, summary, ..Self::default() };
+        let mut run = Self { end_us: summary.duration_ms(now_ms) * 1000, summary, ..Self::default() };
         if let Some(LiveJob { details: mut open, .. }) = live {
             // Attempts may have ended since the leader answered.
             let spans = details.iter().flat_map(|details| &details.spans);
@@ -77,32 +77,32 @@ impl Run {
         for details in details {
             let term = details.term;
             let before = run.spans.len();
-            run.add(details);
+            run.add_details(details);
             for Moment(at) in run.spans[before..].iter().filter_map(|span| span.stretch.finished_at) {
                 terms
                     .entry(term)
                     .and_modify(|first: &mut u64| *first = at.min(*first))
                     .or_insert(at);
-                run.end = run.end.max(at);
+                run.end_us = run.end_us.max(at);
             }
         }
         // Details can be lost without notice: with an expired file, a full disk or a lost leader.
         let Counts { done, failed, cached, .. } = run.summary.counts;
         let recorded: u64 = run.spans.iter().map(|span| u64::from(span.stretch.range.len())).sum();
         run.is_truncated |= recorded < (done + failed).saturating_sub(cached) * 9 / 10;
-        run.end = run.end.max(1);
+        run.end_us = run.end_us.max(1);
         run.leader_changes = terms.into_values().skip(1).collect();
         run.events.sort_by_key(|(at, _)| *at);
-        run.index = run.spans.iter().map(|span| span.stretch.range.end).enumerate().collect();
+        run.span_index = run.spans.iter().map(|span| span.stretch.range.end).enumerate().collect();
         let first = |(place, _): &(usize, u32)| run.spans[*place].stretch.first_task();
-        run.index.sort_by_cached_key(first);
-        for batch in run.index.chunk_by_mut(|one, next| first(one).batch == first(next).batch) {
+        run.span_index.sort_by_cached_key(first);
+        for batch in run.span_index.chunk_by_mut(|one, next| first(one).batch == first(next).batch) {
             for at in 1..batch.len() {
                 batch[at].1 = batch[at].1.max(batch[at - 1].1);
             }
         }
-        let calls = std::mem::take(&mut run.calls).into_iter();
-        run.calls = calls.map(|(task, call)| (task, run.with_function_names(&call))).collect();
+        let calls = std::mem::take(&mut run.call_texts).into_iter();
+        run.call_texts = calls.map(|(task, call)| (task, run.with_function_names(&call))).collect();
         run
     }
 
@@ -123,14 +123,14 @@ impl Run {
 
     /// The spans in the order of their tasks.
     pub fn spans_by_task(&self) -> impl Iterator<Item = &Span> {
-        self.index.iter().map(|(place, _)| &self.spans[*place])
+        self.span_index.iter().map(|(place, _)| &self.spans[*place])
     }
 
     /// The spans that contain a task, newest last. A span that was given back unstarted is not a
     /// try.
-    pub fn tries(&self, task: TaskId) -> Vec<&Span> {
-        let end = self.index.partition_point(|(at, _)| self.spans[*at].stretch.first_task() <= task);
-        let before = self.index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
+    pub fn tries_of(&self, task: TaskId) -> Vec<&Span> {
+        let end = self.span_index.partition_point(|(at, _)| self.spans[*at].stretch.first_task() <= task);
+        let before = self.span_index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
         let near = before
             .take_while(|(span, reach)| span.stretch.batch == task.batch && *reach > task.index);
         let mut tries: Vec<&Span> = near.map(|(span, _)| span).collect();
@@ -145,27 +145,27 @@ impl Run {
     }
 
     /// The name of a span's function, without its path.
-    pub fn function(&self, span: &Span) -> &str {
+    pub fn function_name(&self, span: &Span) -> &str {
         short_name(self.function_path(span))
     }
 
     /// Function and arguments of a task, if they were kept.
-    pub fn call(&self, task: TaskId) -> Option<&str> {
-        self.calls.get(&task).map(|call| short_name(call))
+    pub fn call_text(&self, task: TaskId) -> Option<&str> {
+        self.call_texts.get(&task).map(|call| short_name(call))
     }
 
     /// The display name of a span.
-    pub fn title(&self, span: &Span) -> String {
+    pub fn span_title(&self, span: &Span) -> String {
         match span.stretch.range.len() {
-            1 => self.call(span.stretch.first_task()).unwrap_or_else(|| self.function(span)).into(),
-            tasks => format!("{} × {}", self.function(span), count(tasks.into())),
+            1 => self.call_text(span.stretch.first_task()).unwrap_or_else(|| self.function_name(span)).into(),
+            tasks => format!("{} × {}", self.function_name(span), count(tasks.into())),
         }
     }
 
     /// The display name of a task.
     pub fn task_title(&self, task: TaskId) -> &str {
-        let function = || Some(self.function(self.tries(task).pop()?));
-        self.call(task).or_else(function).unwrap_or("a task")
+        let function = || Some(self.function_name(self.tries_of(task).pop()?));
+        self.call_text(task).or_else(function).unwrap_or("a task")
     }
 
     pub fn worker_name(&self, worker: WorkerId) -> String {
@@ -173,7 +173,7 @@ impl Run {
     }
 
     /// The lines that tasks have logged, in order.
-    pub fn lines(&self) -> impl Iterator<Item = (Moment, TaskId, AttemptId, &Line)> {
+    pub fn log_lines(&self) -> impl Iterator<Item = (Moment, TaskId, AttemptId, &Line)> {
         self.events.iter().filter_map(|(at, event)| match event {
             Event::Logged { task, attempt, line } => Some((*at, *task, *attempt, line)),
             _ => None,
@@ -217,7 +217,7 @@ impl Run {
 
     /// What became of a task, in sentences; `None` if nothing is known of it.
     pub fn explain(&self, task: TaskId) -> Option<Vec<String>> {
-        let tries = self.tries(task);
+        let tries = self.tries_of(task);
         let last = tries.last()?;
         let Stretch { end_reason, failed_tasks, range, run_us, .. } = last.stretch;
         let mut since =
@@ -278,18 +278,18 @@ impl Run {
     fn with_function_names(&self, call: &str) -> String {
         let ids = call.split("execution ").skip(1).filter_map(|rest| rest.split([',', ')']).next());
         ids.fold(call.to_owned(), |call, id| {
-            let Some(span) = id.parse().ok().and_then(|task| self.tries(task).pop()) else {
+            let Some(span) = id.parse().ok().and_then(|task| self.tries_of(task).pop()) else {
                 return call;
             };
-            call.replacen(&format!("execution {id}"), &format!("<{}>", self.function(span)), 1)
+            call.replacen(&format!("execution {id}"), &format!("<{}>", self.function_name(span)), 1)
         })
     }
 
-    fn add(&mut self, details: Details) {
+    fn add_details(&mut self, details: Details) {
         let [clock, start] = [details.clock_offset_ms, self.summary.started_ms].map(|ms| ms * 1000);
         let shift =
             |moment: &mut Moment| moment.0 = moment.0.saturating_add(clock).saturating_sub(start);
-        self.slots = self.slots.max(details.slots);
+        self.peak_slots = self.peak_slots.max(details.slots);
         self.is_truncated |= details.is_truncated;
         let workers = details.workers.into_iter();
         self.workers.extend(workers.map(|(id, name, slots)| (id, Worker { name, slots })));
@@ -317,13 +317,13 @@ impl Run {
             shift(&mut at);
             match event {
                 Event::Observed { observation: Observation::Call { task, text }, .. } => {
-                    self.calls.insert(task, text);
+                    self.call_texts.insert(task, text);
                 }
                 Event::Observed { attempt, observation: Observation::Fetch { wait_us } } => {
-                    self.fetches.entry(attempt).or_default().push(at.before(wait_us).0..at.0);
+                    self.fetch_intervals.entry(attempt).or_default().push(at.before(wait_us).0..at.0);
                 }
                 Event::Failed { ref error, .. } if error.call.contains('(') => {
-                    self.calls.insert(error.task, error.call.clone());
+                    self.call_texts.insert(error.task, error.call.clone());
                     self.events.push((at, event));
                 }
                 event => self.events.push((at, event)),
@@ -346,7 +346,7 @@ mod tests {
         range.stretch.failed_tasks = 2;
         let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
         let task = |index| TaskId { index, ..run.spans[0].stretch.first_task() };
-        assert_eq!([0, 7, 99, 100].map(|index| run.tries(task(index)).len()), [1, 2, 1, 0]);
+        assert_eq!([0, 7, 99, 100].map(|index| run.tries_of(task(index)).len()), [1, 2, 1, 0]);
         let explanation = run.explain(task(7)).unwrap();
         assert_eq!(
             explanation[..2],

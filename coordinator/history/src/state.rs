@@ -53,7 +53,7 @@ impl State {
         }
     }
 
-    pub fn of(stretch: &Stretch) -> Self {
+    pub fn from_stretch(stretch: &Stretch) -> Self {
         match stretch.end_reason {
             Some(EndReason::Ran) if stretch.failed_tasks > 0 => Self::Failed,
             Some(EndReason::Ran) if stretch.finished_rounds > 0 => Self::Round,

@@ -19,10 +19,10 @@ const INSTANT: i32 = 3;
 
 /// The bytes of a `.pftrace` file.
 pub fn trace(run: &Run) -> Vec<u8> {
-    let tracks = Tracks::of(run);
+    let tracks = Tracks::from_run(run);
     let mut bytes = Vec::new();
     let mut write = |timestamp: Option<u64>, track, event| {
-        let packet = Packet { timestamp: timestamp.map(|us| us * 1000), sequence: 1, track, event };
+        let packet = Packet { timestamp: timestamp.map(|us| us * 1000), sequence_id: 1, track, event };
         bytes.extend(Trace { packets: vec![packet] }.encode_to_vec());
     };
     let mut workers = BTreeMap::new();
@@ -37,26 +37,26 @@ pub fn trace(run: &Run) -> Vec<u8> {
         write(None, Some(Track { uuid, name, parent }), None);
         slices.extend(slot.bars.iter().map(|bar| (uuid, bar)));
     }
-    slices.sort_by_key(|(_, bar)| bar.during.start);
-    let mut begins: Vec<_> = slices.iter().map(|(track, bar)| begin(run, *track, bar)).collect();
+    slices.sort_by_key(|(_, bar)| bar.interval.start);
+    let mut begins: Vec<_> = slices.iter().map(|(track, bar)| slice_begin_event(run, *track, bar)).collect();
     // The slices of each span so far, by its first task.
     let mut earlier: BTreeMap<TaskId, Vec<usize>> = BTreeMap::new();
     for (place, (_, bar)) in slices.iter().enumerate() {
         let stretch = &bar.span.stretch;
         let parent = bar.span.parent.filter(|_| !earlier.contains_key(&stretch.first_task()));
-        let caller = parent.and_then(|task| earlier.get(&run.tries(task).pop()?.stretch.first_task()));
+        let caller = parent.and_then(|task| earlier.get(&run.tries_of(task).pop()?.stretch.first_task()));
         if let Some(theirs) = caller {
             let before =
-                theirs.partition_point(|one| slices[*one].1.during.start <= stretch.submitted_at.0);
-            begins[theirs[before.saturating_sub(1)]].flows.push(place as u64);
-            begins[place].ending_flows.push(place as u64);
+                theirs.partition_point(|one| slices[*one].1.interval.start <= stretch.submitted_at.0);
+            begins[theirs[before.saturating_sub(1)]].flow_ids.push(place as u64);
+            begins[place].terminating_flow_ids.push(place as u64);
         }
         earlier.entry(stretch.first_task()).or_default().push(place);
     }
     for ((track, bar), begin) in slices.into_iter().zip(begins) {
-        write(Some(bar.during.start), None, Some(begin));
+        write(Some(bar.interval.start), None, Some(begin));
         write(
-            Some(bar.during.end),
+            Some(bar.interval.end),
             None,
             Some(Event { kind: SLICE_END, track, ..Event::default() }),
         );
@@ -70,13 +70,13 @@ pub fn trace(run: &Run) -> Vec<u8> {
     bytes
 }
 
-fn begin(run: &Run, track: u64, bar: &Bar<'_>) -> Event {
+fn slice_begin_event(run: &Run, track: u64, bar: &Bar<'_>) -> Event {
     let name = match bar.phase {
-        Phase::Running => run.function(bar.span).into(),
-        phase => format!("{}: {}", run.function(bar.span), phase.text()),
+        Phase::Running => run.function_name(bar.span).into(),
+        phase => format!("{}: {}", run.function_name(bar.span), phase.text()),
     };
     let annotations =
-        [("call", run.title(bar.span)), ("task", bar.span.stretch.first_task().to_string())];
+        [("call", run.span_title(bar.span)), ("task", bar.span.stretch.first_task().to_string())];
     let annotations = annotations.map(|(name, text)| Annotation { name: name.into(), text }).into();
     Event { kind: SLICE_BEGIN, track, name, annotations, ..Event::default() }
 }
@@ -93,7 +93,7 @@ struct Packet {
     #[prost(uint64, optional, tag = "8")]
     timestamp: Option<u64>,
     #[prost(uint32, tag = "10")]
-    sequence: u32,
+    sequence_id: u32,
     #[prost(message, optional, tag = "11")]
     event: Option<Event>,
     #[prost(message, optional, tag = "60")]
@@ -121,9 +121,9 @@ struct Event {
     #[prost(string, tag = "23")]
     name: String,
     #[prost(fixed64, repeated, packed = "false", tag = "47")]
-    flows: Vec<u64>,
+    flow_ids: Vec<u64>,
     #[prost(fixed64, repeated, packed = "false", tag = "48")]
-    ending_flows: Vec<u64>,
+    terminating_flow_ids: Vec<u64>,
 }
 
 #[derive(Message)]

@@ -7,7 +7,7 @@ use allhands_common::id::WorkerId;
 use allhands_common::limit::{HEARTBEAT_MS, RANGE_TARGET_MS};
 use allhands_common::wire::record::EndReason;
 
-use crate::phase::{Bar, Phase, bars};
+use crate::phase::{Bar, Phase, phase_bars};
 use crate::run::Run;
 
 /// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less
@@ -37,17 +37,17 @@ pub struct Tracks<'a> {
 }
 
 impl<'a> Tracks<'a> {
-    pub fn of(run: &'a Run) -> Self {
+    pub fn from_run(run: &'a Run) -> Self {
         let mut all = Self::default();
         let mut workers = BTreeMap::<_, Vec<_>>::new();
-        for bar in run.spans_by_task().flat_map(|span| bars(run, span)) {
+        for bar in run.spans_by_task().flat_map(|span| phase_bars(run, span)) {
             match bar.span.stretch.attempt.filter(|_| bar.phase.occupies_slot()) {
                 Some((_, worker)) => workers.entry(worker).or_default().push(bar),
                 None => all.waits.entry(bar.phase).or_default().push(bar),
             }
         }
         for bars in workers.values_mut().chain(all.waits.values_mut()) {
-            bars.sort_unstable_by_key(|bar| (bar.during.start, bar.during.end));
+            bars.sort_unstable_by_key(|bar| (bar.interval.start, bar.interval.end));
         }
         for (worker, bars) in workers {
             let slots = run.workers.get(&worker).map_or(1, |info| info.slots as usize);
@@ -66,14 +66,14 @@ impl<'a> Tracks<'a> {
 fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
     let mut tracks: Vec<Vec<Bar<'_>>> = vec![Vec::new(); slots];
     for bar in bars {
-        let start = bar.during.start;
+        let start = bar.interval.start;
         let stretch = &bar.span.stretch;
         for _ in 0..(bar.span.slots as usize).clamp(1, slots) {
             // Choose the track that is free first. Among free tracks, prefer the one that this span
             // used last.
             let choices = tracks.iter().enumerate().map(|(place, track)| {
                 let is_own = track.last().is_some_and(|last| std::ptr::eq(last.span, bar.span));
-                (track.last().map_or(0, |last| last.during.end).max(start), !is_own, place)
+                (track.last().map_or(0, |last| last.interval.end).max(start), !is_own, place)
             });
             let Some((free, _, place)) = choices.min() else { break };
             // The start is exact only for tasks that ran to their end.
@@ -83,7 +83,7 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
             {
                 tracks.push(vec![bar.clone()]);
             } else {
-                tracks[place].push(Bar { during: free..bar.during.end.max(free), ..bar });
+                tracks[place].push(Bar { interval: free..bar.interval.end.max(free), ..bar });
             }
         }
     }

@@ -118,7 +118,7 @@ impl Shape<'_, '_> {
         let Bar { span, phase, .. } = self.first_bar;
         let us = self.interval.end - self.interval.start;
         let (who, what) = match self.is_single_bar {
-            true => (run.title(span), self.first_bar.text(run)),
+            true => (run.span_title(span), self.first_bar.description(run)),
             false if is_track => (format!("{} tasks", count(self.tasks)), phase.text().into()),
             false => ("several tasks".into(), phase.text().into()),
         };
@@ -160,9 +160,9 @@ impl Shape<'_, '_> {
 fn merge_into_shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<Shape<'r, 'a>> {
     let mut shapes: Vec<Shape<'r, 'a>> = Vec::new();
     for bar in
-        bars.iter().filter(|bar| bar.during.end > window.start && bar.during.start < window.end)
+        bars.iter().filter(|bar| bar.interval.end > window.start && bar.interval.start < window.end)
     {
-        let interval = bar.during.start.max(window.start)..bar.during.end.min(window.end);
+        let interval = bar.interval.start.max(window.start)..bar.interval.end.min(window.end);
         let tasks = bar.span.stretch.range.len().into();
         let failed_tasks = bar.span.stretch.failed_tasks.into();
         let busy_us = interval.end - interval.start;

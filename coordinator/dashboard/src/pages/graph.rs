@@ -88,7 +88,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         });
     }
     nodes.extend(opened.iter().map(|span| {
-        let title = run.title(span);
+        let title = run.span_title(span);
         let link = task_link(job.job, span.stretch.first_task());
         Some(Node {
             title,
@@ -109,9 +109,9 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         own.or_else(|| batches.get(&task.batch).copied()).filter(|node| nodes[*node].is_some())
     };
     let mut edges = Edges::new();
-    for Edge { from, to, tasks, relation, .. } in graph::edges(run) {
+    for Edge { from, to, target_count, relation, .. } in graph::edges(run) {
         if let Some(ends) = node(from).zip(node(to)) {
-            *edges.entry(ends).or_default().entry(relation).or_default() += u64::from(tasks);
+            *edges.entry(ends).or_default().entry(relation).or_default() += u64::from(target_count);
         }
     }
     html! {

@@ -45,7 +45,7 @@ pub(super) async fn page(
 
 fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Markup {
     let job = &run.summary;
-    let tracks = Tracks::of(run);
+    let tracks = Tracks::from_run(run);
     let rows = track_rows(run, &tracks);
     // For calls that the program has not sent yet, only the total is known, not the function.
     let total_of = |tasks| {
@@ -72,7 +72,7 @@ fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Mark
             }
         }
         h2 { "Timeline" @if rows.len() > TIMELINE_ROWS_MAX { small { a href={ "/jobs/" (job.job) "/timeline" } { "all " (rows.len()) " rows" } } } }
-        (draw(run, &rows[..rows.len().min(TIMELINE_ROWS_MAX)], &(0..run.end)))
+        (draw(run, &rows[..rows.len().min(TIMELINE_ROWS_MAX)], &(0..run.end_us)))
         h2 { "Functions" }
         (wrapping_table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time", "#Processor", "#Peak memory"], html! {
             @for (name, counts) in &job.functions {
@@ -114,7 +114,7 @@ const fn css_class(cause: Cause) -> &'static str {
         Cause::Failures | Cause::Killed => "fails",
         Cause::Cancelled | Cause::LostWorker => "lost",
         Cause::FetchingData => "fetches",
-        Cause::Memory | Cause::Resource | Cause::ConcurrencyLimit | Cause::OtherJobs => "limited",
+        Cause::MemoryShortage | Cause::ResourceShortage | Cause::ConcurrencyLimit | Cause::OtherJobs => "limited",
         Cause::Dependencies => "blocked",
         _ => "idle",
     }

@@ -7,7 +7,7 @@ use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::usage::{RunningTasks, RunningTaskView};
 use allhands_history::formatting::{duration, short_name};
-use allhands_history::running::{NO_STACK, fetch_stacks, straggler_note};
+use allhands_history::running::{NO_STACK_TEXT, fetch_stacks, straggler_note};
 use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};
@@ -67,7 +67,7 @@ fn table<'a>(job: JobId, tasks: impl Iterator<Item = &'a RunningTaskView>, has_s
                         a href=(task_link(job, running.task)) { (short_name(&running.call)) }
                         span.quiet { " task " (running.task.index) }
                         @if let Some(remark) = straggler_note(task) { " " (badge("slow")) " " span.quiet { (remark) } }
-                        @if has_stacks { pre { (running.stack.as_ref().map_or(NO_STACK, |(_, text)| text)) } }
+                        @if has_stacks { pre { (running.stack.as_ref().map_or(NO_STACK_TEXT, |(_, text)| text)) } }
                     }
                     td { (task.worker) }
                     td.number { (duration(running.age_ms.saturating_mul(1000))) }

@@ -7,7 +7,7 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::admin::{AdminRequest, AdminResponse};
 use allhands_common::wire::history::{QueueReason, Span};
 use allhands_history::formatting::{count, headline};
-use allhands_history::phase::bars;
+use allhands_history::phase::phase_bars;
 use allhands_history::{Run, State};
 use axum::Extension;
 use axum::extract::{self, Path};
@@ -34,7 +34,7 @@ pub(super) async fn page(
         // Use the leader's response only for a task of this job: the viewer may not be allowed to
         // see others.
         let recorded = run.explain(task).ok_or_else(unknown_task)?;
-        let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end_reason.is_none());
+        let is_open = run.tries_of(task).last().is_some_and(|last| last.stretch.end_reason.is_none());
         let explanation = match response {
             Ok(AdminResponse::Explanation(lines)) if is_open => lines,
             _ => recorded,
@@ -54,23 +54,23 @@ pub(super) async fn page(
 
 fn details(run: &Run, task: TaskId) -> Markup {
     let job = run.summary.job;
-    let tries = run.tries(task);
+    let tries = run.tries_of(task);
     let Some(last) = tries.last() else { return html! {} };
     let link = |task| html! { a href=(task_link(job, task)) { (run.task_title(task)) } };
     let rows = tries[tries.len().saturating_sub(LIST_ITEMS_MAX)..].iter().map(|span| {
         let worker = span.stretch.attempt.map(|(_, worker)| run.worker_name(worker));
         let label =
             html! { span { (state_label(span)) @if let Some(worker) = worker { " on " (worker) } } };
-        Row { label, worker: None, bars: Cow::Owned(bars(run, span)) }
+        Row { label, worker: None, bars: Cow::Owned(phase_bars(run, span)) }
     });
     let start = tries[0].stretch.submitted_at.0;
-    let window = start..last.stretch.finished_at.map_or(run.end, |at| at.0).max(start + 1);
+    let window = start..last.stretch.finished_at.map_or(run.end_us, |at| at.0).max(start + 1);
     let arguments = last.stretch.edges.iter().filter(|edge| edge.dependent_index == task.index);
     let errors: Vec<_> = run.errors().filter(|(error, _)| error.task == task).collect();
     let neighbours =
         [("previous task", task.index.checked_sub(1)), ("next task", task.index.checked_add(1))];
     html! {
-        @if run.call(task).is_none() && last.stretch.started_at.is_some() {
+        @if run.call_text(task).is_none() && last.stretch.started_at.is_some() {
             p.quiet { "This task's arguments were not recorded: they are too large, or it was one of many quick tasks." }
         }
         p.facts {
@@ -80,12 +80,12 @@ fn details(run: &Run, task: TaskId) -> Markup {
                 a href={ "/jobs/" (job) "/timeline?by=calls&under=" (task) } { "its calls" }
             }
             @for (name, index) in neighbours {
-                @if let Some(other) = index.map(|index| TaskId { index, ..task }).filter(|other| !run.tries(*other).is_empty()) {
+                @if let Some(other) = index.map(|index| TaskId { index, ..task }).filter(|other| !run.tries_of(*other).is_empty()) {
                     a href=(task_link(job, other)) { (name) }
                 }
             }
         }
-        h2 { "Attempts" @if last.stretch.range.len() > 1 { small { "the task ran in a batch, shown as " (run.title(last)) } } }
+        h2 { "Attempts" @if last.stretch.range.len() > 1 { small { "the task ran in a batch, shown as " (run.span_title(last)) } } }
         (draw(run, &rows.collect::<Vec<_>>(), &window))
         @if !errors.is_empty() { h2 { "Errors" } }
         @for (error, _) in errors.iter().take(LIST_ITEMS_MAX) { pre.error { (error.cause) } }
@@ -101,7 +101,7 @@ pub(super) async fn cancel(
 ) -> Result<Redirect, ErrorPage> {
     let task = task.parse().map_err(|_| unknown_task())?;
     check_may_cancel(&viewer)?;
-    if site.with_run(viewer.clone(), job, move |run, _| run.tries(task).is_empty()).await? {
+    if site.with_run(viewer.clone(), job, move |run, _| run.tries_of(task).is_empty()).await? {
         return Err(unknown_task());
     }
     site.ask_leader(&viewer, AdminRequest::CancelTask(task)).await?;
@@ -111,7 +111,7 @@ pub(super) async fn cancel(
 /// The state of a span's tasks. The dashboard distinguishes fewer states than the command line.
 pub(super) fn state_label(span: &Span) -> String {
     let stretch = &span.stretch;
-    let word = match State::of(stretch) {
+    let word = match State::from_stretch(stretch) {
         State::Failed if stretch.range.len() > 1 => {
             return format!("{} failed", count(stretch.failed_tasks.into()));
         }

@@ -9,7 +9,7 @@ use allhands_common::id::TaskId;
 use allhands_common::wire::history::Span;
 use allhands_history::Run;
 use allhands_history::formatting::count;
-use allhands_history::phase::bars;
+use allhands_history::phase::phase_bars;
 use allhands_history::tracks::Tracks;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
@@ -43,13 +43,13 @@ enum GroupBy {
 }
 
 pub(super) fn body(run: &Run, params: Params) -> Markup {
-    let from = params.from.unwrap_or(0).min(run.end - 1);
-    let window = from..params.to.unwrap_or(run.end).clamp(from + 1, run.end);
+    let from = params.from.unwrap_or(0).min(run.end_us - 1);
+    let window = from..params.to.unwrap_or(run.end_us).clamp(from + 1, run.end_us);
     let under = params.under.as_ref().and_then(|task| task.parse().ok());
     let first = params.page.saturating_mul(ROWS_PER_PAGE);
     let (all, chart) = match params.by {
         GroupBy::Workers => {
-            let tracks = Tracks::of(run);
+            let tracks = Tracks::from_run(run);
             let rows = track_rows(run, &tracks);
             (rows.len(), draw(run, rows.chunks(ROWS_PER_PAGE).nth(params.page).unwrap_or_default(), &window))
         }
@@ -69,8 +69,8 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
                     a.button href=(by(which)) data-key=(key) title={ "Key: " (key) }
                         aria-current=[(which == params.by).then_some("true")] { (name) }
                 }
-                @if let Some(caller) = under.and_then(|task| run.tries(task).pop()) {
-                    span { "called by " a href=(task_link(run.summary.job, caller.stretch.first_task())) { (run.title(caller)) } }
+                @if let Some(caller) = under.and_then(|task| run.tries_of(task).pop()) {
+                    span { "called by " a href=(task_link(run.summary.job, caller.stretch.first_task())) { (run.span_title(caller)) } }
                 }
             }
             (zoom_buttons(run, &window, &params))
@@ -88,12 +88,12 @@ fn zoom_buttons(run: &Run, window: &Range<u64>, params: &Params) -> Markup {
         ("Later", "]", start + width / 2, width),
         ("Zoom in", "+", start + width / 4, width / 2),
         ("Zoom out", "-", start.saturating_sub(width / 2), width * 2),
-        ("All", "0", 0, run.end),
+        ("All", "0", 0, run.end_us),
     ];
     html! {
         div.buttons {
             @for (name, key, from, width) in moves {
-                @let from = (width < run.end).then(|| from.min(run.end - width));
+                @let from = (width < run.end_us).then(|| from.min(run.end_us - width));
                 @let link = query_link(&Params { from, to: from.map(|from| from + width), page: 0, ..params.clone() });
                 a.button href=(link) data-key=(key) title={ "Key: " (key) } { (name) }
             }
@@ -124,7 +124,7 @@ impl<'a> CallTree<'a> {
         }
         // Calls of an unrecorded task go to the top level.
         let is_unknown =
-            |task: &Option<TaskId>| task.is_some_and(|task| run.tries(task).is_empty());
+            |task: &Option<TaskId>| task.is_some_and(|task| run.tries_of(task).is_empty());
         let orphans: Vec<_> = spans_by_caller.extract_if(.., |task, _| is_unknown(task)).collect();
         spans_by_caller.entry(None).or_default().extend(orphans.into_iter().flat_map(|(_, spans)| spans));
         for spans in spans_by_caller.values_mut() {
@@ -137,7 +137,7 @@ impl<'a> CallTree<'a> {
     /// page.
     fn visible_nodes(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
         let closed = |span, depth| Node { span, depth, is_expanded: false };
-        let top = match under.and_then(|task| self.run.tries(task).pop()) {
+        let top = match under.and_then(|task| self.run.tries_of(task).pop()) {
             Some(caller) => self.children(caller).collect(),
             None => self.spans_by_caller[&None].clone(),
         };
@@ -176,7 +176,7 @@ impl<'a> CallTree<'a> {
     }
 
     fn row(&self, Node { span, depth, is_expanded }: Node<'a>, params: &Params) -> Row<'a, 'a> {
-        let title = self.run.title(span);
+        let title = self.run.span_title(span);
         let caller = self.children(span).next().and_then(|child| child.parent).filter(|_| !is_expanded);
         let label = html! {
             span.indent { ("\u{2003}".repeat(depth)) }
@@ -187,6 +187,6 @@ impl<'a> CallTree<'a> {
                 }
             }
         };
-        Row { label, worker: None, bars: Cow::Owned(bars(self.run, span)) }
+        Row { label, worker: None, bars: Cow::Owned(phase_bars(self.run, span)) }
     }
 }

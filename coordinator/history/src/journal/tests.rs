@@ -8,11 +8,11 @@ use crate::tests::{details, ran};
 const NOW_MS: u64 = 1_800_000_000_000;
 const DAY_MS: u64 = 86_400_000;
 
-fn open(dir: &Path, own: u64, bytes: u64) -> Journal {
-    let retention = Retention { bytes, ..Retention::default() };
+fn open(dir: &Path, own: u64, max_bytes: u64) -> Journal {
+    let retention = Retention { max_bytes, ..Retention::default() };
     let mut journal = Journal::new(dir.join(own.to_string()), CoordinatorId(own), retention);
-    journal.load().unwrap();
-    journal.advance(NOW_MS);
+    journal.index_files().unwrap();
+    journal.apply_retention(NOW_MS);
     journal
 }
 
@@ -27,11 +27,11 @@ fn over(journal: &Journal) -> Vec<u64> {
 /// How many bytes have travelled.
 fn copy(from: &Journal, to: &mut Journal) -> usize {
     let mut travelled = 0;
-    for theirs in from.list() {
+    for theirs in from.list_files() {
         while let Some(offset) = to.copy_offset(theirs) {
-            let bytes = from.tail(theirs.file, offset).unwrap().read().unwrap();
-            to.extend(theirs, offset, &bytes).unwrap();
-            to.advance(from.now_ms);
+            let bytes = from.extent_from(theirs.file, offset).unwrap().read().unwrap();
+            to.append_copied(theirs, offset, &bytes).unwrap();
+            to.apply_retention(from.now_ms);
             travelled += bytes.len();
         }
     }
@@ -46,7 +46,7 @@ fn damaged_job_history_file_is_repaired_from_another_coordinator() {
         one.add_summary(&summary(job, NOW_MS)).unwrap();
     }
     copy(&one, &mut two);
-    let path = one.path(one.list()[0].file);
+    let path = one.path(one.list_files()[0].file);
     let whole = fs::read(&path).unwrap();
     for at in 0..whole.len() {
         let mut spoilt = whole.clone();
@@ -67,14 +67,14 @@ fn expired_jobs_are_not_restored_by_log_replay() {
     let mut journal = open(dir.path(), 1, 1 << 20);
     let all = [0, 10, 31].map(|day| summary(day, NOW_MS + day * DAY_MS));
     for summary in &all {
-        journal.advance(summary.ended_ms.unwrap());
+        journal.apply_retention(summary.ended_ms.unwrap());
         journal.add_summary(summary).unwrap();
     }
-    let files = journal.list();
+    let files = journal.list_files();
     for summary in &all {
         journal.add_summary(summary).unwrap();
     }
-    assert_eq!((over(&journal), journal.list()), (vec![31, 10], files));
+    assert_eq!((over(&journal), journal.list_files()), (vec![31, 10], files));
     assert_eq!(fs::read_dir(&journal.dir).unwrap().count(), 2);
 }
 
@@ -85,14 +85,14 @@ fn coordinator_with_little_space_for_job_history_copies_only_the_newest_jobs() {
     let mut small = open(dir.path(), 2, 2000);
     for job in 0..1000 {
         large.add_summary(&summary(job, NOW_MS)).unwrap();
-        large.advance(NOW_MS + job);
+        large.apply_retention(NOW_MS + job);
     }
     assert!(copy(&large, &mut small) < 3000);
     assert_eq!(copy(&large, &mut small), 0);
     for journal in [large, small] {
         let files = fs::read_dir(&journal.dir).unwrap();
         let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
-        assert!(bytes <= journal.retention.bytes && over(&journal)[0] == 999, "{bytes}");
+        assert!(bytes <= journal.retention.max_bytes && over(&journal)[0] == 999, "{bytes}");
     }
 }
 
@@ -103,7 +103,7 @@ fn history_of_a_huge_job_is_truncated_without_evicting_other_jobs() {
     journal.add_summary(&summary(7, NOW_MS)).unwrap();
     for index in 0..10_000 {
         journal.add_details(details(vec![ran(index, 1, 0..1)])).unwrap();
-        journal.advance(NOW_MS);
+        journal.apply_retention(NOW_MS);
     }
     let last = journal.frames(JobId(0), DETAILS).pop().unwrap().read().unwrap();
     assert!(codec::decode::<Details>(Frame::read(&last).unwrap().payload).unwrap().is_truncated);
@@ -130,7 +130,7 @@ fn job_summary_shows_the_latest_exit_status_even_if_reports_arrive_out_of_order(
     let [mut one, mut two] = [1, 2].map(|own| open(dir.path(), own, 1 << 20));
     let report = |exit| Report { exit: Some(exit), ..Report::default() };
     one.add_report(JobId(7), &report(Exit::Lost)).unwrap();
-    two.advance(NOW_MS + 1);
+    two.apply_retention(NOW_MS + 1);
     two.add_summary(&summary(7, NOW_MS)).unwrap();
     two.add_report(JobId(7), &report(Exit::Interrupted)).unwrap();
     copy(&one, &mut two);
