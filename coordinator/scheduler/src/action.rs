@@ -31,13 +31,13 @@ pub enum Action {
     Order {
         worker: WorkerId,
         /// Sequence number of the message within the worker's registration.
-        number: u64,
+        message_number: u64,
         orders: Vec<Order>,
     },
     /// Confirm a worker's registration. This precedes all orders.
     Welcome { worker: WorkerId },
     /// Tell a worker who has a blob that it wants (`ToWorker::Holders`).
-    Holders {
+    SendHolders {
         worker: WorkerId,
         blob: BlobId,
         /// Each holder, and whether it has the whole blob.
@@ -69,9 +69,9 @@ pub enum Action {
     SendAwaited { session: SessionId, awaited: Vec<Awaited> },
     /// Look these tasks up in the result cache; their keys are stored beside their arguments.
     /// Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
-    LookUp { batch: BatchId, range: TaskRange },
+    LookUpInCache { batch: BatchId, range: TaskRange },
     /// End tasks with the outcome of another task that has the same cache key
-    /// ([`Command::CacheHit`]). If that outcome cannot be shared, respond with `Event::NotShared`.
+    /// ([`Command::CacheHit`]). If that outcome cannot be shared, respond with `Event::OutcomeSharingFailed`.
     ShareOutcome {
         /// The task that has ended.
         source: TaskId,
@@ -80,14 +80,14 @@ pub enum Action {
     },
     /// End a task with its first argument as its value
     /// ([`CacheStep`](allhands_common::options::CacheStep)).
-    Echo {
+    FinishWithArgument {
         task: TaskId,
         /// Whether the value goes into the cache. If so, the shell proposes a [`Command::Finish`]
         /// instead of a [`Command::CacheHit`].
         is_cached: bool,
     },
     /// Send outcomes to a client: the shell reads and slices the bytes.
-    Deliver {
+    DeliverOutcomes {
         session: SessionId,
         batch: BatchId,
         /// Position of the segment in commit order.
@@ -95,7 +95,7 @@ pub enum Action {
         /// Where the bytes are.
         outcome: OutcomeSegment,
         /// Whether this is the batch's last segment.
-        last: bool,
+        is_last: bool,
     },
     /// Ask a replica for resident values (`ToWorker::WantValues`).
     WantValues { worker: WorkerId, ids: Vec<ValueId> },

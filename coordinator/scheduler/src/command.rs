@@ -64,7 +64,7 @@ pub enum Command {
         sequence: u32,
         /// The `sequence` of the call's first batch, usually this one. Batches of one call share
         /// its `n_jobs`.
-        call: u32,
+        call_number: u32,
         job: JobId,
         spec: Arc<BatchSpec>,
         /// The context of `map_with`, or nothing.
@@ -124,7 +124,7 @@ pub enum Command {
         at_ms: u64,
         /// Whether the leader knew that the worker held this attempt. If not, the outcomes count
         /// for these tasks but are not cached.
-        is_held: bool,
+        is_known_attempt: bool,
     },
     /// The leader ends tasks without a value.
     Fail { batch: BatchId, range: TaskRange, failed: Failed },

@@ -68,7 +68,7 @@ use single_flight::{LookupResponse, SingleFlight};
 use timers::{Timer, Timers};
 use view::messages::TaskMessages;
 use view::record::Records;
-use view::usage::Usages;
+use view::usage::UsageTracker;
 use workers::Workers;
 
 pub use view::explain::{Explanation, TaskEnd};
@@ -129,20 +129,20 @@ pub struct Dispatcher {
     single_flight: SingleFlight,
     records: Records,
     failures: RecentFailures,
-    messages: TaskMessages,
+    task_messages: TaskMessages,
     timers: Timers,
     balancing: Balancing,
     affinities: Affinities,
-    usages: Usages,
+    usages: UsageTracker,
     health: Health,
 }
 
 impl Dispatcher {
     /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
-        let mut timers = Timers::new(now, state.at);
+        let mut timers = Timers::new(now, state.applied_at);
         let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
-        timers.set(now + wait, Timer::Resume);
+        timers.set(now + wait, Timer::ResumeDeadline);
         let mut dispatcher = Self {
             workers: Workers::awaiting_roster(state),
             attempts: Attempts::new(&config),
@@ -154,25 +154,25 @@ impl Dispatcher {
             single_flight: SingleFlight::default(),
             records: Records::default(),
             failures: RecentFailures::default(),
-            messages: TaskMessages::default(),
+            task_messages: TaskMessages::default(),
             timers,
             balancing: Balancing::default(),
             affinities: Affinities::default(),
-            usages: Usages::default(),
+            usages: UsageTracker::default(),
             health: Health::default(),
             config,
         };
         for worker in state.workers.keys() {
             let lost = now + dispatcher.config.worker_timeout;
-            dispatcher.timers.set(lost, Timer::Worker(*worker));
+            dispatcher.timers.set(lost, Timer::WorkerTimeout(*worker));
         }
         for id in state.batches.keys() {
             dispatcher.task_handler(state).track_batch(*id, place::FULL_RANGE);
         }
         // Tasks that run again wait for a success of their function.
         for batch in state.batches.values() {
-            let mut exceptions = batch.progress().into_iter().flat_map(|it| it.try_counts.values());
-            if exceptions.any(TryCounts::has_failed) {
+            let mut try_counts = batch.progress().into_iter().flat_map(|it| it.try_counts.values());
+            if try_counts.any(TryCounts::has_failed) {
                 dispatcher.health.track(batch);
             }
         }
@@ -195,7 +195,7 @@ impl Dispatcher {
         events: impl IntoIterator<Item = Event>,
         out: &mut Vec<Action>,
     ) {
-        self.records.now = self.timers.moment(now);
+        self.records.now = self.timers.cluster_time_us(now);
         let before = out.len();
         for event in events {
             self.handle_event(now, state, event, out);
@@ -222,7 +222,7 @@ impl Dispatcher {
         self.blob_handler().send_placements(out);
         self.workers.flush_orders(&mut self.timers, now, out);
         self.clients.flush_notices(&mut self.timers, now, state, out);
-        self.records.note_proposals(state, &out[before..]);
+        self.records.note_proposed_failures(state, &out[before..]);
     }
 
     fn handle_event(&mut self, now: Instant, state: &State, event: Event, out: &mut Vec<Action>) {
@@ -238,7 +238,7 @@ impl Dispatcher {
                 }
             }
             Event::Client { session, owner, message } => {
-                self.handle_client(now, state, session, owner, message, out);
+                self.handle_client_message(now, state, session, owner, message, out);
             }
             Event::CacheResponse { batch, range, keys, hits } => {
                 self.task_handler(state).on_lookup_response(
@@ -250,7 +250,7 @@ impl Dispatcher {
             Event::CacheBlobsChanged { blobs, released } => {
                 self.blob_handler().update_cache_claims(blobs, &released);
             }
-            Event::NotShared { tasks, is_task_specific } => {
+            Event::OutcomeSharingFailed { tasks, is_task_specific } => {
                 self.task_handler(state).on_sharing_failed(&tasks, is_task_specific);
             }
             Event::ClientDisconnected { session } => {
@@ -258,7 +258,7 @@ impl Dispatcher {
                 self.blobs.on_client_disconnected(now, session);
             }
             Event::Worker { worker, message } => {
-                self.handle_worker(now, state, worker, message, out);
+                self.handle_worker_message(now, state, worker, message, out);
             }
             Event::WorkerDisconnected { worker } => self.on_worker_disconnected(worker),
             Event::Operator { name, request } => {
@@ -320,7 +320,7 @@ fn propose_operator_cancel(
     request: &AdminRequest,
     out: &mut Vec<Action>,
 ) {
-    let remaining_failure = cancelled(alloc::format!("by {name}"));
+    let remaining_failure = cancellation_error(alloc::format!("by {name}"));
     match request {
         AdminRequest::CancelJob(job) if state.jobs.contains_key(job) => {
             out.push(Action::Propose(Command::StopJob { job: *job, remaining_failure }));
@@ -381,6 +381,6 @@ fn propose_operator_cancel(
     }
 }
 
-fn cancelled(reason: String) -> Failed {
+fn cancellation_error(reason: String) -> Failed {
     Failed { cause: Cause::Cancelled { reason }, worker: None, attempt: None, tries: 0 }
 }

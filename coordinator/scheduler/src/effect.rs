@@ -48,7 +48,7 @@ pub enum Effect {
         /// Identifies the request to the leader that proposed it.
         request_id: u64,
         /// Calls made after this command have their arguments in this segment or later ones.
-        since: SegmentId,
+        first_later_segment: SegmentId,
     },
     /// A session is open. Repeated if the command is.
     SessionOpened { session: SessionId },
@@ -72,32 +72,32 @@ pub enum Effect {
     /// A batch was opened with its first `tasks` tasks.
     BatchOpened { batch: BatchId, tasks: u32 },
     /// A batch has grown by `range`.
-    Appended { batch: BatchId, range: TaskRange },
+    TasksAppended { batch: BatchId, range: TaskRange },
     /// A batch has all its tasks.
-    Sealed { batch: BatchId },
+    BatchSealed { batch: BatchId },
     /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The
     /// client can go on.
-    Repeated { batch: BatchId },
+    DuplicateSubmission { batch: BatchId },
     /// These tasks have ended for good, in any way. The accepted part of `range` is in the batch's
     /// outcome segments.
-    Ended { batch: BatchId, range: TaskRange },
+    TasksEnded { batch: BatchId, range: TaskRange },
     /// Tasks that attempts may hold were cancelled.
     TasksCancelled { batch: BatchId, range: TaskRange },
     /// An attempt's report on `range` is decided, whether it was accepted or not.
     ReportCommitted { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
     /// A task was charged and waits to be tried again.
-    Charged { batch: BatchId, index: u32 },
+    TryCounted { batch: BatchId, index: u32 },
     /// A newer equal call was made while this deferred call was unfinished.
     Superseded {
         /// The older call.
         task: TaskId,
     },
     /// A deferred call was not forwarded after all, and waits again.
-    NotForwarded { task: TaskId },
+    ForwardFailed { task: TaskId },
     /// A range that must not run twice may be sent to its worker now.
-    Started { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
+    StartCommitted { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
     /// A task's call is decided: it became a batch, was one already, or was dropped.
-    Called {
+    ChildCallCommitted {
         /// The batch to schedule, if it exists.
         batch: BatchId,
         /// The calling attempt.
@@ -105,7 +105,7 @@ pub enum Effect {
         /// The caller's worker.
         worker: WorkerId,
         /// Whether this command created the batch.
-        new: bool,
+        is_new: bool,
     },
     /// A task's call holds handles on arrays. Their holders must keep them until
     /// [`Effect::CallsEnded`].
@@ -117,10 +117,10 @@ pub enum Effect {
         /// Each array, and whether that worker has all of it.
         arrays: Vec<(BlobRef, bool)>,
         /// Whether this is the first time that the call was made.
-        new: bool,
+        is_new: bool,
     },
     /// A call that held handles on these arrays is over.
-    CallsEnded {
+    CallArraysReleased {
         /// As in [`Effect::CalledWithArrays`].
         holder: Option<SessionId>,
         arrays: Vec<BlobId>,
@@ -134,19 +134,19 @@ pub enum Effect {
         /// The batch's sequence number.
         sequence: u32,
         /// The call whose `n_jobs` it shared.
-        call: u32,
+        call_number: u32,
     },
     /// The client has consumed outcomes.
-    Acknowledged { batch: BatchId },
+    OutcomesAcknowledged { batch: BatchId },
     /// The blobs that workers must keep for a detached job have changed.
-    JobBlobs {
+    JobBlobsChanged {
         job: JobId,
         /// The affected blobs. The state has their current status.
         blobs: Vec<BlobId>,
     },
     /// Like `JobBlobs`, but requested by the job's client, which wants to know when workers keep
     /// the blobs.
-    Persisted { session: SessionId, job: JobId, blobs: Vec<BlobId> },
+    PersistRequested { session: SessionId, job: JobId, blobs: Vec<BlobId> },
     /// A batch has left the state.
     BatchForgotten {
         batch: BatchId,
@@ -154,10 +154,10 @@ pub enum Effect {
         /// The batch's number within the session.
         sequence: u32,
         /// The `sequence` of its call's first batch.
-        call: u32,
+        call_number: u32,
     },
     /// A change of who may join was applied or refused.
-    Trust {
+    TrustChangeDecided {
         /// The requested change.
         change: TrustChange,
         /// The reason, if it was refused.
@@ -170,7 +170,7 @@ pub enum Effect {
         present: bool,
     },
     /// A task has ended with a resident value.
-    Resident(ResidentRef),
+    ResidentValueAdded(ResidentRef),
     /// A large value is no longer needed at this place: it has no user left, or the coordinators
     /// have stored it.
     ValueRemoved { task: TaskId, place: ValueLocation },

@@ -47,7 +47,7 @@ pub enum Event {
         released: Vec<BlobId>,
     },
     /// These tasks cannot take the outcome that an `Action::ShareOutcome` offered them.
-    NotShared {
+    OutcomeSharingFailed {
         tasks: Vec<TaskId>,
         /// Whether the outcome concerned only that task, as a cancellation does. Otherwise its
         /// result is not shareable.

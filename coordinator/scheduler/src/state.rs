@@ -55,26 +55,26 @@ pub use large_values::{LargeValue, ValueLocation};
 pub use lazy_box::{Collection, LazyBox};
 pub use links::{Fault, FaultKind, Links, Parent, TaskStatus};
 pub use locate::OutcomeLocation;
-pub(crate) use locate::unknown_execution;
+pub(crate) use locate::unknown_execution_message;
 pub use snapshot::SnapshotError;
 pub(crate) use summaries::describe_error;
 pub use trust::Trust;
 
 use self::large_values::ValueTable;
 use crate::{Command, Effect, Entry};
-use apply::{FirstTasks, NewBatch, NewJob};
+use apply::{InitialTasks, NewBatch, NewJob};
 use ended_calls::EndedCalls;
 use links::SurvivingChildren;
-use result_cache::RunInfo;
+use result_cache::FinishedAttempt;
 use summaries::Summaries;
 
 /// The result of applying the log.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct State {
     /// The last applied entry.
-    pub applied: LogIndex,
+    pub last_applied: LogIndex,
     /// The time of that entry.
-    pub at: ClusterTime,
+    pub applied_at: ClusterTime,
     pub sessions: BTreeMap<SessionId, Session>,
     /// Jobs that are not forgotten.
     pub jobs: BTreeMap<JobId, Job>,
@@ -89,7 +89,7 @@ pub struct State {
     /// The id of the next segment.
     next_segment: SegmentId,
     /// Pins on batches that are not in the state: not yet opened, or already gone.
-    early_pins: BTreeMap<BatchId, u32>,
+    absent_batch_pins: BTreeMap<BatchId, u32>,
     /// Leases of the sessions that set their own, in milliseconds.
     pub leases: BTreeMap<SessionId, u32>,
     /// Who may join the cluster.
@@ -101,13 +101,13 @@ pub struct State {
     /// The large values of executions, or `None` while the protocol is too old for them. A snapshot
     /// stores them after the other fields.
     #[serde(skip)]
-    values: Option<ValueTable>,
+    value_table: Option<ValueTable>,
     /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
     removal_candidates: Vec<BatchId>,
     /// Batches whose calling task has ended. Cancelled at the end of each command.
     #[serde(skip)]
-    orphaned: Vec<BatchId>,
+    orphaned_batches: Vec<BatchId>,
 }
 
 /// A client's session.
@@ -118,7 +118,7 @@ pub struct Session {
     /// Answers to requests, kept until the client is known to have received them.
     pub replies: BTreeMap<RequestId, JobId>,
     /// Sequence numbers of all batches opened, including forgotten ones. Takes one range per gap.
-    pub opened: RangeSet,
+    pub opened_sequences: RangeSet,
 }
 
 /// All batches of one program run.
@@ -134,7 +134,7 @@ pub struct Job {
     pub name: String,
     pub program: Program,
     /// The last few specifications, so that equal ones are stored once.
-    pub specs: Vec<Arc<BatchSpec>>,
+    pub interned_specs: Vec<Arc<BatchSpec>>,
     /// For each key of equal calls: the call that stands for all. That is the first for a memo, and
     /// the newest if deferred.
     pub equal_calls: BTreeMap<CallKey, TaskId>,
@@ -167,12 +167,12 @@ impl WorkerRecord {
 impl State {
     /// Applies the entry at `index`, and appends its effects to `out`.
     pub fn apply(&mut self, index: LogIndex, entry: Entry, out: &mut Vec<Effect>) {
-        debug_assert!(index > self.applied, "entries are applied in order, once");
-        self.applied = index;
-        self.at = self.at.max(entry.at);
+        debug_assert!(index > self.last_applied, "entries are applied in order, once");
+        self.last_applied = index;
+        self.applied_at = self.applied_at.max(entry.at);
         for command in entry.commands {
             self.apply_command(command, out);
-            self.sweep(out);
+            self.sweep_batches(out);
             self.shrink_ended_calls(out);
         }
     }
@@ -249,7 +249,7 @@ impl State {
                     session,
                     request,
                     low_water_mark,
-                    NewJob { program, name, detached: detached_retention_ms },
+                    NewJob { program, name, detached_retention_ms: detached_retention_ms },
                     out,
                 );
             }
@@ -261,7 +261,7 @@ impl State {
                 session,
                 batch,
                 sequence,
-                call,
+                call_number,
                 job,
                 spec,
                 context,
@@ -273,27 +273,27 @@ impl State {
             } => {
                 let new = NewBatch {
                     sequence,
-                    call,
+                    call_number,
                     job,
                     spec,
-                    kept: keeps_outcomes,
+                    keeps_outcomes: keeps_outcomes,
                     context: context.bytes,
                 };
                 let first =
-                    FirstTasks { tasks, bytes: segment.bytes, sealed, dependencies: &dependencies };
+                    InitialTasks { tasks, argument_segment: segment.bytes, sealed, dependencies: &dependencies };
                 if self.open_batch(session, batch, new, out) {
-                    self.add_first_tasks(batch, first, out);
+                    self.add_initial_tasks(batch, first, out);
                 } else {
                     self.handle_repeated_open(session, batch, first, out);
                 }
             }
             Command::Append { batch, first, tasks, segment, dependencies } => {
-                self.append(batch, first, tasks, segment.bytes, &dependencies, out);
+                self.append_to_batch(batch, first, tasks, segment.bytes, &dependencies, out);
             }
             Command::Seal { batch, tasks } => self.seal(batch, tasks, out),
             Command::Acknowledge(batches) => {
                 for (batch, segments) in batches {
-                    self.acknowledge(batch, segments, out);
+                    self.acknowledge_outcomes(batch, segments, out);
                 }
             }
             Command::Stop { batch, remaining_failure } => {
@@ -310,20 +310,20 @@ impl State {
                 segment,
                 dependencies,
                 task_us,
-                at_ms,
-                is_held,
+                at_ms: finished_at_ms,
+                is_known_attempt,
             } => {
-                if is_held {
-                    let run = RunInfo { attempt, task_us, at_ms };
+                if is_known_attempt {
+                    let run = FinishedAttempt { attempt, task_us, finished_at_ms };
                     self.publish_to_cache(batch, range, &segment.bytes, &dependencies, run, out);
                 }
                 let by = SurvivingChildren::FromAttempt(attempt);
                 self.accept_outcomes(batch, range, segment.bytes, &dependencies, by, out);
                 self.confirm_report(batch, attempt, worker, range, out);
             }
-            Command::Fail { batch, range, failed } => self.fail(batch, range, &failed, out),
+            Command::Fail { batch, range, failed } => self.fail_tasks(batch, range, &failed, out),
             Command::CountTry { batch, index, attempt, reason, not_before } => {
-                self.charge(batch, index, attempt, reason, not_before, out);
+                self.count_try(batch, index, attempt, reason, not_before, out);
             }
             Command::Start { batch, attempt, worker, range } => {
                 self.record_start(batch, StartedRange { attempt, worker, range }, out);
@@ -344,7 +344,7 @@ impl State {
                 self.cancel_group(job, &group, &failed, out);
             }
             Command::CacheHit { batch, range, segment } => {
-                self.count_cache_hits(batch, |state| {
+                self.record_as_cache_hits(batch, |state| {
                     state.accept_outcomes(
                         batch,
                         range,
@@ -359,8 +359,8 @@ impl State {
                 if limits == CacheLimits::NONE {
                     self.exclude_from_cache(owner.as_deref(), &selection);
                 }
-                let since = self.next_segment;
-                out.push(Effect::ReduceCache { owner, selection, limits, request_id, since });
+                let first_later_segment = self.next_segment;
+                out.push(Effect::ReduceCache { owner, selection, limits, request_id, first_later_segment });
             }
             Command::Lease { session, ms } => {
                 if self.sessions.contains_key(&session) {
@@ -377,8 +377,8 @@ impl State {
             Command::StoreValue(value) => self.store_value(&value, out),
             Command::DropValues { batch, tasks } => self.drop_values(batch, &tasks, out),
             Command::Clock { clock_ms } => self.set_clock(clock_ms),
-            Command::Persist { session, job, blobs } => self.persist(session, job, blobs, out),
-            Command::Forward { task } => self.forward(task, out),
+            Command::Persist { session, job, blobs } => self.persist_inputs(session, job, blobs, out),
+            Command::Forward { task } => self.merge_deferred_call(task, out),
             Command::Call { worker, child } => self.open_child_batch(worker, child, out),
         }
     }

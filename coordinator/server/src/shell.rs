@@ -373,7 +373,7 @@ impl Shell {
             };
             match &self.log {
                 Log::Direct => {
-                    let index = LogIndex(self.state.applied.0 + 1);
+                    let index = LogIndex(self.state.last_applied.0 + 1);
                     let effects = self.apply(index, entry, &|_| None)?;
                     self.dispatch_effects(effects);
                 }
@@ -593,13 +593,13 @@ impl Shell {
                         at_ms: *at_ms,
                     });
                 }
-                Effect::ReduceCache { owner, selection, limits, request_id, since } => {
+                Effect::ReduceCache { owner, selection, limits, request_id, first_later_segment } => {
                     self.reduce_cache(
                         owner.clone(),
                         selection.clone(),
                         *limits,
                         *request_id,
-                        *since,
+                        *first_later_segment,
                     );
                     if let Some(catch_up) = &mut self.catch_up {
                         catch_up.note_removal(index);
@@ -616,7 +616,7 @@ impl Shell {
                 }
                 Effect::BatchEnded { batch } => self.cache.end_spool(*batch),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
-                Effect::Trust { change, refused } => {
+                Effect::TrustChangeDecided { change, refused } => {
                     self.handle_trust_change(change, refused.as_ref());
                 }
                 _ => {}

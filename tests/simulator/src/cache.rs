@@ -149,7 +149,7 @@ impl World {
 }
 
 /// The tag and bytes of a task's outcome, if other tasks may share it. Otherwise, whether the
-/// outcome concerns only that task (`its_own` of `Event::NotShared`).
+/// outcome concerns only that task (`its_own` of `Event::OutcomeSharingFailed`).
 fn shared(replica: &Replica, of: TaskId) -> Result<(u16, Vec<u8>), bool> {
     let ended = || {
         let progress = replica.state.batches.get(&of.batch).and_then(|batch| batch.progress());
@@ -157,7 +157,7 @@ fn shared(replica: &Replica, of: TaskId) -> Result<(u16, Vec<u8>), bool> {
         let outcome = outcomes.copied().find(|outcome| outcome.tasks.contains(of.index));
         let outcome = outcome.or_else(|| replica.state.outcome_of(of))?;
         let segment = Segment::parse(replica.segments.get(&outcome.segment)?.clone()).ok()?;
-        let (tag, string) = segment.tag_and_value(of.index - outcome.first)?;
+        let (tag, string) = segment.tag_and_value(of.index - outcome.first_task)?;
         Some((tag, string.to_vec()))
     };
     let (tag, string) = ended().ok_or(true)?;

@@ -47,7 +47,7 @@ impl Replica {
 impl World {
     /// The replica that has applied most.
     pub(crate) fn newest(&self) -> &Replica {
-        let newest = self.replicas.iter().max_by_key(|replica| replica.state.applied);
+        let newest = self.replicas.iter().max_by_key(|replica| replica.state.last_applied);
         newest.unwrap_or(&self.replicas[0])
     }
 
@@ -85,7 +85,7 @@ impl World {
         if self.replicas[replica].frozen {
             return Ok(());
         }
-        while (self.replicas[replica].state.applied.0 as usize) < self.log.len() {
+        while (self.replicas[replica].state.last_applied.0 as usize) < self.log.len() {
             self.apply_next(replica)?;
         }
         Ok(())
@@ -94,7 +94,7 @@ impl World {
     /// A replica applies its next entry.
     fn apply_next(&mut self, number: usize) -> Result<Vec<Effect>, Violation> {
         let replica = &mut self.replicas[number];
-        let at = replica.state.applied.0 as usize;
+        let at = replica.state.last_applied.0 as usize;
         let mut effects = Vec::new();
         let entry = self.log[at].clone();
         let first = self.oracle.applied < at + 1;
@@ -141,7 +141,7 @@ impl World {
     /// the segments that it names.
     pub(crate) fn check_digest(&mut self, number: usize) -> Result<(), Violation> {
         let replica = &self.replicas[number];
-        let index = replica.state.applied.0;
+        let index = replica.state.last_applied.0;
         let digest = replica.state.digest();
         let first = *self.digests.entry(index).or_insert(digest);
         self.trace.mix(&[index, u64::from(digest[0])]);

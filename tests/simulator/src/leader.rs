@@ -113,12 +113,12 @@ impl World {
                 }
                 self.leader(term).proposals.push(command);
             }
-            Action::Order { worker, number, mut orders } => {
+            Action::Order { worker, message_number, mut orders } => {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
                 for order in &mut orders {
                     fill(replica, order)?;
                 }
-                self.send_worker(term, worker, ToWorker::Orders { term, number, orders });
+                self.send_worker(term, worker, ToWorker::Orders { term, number: message_number, orders });
             }
             Action::Welcome { worker } => {
                 self.send_worker(term, worker, ToWorker::Registered { term });
@@ -128,7 +128,7 @@ impl World {
                 self.send_worker(term, worker, ToWorker::AllowDirect);
                 self.tell_reader(term, Requester::Worker(worker), ToReader::Allow);
             }
-            Action::Holders { worker, blob, holders } => {
+            Action::SendHolders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
             }
             Action::Relay { .. } | Action::SourceChanged { .. } => {
@@ -155,10 +155,10 @@ impl World {
             Action::WantInventory { worker } => {
                 self.send_worker(term, worker, ToWorker::WantInventory);
             }
-            Action::LookUp { batch, range } => self.look_up(term, batch, range),
+            Action::LookUpInCache { batch, range } => self.look_up(term, batch, range),
             Action::ShareOutcome { source, recipients } => self.share(term, source, recipients),
-            Action::Echo { .. } => unreachable!("no simulated caller computes its cached calls"),
-            Action::Deliver { session, batch, sequence, outcome, last } => {
+            Action::FinishWithArgument { .. } => unreachable!("no simulated caller computes its cached calls"),
+            Action::DeliverOutcomes { session, batch, sequence, outcome, is_last } => {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
                 let lost = |what| Violation { rule: "bytes are there while named", what };
                 let bytes = replica
@@ -166,8 +166,8 @@ impl World {
                     .get(&outcome.segment)
                     .ok_or_else(|| lost(format!("outcomes {sequence} of {batch}")))?;
                 let rows = TaskRange::new(
-                    outcome.tasks.start - outcome.first,
-                    outcome.tasks.end - outcome.first,
+                    outcome.tasks.start - outcome.first_task,
+                    outcome.tasks.end - outcome.first_task,
                 );
                 let segment = Segment::parse(bytes.clone()).and_then(|all| all.slice(rows));
                 let segment = segment.map_err(|error| lost(error.to_string()))?.into();
@@ -175,7 +175,7 @@ impl World {
                 self.send_client(
                     term,
                     session,
-                    ToClient::Outcomes { batch, sequence, range, segment, is_last: last },
+                    ToClient::Outcomes { batch, sequence, range, segment, is_last },
                 );
             }
         }
@@ -245,7 +245,7 @@ impl World {
             return Ok(());
         }
         if let FromWorker::Register(registration) = &message {
-            if leader.dispatcher.is_replaced(worker, registration.boot) {
+            if leader.dispatcher.is_stale_boot(worker, registration.boot) {
                 self.close(id, End::Leader);
                 return Ok(());
             }
@@ -373,7 +373,7 @@ fn respond(replica: &Replica, awaited: Awaited) -> Result<OutcomeReply, Violatio
         let slice = Segment::parse(bytes).and_then(|all| all.slice(rows));
         slice.map_err(|error| lost(error.to_string()))
     };
-    match replica.state.locate(awaited, None) {
+    match replica.state.locate_outcome(awaited, None) {
         OutcomeLocation::Row { segment, row } => {
             Ok(given(awaited.task.index, read(segment, TaskRange::new(row, row + 1))?))
         }

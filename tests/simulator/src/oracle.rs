@@ -209,10 +209,10 @@ impl Oracle {
             self.learn_of_jobs(now, effect, state)?;
             match effect {
                 Effect::StoreSegment { bytes, .. } => kept = Some(bytes),
-                Effect::Resident(_)
+                Effect::ResidentValueAdded(_)
                 | Effect::ValueRemoved { .. }
                 | Effect::DeleteSegment { .. } => kept = outcomes,
-                Effect::Ended { batch, range } => {
+                Effect::TasksEnded { batch, range } => {
                     if let Some(model) = self.batches.get_mut(batch) {
                         model.ended.insert(*range);
                     }
@@ -220,7 +220,7 @@ impl Oracle {
                         self.note(now, *batch, *range, &self.copied.complete(outcomes), calm)?;
                     }
                 }
-                Effect::Called { batch, new: true, .. } => {
+                Effect::ChildCallCommitted { batch, is_new: true, .. } => {
                     let Some(model) = self.batches.get_mut(batch) else { continue };
                     if model.committed > 0 {
                         let what = format!("{batch}");
@@ -247,7 +247,7 @@ impl Oracle {
                             // The state has already dropped the batch if its client left at once.
                             let state = state.batches.get(batch);
                             model.cut = state
-                                .map_or(has_rest, |batch_state| batch_state.stopped().is_some());
+                                .map_or(has_rest, |batch_state| batch_state.stop_reason().is_some());
                         }
                     }
                 }
@@ -261,12 +261,12 @@ impl Oracle {
                     model.committed_at = now;
                     model.opened = true;
                 }
-                Effect::Sealed { batch } => {
+                Effect::BatchSealed { batch } => {
                     if let Some(model) = self.batches.get_mut(batch) {
                         model.sealed = true;
                     }
                 }
-                Effect::Appended { batch, range } => {
+                Effect::TasksAppended { batch, range } => {
                     let Some(model) = self.batches.get_mut(batch) else { continue };
                     if range.start != model.committed {
                         let what = format!("{range} of {batch} after {}", model.committed);
@@ -275,7 +275,7 @@ impl Oracle {
                     model.committed = range.end;
                     model.committed_at = now;
                 }
-                Effect::Started { attempt, .. } => {
+                Effect::StartCommitted { attempt, .. } => {
                     self.starts.insert(*attempt);
                 }
                 Effect::BatchForgotten { batch, .. } => {

@@ -79,7 +79,7 @@ impl World {
     }
 
     pub(crate) fn tell_reader(&mut self, term: Term, to: Requester, message: ToReader) {
-        if self.replicas[self.leaders[term.0 as usize - 1].replica].state.allows_residents() {
+        if self.replicas[self.leaders[term.0 as usize - 1].replica].state.supports_resident_values() {
             match to {
                 Requester::Worker(id) => self.send_worker(term, id, ToWorker::Reader(message)),
                 Requester::Session(id) => self.send_client(term, id, ToClient::Reader(message)),
@@ -194,7 +194,7 @@ impl World {
         };
         self.oracle.copied.0.iter().any(|(id, (_, replicas))| {
             let is_resident = matches!(
-                state.large_value(id.task).map(|it| it.place),
+                state.large_value(id.task).map(|it| it.location),
                 Some(ValueLocation::Resident(_))
             );
             replicas.contains(&own)

@@ -253,7 +253,7 @@ impl World {
                 .map(|batch| {
                     let batch_state = state.batches.get(&batch.id);
                     let task = batch_state.map_or(0, |batch_state| {
-                        (0..batch_state.tasks)
+                        (0..batch_state.task_count)
                             .find(|index| !batch_state.has_ended(*index))
                             .unwrap_or(0)
                     });
@@ -292,7 +292,7 @@ impl World {
             Happening::LeaderTick(term) => self.leader_tick(term),
             Happening::CacheSays(term, says) => self.cache_says(term, *says),
             Happening::NotShared { term, tasks, its_own: is_task_specific } => {
-                self.lead(term, Event::NotShared { tasks, is_task_specific })
+                self.lead(term, Event::OutcomeSharingFailed { tasks, is_task_specific })
             }
             Happening::WorkerTick(worker) => self.worker_tick(worker),
             Happening::WorkerSeeks(worker) => self.worker_seeks(worker),

@@ -133,23 +133,23 @@ impl<W: World> Leader<W> {
                 Action::Welcome { worker } => {
                     self.world.send(worker, ToWorker::Registered { term: TERM });
                 }
-                Action::Order { worker, number, orders } => {
-                    self.world.send(worker, ToWorker::Orders { term: TERM, number, orders });
+                Action::Order { worker, message_number, orders } => {
+                    self.world.send(worker, ToWorker::Orders { term: TERM, number: message_number, orders });
                 }
                 Action::SendToClient { message: ToClient::Ended { .. }, .. } => self.over = true,
-                Action::Deliver { last, .. } => self.over |= last,
+                Action::DeliverOutcomes { is_last, .. } => self.over |= is_last,
                 Action::SendToClient { .. }
                 | Action::SendAwaited { .. }
                 | Action::WantValues { .. }
                 | Action::SendValue { .. }
                 | Action::MayLeave { .. }
                 | Action::WantInventory { .. }
-                | Action::Holders { .. }
+                | Action::SendHolders { .. }
                 | Action::SourceChanged { .. }
                 | Action::Relay { .. }
-                | Action::LookUp { .. }
+                | Action::LookUpInCache { .. }
                 | Action::ShareOutcome { .. }
-                | Action::Echo { .. } => {}
+                | Action::FinishWithArgument { .. } => {}
             }
         }
     }
@@ -160,8 +160,8 @@ impl<W: World> Leader<W> {
             let commands = std::mem::take(&mut self.commands);
             self.applied_commands += commands.len();
             let mut effects: Vec<Effect> = Vec::new();
-            let index = LogIndex(self.state.applied.0 + 1);
-            let at = self.state.at;
+            let index = LogIndex(self.state.last_applied.0 + 1);
+            let at = self.state.applied_at;
             self.state.apply(index, Entry { at, commands }, &mut effects);
             self.step(Event::Applied(effects));
         }

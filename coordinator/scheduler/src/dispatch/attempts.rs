@@ -28,7 +28,7 @@ use super::workers::classes::ClassId;
 use super::workers::{Worker, Workers};
 
 /// The message number of an attempt that has not been sent. It is greater than any real number.
-pub(super) const UNSENT: u64 = u64::MAX;
+pub(super) const NOT_YET_SENT: u64 = u64::MAX;
 
 /// All unfinished attempts. Only this module modifies them.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Attempts {
     ) {
         let Some(attempt) = self.by_id.get_mut(&id) else { return };
         attempt.retract_sent_at = Some(now);
-        workers.order(attempt.worker, Order::Retract { attempt: id, tasks });
+        workers.queue_order(attempt.worker, Order::Retract { attempt: id, tasks });
     }
 
     /// An attempt's batch and its [`Attempt::move_deferred_since`].
@@ -95,7 +95,7 @@ impl Attempts {
     pub(super) fn on_worker_registered(&mut self, worker: &Worker) {
         for id in &worker.attempts {
             if let Some(attempt) =
-                self.by_id.get_mut(id).filter(|attempt| attempt.sent_in_message != UNSENT)
+                self.by_id.get_mut(id).filter(|attempt| attempt.sent_in_message != NOT_YET_SENT)
             {
                 attempt.sent_in_message = 0;
                 attempt.retract_sent_at = None;
@@ -140,7 +140,7 @@ impl Attempts {
             let worker_state = workers.get(&attempt.worker);
             let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
             if !listed
-                && [&attempt.open, &attempt.copied, &attempt.unreported]
+                && [&attempt.open, &attempt.superseded, &attempt.unreported]
                     .iter()
                     .any(|set| !set.is_empty())
             {
@@ -183,9 +183,9 @@ pub(super) struct Attempt {
     pub(super) blocked: RangeSet,
     /// Tasks that still run here, but have been replaced by a speculative copy on another worker.
     /// They keep their slot.
-    pub(super) copied: RangeSet,
+    pub(super) superseded: RangeSet,
     /// The resources that the attempt currently holds on its worker.
-    pub(super) hold: ResourceHold,
+    pub(super) resource_hold: ResourceHold,
     /// Tasks that the worker has finished, and whose outcomes have not arrived yet.
     pub(super) unreported: RangeSet,
     /// Tasks whose outcomes have arrived and are being committed.
@@ -194,7 +194,7 @@ pub(super) struct Attempt {
     /// committed.
     pub(super) sent_in_message: u64,
     /// Whether the worker has reported the attempt as running.
-    pub(super) running: bool,
+    pub(super) is_running: bool,
     /// When the unanswered `Order::Retract` was sent, if there is one.
     pub(super) retract_sent_at: Option<Instant>,
     /// Since when balancing has left the tasks here because moving their data would take longer
@@ -207,14 +207,14 @@ pub(super) struct Attempt {
     /// Whether it was expected to finish within a message's round trip.
     pub(super) is_short: bool,
     /// Whether its tasks are a chain (`chains`).
-    pub(super) chained: bool,
+    pub(super) is_chain: bool,
     /// Number of threads that share its tasks.
     pub(super) threads: u16,
     /// Number of slots that it was spread over. If that is more than 1, `need` shrinks to a slot
     /// for each task that is left.
-    pub(super) width: u32,
+    pub(super) spread_slots: u32,
     /// What it occupies on its worker while it runs.
-    pub(super) need: Resources,
+    pub(super) required_resources: Resources,
 }
 
 /// Which of the resources that an attempt needs it currently holds on its worker.
@@ -244,7 +244,7 @@ impl Attempt {
 
     /// The value that `hold` should have, given the open and blocked tasks.
     pub(super) fn expected_hold(&self) -> ResourceHold {
-        match self.open.len() + self.copied.len() {
+        match self.open.len() + self.superseded.len() {
             0 => ResourceHold::Nothing,
             open if open > self.blocked.len() => ResourceHold::All,
             _ => ResourceHold::AllButSlots,
@@ -253,31 +253,31 @@ impl Attempt {
 
     /// The tasks that are queued or running on its worker.
     fn tasks_on_worker(&self) -> impl Iterator<Item = TaskRange> {
-        self.open.iter().chain(self.copied.iter())
+        self.open.iter().chain(self.superseded.iter())
     }
 
     /// How many long-running ranges the attempt counts as: one for each of its slots, or none if it
     /// is short.
     pub(super) const fn long_range_count(&self) -> u32 {
-        if self.is_short { 0 } else { self.width }
+        if self.is_short { 0 } else { self.spread_slots }
     }
 
     /// Whether it occupies slots.
     pub(super) fn occupies_slots(&self) -> bool {
-        self.hold == ResourceHold::All
+        self.resource_hold == ResourceHold::All
     }
 
     /// The part of `need` that is currently held.
     pub(super) fn held_resources(&self) -> Resources {
-        match self.hold {
-            ResourceHold::All => self.need.clone(),
-            ResourceHold::AllButSlots => self.need.kept(),
+        match self.resource_hold {
+            ResourceHold::All => self.required_resources.clone(),
+            ResourceHold::AllButSlots => self.required_resources.kept(),
             ResourceHold::Nothing => Resources::cpus(0),
         }
     }
 
     fn is_finished(&self) -> bool {
-        [&self.open, &self.copied, &self.unreported, &self.committing]
+        [&self.open, &self.superseded, &self.unreported, &self.committing]
             .iter()
             .all(|set| set.is_empty())
     }
@@ -294,30 +294,30 @@ impl AttemptHandler<'_> {
             }
             hold => hold,
         };
-        let left = (attempt.open.len() - attempt.blocked.len()).clamp(1, attempt.width);
-        let slots = if attempt.width > 1 { left } else { attempt.need.cpus };
-        if attempt.hold == hold && attempt.need.cpus == slots {
+        let left = (attempt.open.len() - attempt.blocked.len()).clamp(1, attempt.spread_slots);
+        let slots = if attempt.spread_slots > 1 { left } else { attempt.required_resources.cpus };
+        if attempt.resource_hold == hold && attempt.required_resources.cpus == slots {
             return;
         }
         let occupied_before = attempt.occupies_slots();
         let before = attempt.held_resources();
-        attempt.hold = hold;
-        attempt.need.cpus = slots;
+        attempt.resource_hold = hold;
+        attempt.required_resources.cpus = slots;
         let occupies_now = attempt.occupies_slots();
         let after = attempt.held_resources();
-        let Attempt { batch, job, worker, width, .. } = **attempt;
+        let Attempt { batch, job, worker, spread_slots, .. } = **attempt;
         let long_ranges_delta = attempt.long_range_count().cast_signed()
             * (i32::from(occupies_now) - i32::from(occupied_before));
-        self.workers.update_held(worker, &before, &after, long_ranges_delta);
+        self.workers.update_occupied(worker, &before, &after, long_ranges_delta);
         if occupied_before && !occupies_now && has_several_owners(self.state) {
-            self.backlog.sharing.charge(
+            self.backlog.fair_share.record_slot_time(
                 self.state,
                 job,
-                self.now.since(attempt.assigned_at) * width,
+                self.now.since(attempt.assigned_at) * spread_slots,
             );
         }
         if occupied_before != occupies_now {
-            self.task_handler().adjust_range_count(job, batch, width, occupies_now);
+            self.task_handler().adjust_range_count(job, batch, spread_slots, occupies_now);
         }
     }
 }

@@ -43,11 +43,11 @@ pub(super) struct Backlog {
     active: HashMap<BatchId, Box<ActiveBatch>>,
     queues: Queues,
     /// The fair-share accounting between the owners of jobs.
-    pub(super) sharing: FairShare,
+    pub(super) fair_share: FairShare,
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
     capped_calls: SortedMap<CallId, CappedCall>,
     /// Measured run time of one task, per function. Kept while a job runs the program.
-    costs: SortedMap<(ProgramId, FunctionName), Cost>,
+    function_costs: SortedMap<(ProgramId, FunctionName), Cost>,
     /// See [`Config::unread_bytes_max`].
     unread_bytes_max: u64,
 }
@@ -59,7 +59,7 @@ pub(super) struct ActiveBatch {
     pub(super) pending: RangeSet,
     /// Unassigned tasks that use large values. They run first, so that those values can be freed
     /// before new ones are made.
-    pub(super) consumers: RangeSet,
+    pub(super) large_value_consumers: RangeSet,
     /// Since when tasks have waited for a worker with their data, although another worker could
     /// take them.
     pub(super) locality_wait_since: Option<Instant>,
@@ -69,14 +69,14 @@ pub(super) struct ActiveBatch {
     pub(super) delayed: BTreeMap<u32, ClusterTime>,
     /// Tasks that wait for dependencies, with the number of unmet ones and the log entry after
     /// which they were counted.
-    waiting: BTreeMap<u32, (u32, LogIndex)>,
+    awaiting_dependencies: BTreeMap<u32, (u32, LogIndex)>,
     /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue
     /// timeout, which counts from then.
     pub(super) ready_at: BTreeMap<u32, ClusterTime>,
     /// Whether any of its tasks has ever blocked on another task after starting.
     pub(super) has_blocked: bool,
     /// Whether any of its tasks has ever run in two attempts at once.
-    pub(super) has_copies: bool,
+    pub(super) has_speculative_copies: bool,
     /// Tasks that wait until a log entry about them is applied.
     pub(super) awaiting_commit: RangeSet,
     /// Tasks that wait for a cache lookup, or for another task with the same key.
@@ -86,44 +86,44 @@ pub(super) struct ActiveBatch {
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Measured run time of a task.
     pub(super) cost: Cost,
-    pub(super) memory: MemoryNeed,
-    pub(super) tries: TriedTasks,
+    pub(super) memory_need: MemoryNeed,
+    pub(super) tried_tasks: TriedTasks,
     /// Its position in the queue, while it is queued.
     position: Option<QueuePosition>,
     /// The batch's large results that are still on workers.
-    pub(super) unfetched: UnfetchedResults,
+    pub(super) unfetched_results: UnfetchedResults,
 }
 
 impl ActiveBatch {
     fn from_batch(batch: &Batch) -> Self {
         let mut active = Self {
-            pending: batch.unfinished(TaskRange::new(0, batch.tasks)),
-            consumers: RangeSet::new(),
+            pending: batch.unfinished(TaskRange::new(0, batch.task_count)),
+            large_value_consumers: RangeSet::new(),
             locality_wait_since: None,
             assigned: RangeSet::new(),
             delayed: BTreeMap::new(),
-            waiting: BTreeMap::new(),
+            awaiting_dependencies: BTreeMap::new(),
             ready_at: BTreeMap::new(),
             has_blocked: false,
-            has_copies: false,
+            has_speculative_copies: false,
             awaiting_commit: RangeSet::new(),
             awaiting_cache: RangeSet::new(),
             running_ranges: 0,
             attempts: BTreeSet::new(),
             cost: Cost::default(),
-            memory: MemoryNeed::default(),
-            tries: TriedTasks::default(),
+            memory_need: MemoryNeed::default(),
+            tried_tasks: TriedTasks::default(),
             position: None,
-            unfetched: UnfetchedResults::default(),
+            unfetched_results: UnfetchedResults::default(),
         };
         if let Some(progress) = batch.progress() {
-            for (index, exception) in &progress.try_counts {
-                active.delay(*index, exception.not_before);
-                if exception.has_failed() && !batch.has_ended(*index) {
-                    active.tries.mark_tried(*index);
+            for (index, counts) in &progress.try_counts {
+                active.delay(*index, counts.not_before);
+                if counts.has_failed() && !batch.has_ended(*index) {
+                    active.tried_tasks.mark_tried(*index);
                 }
             }
-            for started in &progress.started {
+            for started in &progress.started_ranges {
                 active.mark_assigned(started.range);
                 active.assigned.remove(started.range);
                 active.awaiting_commit.insert(started.range);
@@ -134,7 +134,7 @@ impl ActiveBatch {
 
     /// Marks tasks as belonging to an attempt, whatever their state was.
     pub(super) fn mark_assigned(&mut self, range: TaskRange) {
-        self.consumers.remove(range);
+        self.large_value_consumers.remove(range);
         self.pending.remove(range);
         self.awaiting_commit.remove(range);
         self.awaiting_cache.remove(range);
@@ -154,29 +154,29 @@ impl ActiveBatch {
         let waits = self.pending.contains(index);
         if waits {
             self.pending.remove(TaskRange::new(index, index + 1));
-            self.waiting.insert(index, (unmet, applied));
+            self.awaiting_dependencies.insert(index, (unmet, applied));
         }
         waits
     }
 
     /// Whether a task waits for dependencies.
     pub(super) fn has_unmet_dependencies(&self, index: u32) -> bool {
-        self.waiting.contains_key(&index)
+        self.awaiting_dependencies.contains_key(&index)
     }
 
     /// Whether a task has exactly one unmet dependency.
     pub(super) fn has_one_unmet_dependency(&self, index: u32) -> bool {
-        matches!(self.waiting.get(&index), Some((1, _)))
+        matches!(self.awaiting_dependencies.get(&index), Some((1, _)))
     }
 
     /// Tasks that wait for dependencies, with the number of unmet ones.
-    pub(super) fn waiting(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
-        self.waiting.iter().map(|(index, (unmet, _))| (*index, *unmet))
+    pub(super) fn unmet_dependency_counts(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
+        self.awaiting_dependencies.iter().map(|(index, (unmet, _))| (*index, *unmet))
     }
 
     /// The tasks of `range` that neither belong to an attempt nor wait for a log entry.
     pub(super) fn unassigned(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
-        let waiting = self.waiting.range(range.start..range.end).map(|(index, _)| *index);
+        let waiting = self.awaiting_dependencies.range(range.start..range.end).map(|(index, _)| *index);
         let delayed = self.delayed.range(range.start..range.end).map(|(index, _)| *index);
         let single = waiting.chain(delayed).map(|index| TaskRange::new(index, index + 1));
         let here = self.pending.intersection(range).chain(self.awaiting_cache.intersection(range));
@@ -184,8 +184,8 @@ impl ActiveBatch {
     }
 
     /// Counts one dependency of a task as met. Returns whether it was the last.
-    pub(super) fn dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
-        let Some((unmet, counted)) = self.waiting.get_mut(&index) else { return false };
+    pub(super) fn mark_dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
+        let Some((unmet, counted)) = self.awaiting_dependencies.get_mut(&index) else { return false };
         // The count was taken after this dependency was met, so it does not include it. The
         // notification comes from an earlier wait of the task.
         if *counted == applied {
@@ -194,7 +194,7 @@ impl ActiveBatch {
         *unmet = unmet.saturating_sub(1);
         let last = *unmet == 0;
         if last {
-            self.waiting.remove(&index);
+            self.awaiting_dependencies.remove(&index);
             self.pending.insert(TaskRange::new(index, index + 1));
         }
         last
@@ -202,21 +202,21 @@ impl ActiveBatch {
 
     /// Marks a task whose dependency cannot be met as waiting for its failure to be committed.
     pub(super) fn mark_failing(&mut self, index: u32) {
-        self.waiting.remove(&index);
+        self.awaiting_dependencies.remove(&index);
         self.awaiting_commit.insert(TaskRange::new(index, index + 1));
     }
 
     /// Moves a pending, delayed or waiting task to `awaiting_commit`. Returns whether it was in one
     /// of those states.
-    pub(super) fn take_unstarted(&mut self, index: u32) -> bool {
+    pub(super) fn mark_awaiting_commit(&mut self, index: u32) -> bool {
         let one = TaskRange::new(index, index + 1);
         let here = self.pending.contains(index)
             || self.delayed.contains_key(&index)
-            || self.waiting.contains_key(&index);
+            || self.awaiting_dependencies.contains_key(&index);
         if here {
             self.pending.remove(one);
             self.delayed.remove(&index);
-            self.waiting.remove(&index);
+            self.awaiting_dependencies.remove(&index);
             self.awaiting_commit.insert(one);
         }
         here
@@ -224,14 +224,14 @@ impl ActiveBatch {
 
     /// Forgets the dependencies of tasks, such as those that have ended or were assigned.
     pub(super) fn forget_dependencies(&mut self, range: TaskRange) {
-        self.waiting.extract_if(range.start..range.end, |_, _| true).for_each(drop);
+        self.awaiting_dependencies.extract_if(range.start..range.end, |_, _| true).for_each(drop);
     }
 
     fn delay(&mut self, index: u32, until: ClusterTime) {
         let one = TaskRange::new(index, index + 1);
         if self.pending.contains(index) {
             self.pending.remove(one);
-            self.consumers.remove(one);
+            self.large_value_consumers.remove(one);
             self.delayed.insert(index, until);
         }
     }
@@ -239,12 +239,12 @@ impl ActiveBatch {
     /// Stops tracking tasks that have an outcome or will never run. Those that belong to attempts
     /// stay there.
     pub(super) fn remove_ended(&mut self, range: TaskRange) {
-        self.consumers.remove(range);
+        self.large_value_consumers.remove(range);
         self.pending.remove(range);
         self.awaiting_cache.remove(range);
         self.forget_dependencies(range);
-        self.memory.remove(range);
-        self.tries.remove(range);
+        self.memory_need.remove(range);
+        self.tried_tasks.remove(range);
         for times in [&mut self.delayed, &mut self.ready_at] {
             times.extract_if(range.start..range.end, |_, _| true).for_each(drop);
         }
@@ -295,14 +295,14 @@ impl Backlog {
 
     /// The run time of a batch's tasks, as measured in this batch or, failing that, in other
     /// batches of the same function.
-    pub(super) fn cost(&self, state: &State, id: BatchId, batch: &Batch) -> Cost {
+    pub(super) fn estimated_cost(&self, state: &State, id: BatchId, batch: &Batch) -> Cost {
         let own = self.get(&id).map(|active| active.cost).unwrap_or_default();
         own.or(self.learned_cost(state, batch))
     }
 
     /// Forgets the run times of programs that no job runs any more.
     pub(super) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
-        self.costs.retain(|(program, _), _| used(program));
+        self.function_costs.retain(|(program, _), _| used(program));
     }
 
     pub(super) fn forget_job(&mut self, job: JobId) {
@@ -330,7 +330,7 @@ impl Backlog {
         if !self.active.contains_key(&id) {
             let mut active = ActiveBatch::from_batch(batch);
             if let Some(job) = state.job_of(batch) {
-                let position = initial_position(batch, workers.class_of(job, &batch.spec.policy));
+                let position = initial_position(batch, workers.intern_class(job, &batch.spec.policy));
                 active.position = self.queues.contains(position, id).then_some(position);
             }
             self.active.insert(id, Box::new(active));
@@ -340,10 +340,10 @@ impl Backlog {
 
     /// Drops the [`ActiveBatch`] of a finished batch without attempts. This saves memory, as one
     /// running task may have called a million batches.
-    pub(super) fn deactivate(&mut self, state: &State, id: BatchId) {
+    pub(super) fn deactivate_if_finished(&mut self, state: &State, id: BatchId) {
         let Some(active) = self.get(&id) else { return };
         if active.attempts.is_empty()
-            && active.unfetched.is_empty()
+            && active.unfetched_results.is_empty()
             && state.batches.get(&id).is_some_and(Batch::is_over)
             // The state already includes the last entry, whose effects may still have to record
             // these tasks.
@@ -356,7 +356,7 @@ impl Backlog {
     /// The run time measured across batches for this batch's function, if it has only one.
     pub(super) fn learned_cost(&self, state: &State, batch: &Batch) -> Cost {
         let key = state.job_of(batch).and_then(|job| cost_key(job, batch));
-        key.and_then(|key| self.costs.get(&key)).copied().unwrap_or_default()
+        key.and_then(|key| self.function_costs.get(&key)).copied().unwrap_or_default()
     }
 
     /// Records that `tasks` tasks of a batch took `run_us` together, and returned `bytes`.
@@ -377,7 +377,7 @@ impl Backlog {
         }
         let Some(batch) = state.batches.get(&id) else { return };
         if let Some(key) = state.job_of(batch).and_then(|job| cost_key(job, batch)) {
-            learn(self.costs.entry(key).or_default());
+            learn(self.function_costs.entry(key).or_default());
         }
     }
 
@@ -391,7 +391,7 @@ impl Backlog {
         }
         let (cost, pending) = match self.get(&id) {
             Some(active) => (active.cost, active.pending.len()),
-            None => (Cost::default(), batch.tasks),
+            None => (Cost::default(), batch.task_count),
         };
         cost.or(self.learned_cost(state, batch)).is_short(pending)
     }
@@ -404,7 +404,7 @@ impl Backlog {
             (Some(active), None) => active.pending.contains(task.index),
             // No task was ever assigned.
             (None, Some(_)) => !batch.is_over(),
-            (None, None) => task.index < batch.tasks && !batch.has_ended(task.index),
+            (None, None) => task.index < batch.task_count && !batch.has_ended(task.index),
         }
     }
 
@@ -439,7 +439,7 @@ impl Backlog {
     ) -> Option<QueuePosition> {
         let policy = &batch.spec.policy;
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
-        let is_full = self.get(&id).is_some_and(|active| active.unfetched.is_full());
+        let is_full = self.get(&id).is_some_and(|active| active.unfetched_results.is_full());
         if batch.is_over() || unread > self.unread_bytes_max || is_full {
             return None;
         }
@@ -451,14 +451,14 @@ impl Backlog {
         }
         let Some(active) = self.get(&id) else {
             // No task was ever assigned, so all are pending.
-            let all = RangeSet::from_range(TaskRange::new(0, batch.tasks));
+            let all = RangeSet::from_range(TaskRange::new(0, batch.task_count));
             return can_cut_range(&all, fixed, batch).then_some(position);
         };
         // Batches called by a task keep their order, because the task may wait for the first one.
-        let running = if batch.depth() == 0 { active.running_ranges } else { 0 };
-        let has_consumers = Reverse(!active.consumers.is_empty());
+        let running_ranges = if batch.depth() == 0 { active.running_ranges } else { 0 };
+        let has_consumers = Reverse(!active.large_value_consumers.is_empty());
         can_cut_range(&active.pending, fixed, batch).then_some(QueuePosition {
-            running,
+            running_ranges,
             has_consumers,
             ..position
         })
@@ -472,7 +472,7 @@ impl TaskHandler<'_> {
         let Some(job) = self.state.job_of(batch) else { return };
         let old = self.backlog.get(&id).and_then(|active| active.position);
         let class =
-            old.map_or_else(|| self.workers.class_of(job, &batch.spec.policy), |old| old.class);
+            old.map_or_else(|| self.workers.intern_class(job, &batch.spec.policy), |old| old.class);
         let position = self.backlog.queue_position(self.workers, self.attempts, id, batch, class);
         if old.is_some() && position == old {
             return;
@@ -492,7 +492,7 @@ impl TaskHandler<'_> {
         if let Some(old) = old {
             self.backlog.queues.remove(old, id);
             if position.is_none() && batch.spec.policy.caching.is_some() {
-                self.hand_over_from_paused(id);
+                self.transfer_paused_computations(id);
             }
         }
     }
@@ -501,7 +501,7 @@ impl TaskHandler<'_> {
     /// state may already have further tasks, which later effects add.
     pub(super) fn track_batch(&mut self, id: BatchId, among: TaskRange) {
         let Some(batch) = self.state.batches.get(&id) else { return };
-        if batch.stopped().is_some() {
+        if batch.stop_reason().is_some() {
             return;
         }
         self.backlog.register_cap(id, batch);
@@ -510,9 +510,9 @@ impl TaskHandler<'_> {
         let waits = limits.into_iter().flatten().min();
         if let Some(wait) = waits {
             self.timers
-                .set_at_cluster_time(deadline_after(batch.opened_at, wait), Timer::Batch(id));
+                .set_at_cluster_time(deadline_after(batch.opened_at, wait), Timer::BatchTimeLimit(id));
         }
-        let all = TaskRange::new(0, batch.tasks).intersection(among);
+        let all = TaskRange::new(0, batch.task_count).intersection(among);
         let is_cached = self.queue_cache_lookup(id, all);
         if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
             self.backlog.activate(self.workers, self.state, id);
@@ -525,7 +525,7 @@ impl TaskHandler<'_> {
             let delayed =
                 self.backlog.get(&id).map(|active| active.delayed.values().min().copied());
             if let Some(Some(until)) = delayed {
-                self.timers.set_at_cluster_time(until, Timer::Batch(id));
+                self.timers.set_at_cluster_time(until, Timer::BatchTimeLimit(id));
             }
         }
         self.requeue(id);
@@ -534,7 +534,7 @@ impl TaskHandler<'_> {
     /// Delays the pending tasks of `range` until their policy's `delay_ms` is over.
     pub(super) fn apply_delay(&mut self, id: BatchId, range: TaskRange) {
         // A batch that was stopped before this leader saw it is not tracked.
-        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stop_reason().is_none())
         else {
             return;
         };
@@ -552,7 +552,7 @@ impl TaskHandler<'_> {
             first = first.min(Some(until)).or(Some(until));
         }
         if let Some(until) = first {
-            self.timers.set_at_cluster_time(until, Timer::Batch(id));
+            self.timers.set_at_cluster_time(until, Timer::BatchTimeLimit(id));
         }
     }
 
@@ -562,7 +562,7 @@ impl TaskHandler<'_> {
         for index in range.start..range.end {
             active.delay(index, until);
         }
-        self.timers.set_at_cluster_time(until, Timer::Batch(id));
+        self.timers.set_at_cluster_time(until, Timer::BatchTimeLimit(id));
         self.requeue(id);
     }
 
@@ -579,8 +579,8 @@ impl TaskHandler<'_> {
         let Some(argument) = batch.arguments_of(one).next() else { return };
         let due = earliest_start(batch, argument);
         if let Some(active) = self.backlog.activate(self.workers, self.state, id) {
-            active.ready_at.insert(index, due.max(self.state.at));
-            self.timers.check_queue_timeout(batch, id);
+            active.ready_at.insert(index, due.max(self.state.applied_at));
+            self.timers.schedule_queue_timeout_check(batch, id);
         }
     }
 
@@ -589,14 +589,14 @@ impl TaskHandler<'_> {
         let Some(batch) = self.state.batches.get(&id) else { return };
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.assigned.remove(range);
-        if batch.stopped().is_none() {
+        if batch.stop_reason().is_none() {
             for part in batch.unfinished(range).iter() {
                 active.pending.insert(part);
                 self.records.note_ready(id, part, self.records.now);
             }
             // All tasks of a chain but the first had an unmet dependency when they were assigned.
             self.register_dependencies(id, range);
-            self.timers.check_queue_timeout(batch, id);
+            self.timers.schedule_queue_timeout_check(batch, id);
         }
         self.requeue(id);
     }
@@ -607,16 +607,16 @@ impl TaskHandler<'_> {
         id: BatchId,
         job: JobId,
         sequence: u32,
-        call: u32,
+        call_number: u32,
     ) {
         let Some(active) = self.backlog.active.remove(&id) else {
-            self.unregister_cap(id, (job, call), 0);
+            self.unregister_cap(id, (job, call_number), 0);
             return self.backlog.queues.remove_never_assigned(job, sequence, id);
         };
         if let Some(position) = active.position {
             self.backlog.queues.remove(position, id);
         }
-        self.unregister_cap(id, (job, call), active.running_ranges);
+        self.unregister_cap(id, (job, call_number), active.running_ranges);
     }
 
     /// Starts tracking tasks that were appended to a batch.
@@ -634,11 +634,11 @@ impl TaskHandler<'_> {
             let policy = &batch.spec.policy;
             let late =
                 policy.queue_timeout_ms.map(|limit| earliest_start(batch, argument).plus_ms(limit));
-            let after_ms = u64::from(argument.after_ms);
+            let after_ms = u64::from(argument.appended_after_ms);
             let deadline = policy.task_deadline_ms.map(|limit| after_ms.saturating_add(limit));
             let deadline = deadline.map(|limit| deadline_after(batch.opened_at, limit));
             for moment in late.into_iter().chain(deadline) {
-                self.timers.set_at_cluster_time(moment, Timer::Batch(id));
+                self.timers.set_at_cluster_time(moment, Timer::BatchTimeLimit(id));
             }
         }
         self.requeue(id);
@@ -664,7 +664,7 @@ fn initial_position(batch: &Batch, class: ClassId) -> QueuePosition {
         job: batch.job,
         depth,
         has_consumers: Reverse(false),
-        running: 0,
+        running_ranges: 0,
         sequence,
     }
 }
@@ -676,7 +676,7 @@ fn can_cut_range(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool 
         (None, _) => false,
         (Some(_), None) => true,
         (Some(first), Some(size)) => {
-            batch.sealed || first.start - first.start % size + size <= batch.tasks
+            batch.sealed || first.start - first.start % size + size <= batch.task_count
         }
     }
 }

@@ -62,7 +62,7 @@ const CLIENT_HOLDERS_MAX: usize = 2;
 /// Which nodes hold, offer, want and must keep each blob.
 #[derive(Debug, Default)]
 pub(super) struct Blobs {
-    directory: SortedMap<BlobId, BlobEntry>,
+    entries: SortedMap<BlobId, BlobEntry>,
     /// The store of every known worker.
     stores: SortedMap<WorkerId, WorkerStore>,
     offers: SortedMap<SessionId, Offers>,
@@ -80,20 +80,20 @@ pub(super) struct Blobs {
     /// Claimed blobs with too few replicas. Planned again when a worker registers.
     under_replicated: SortedSet<BlobId>,
     /// Persisted blobs whose placement may have changed in this step.
-    replanned: SortedSet<BlobId>,
+    changed_placements: SortedSet<BlobId>,
     /// The worker that was last told to fetch a blob. Replicas are chosen in rotation.
-    last_replica: Option<WorkerId>,
+    last_chosen_replica: Option<WorkerId>,
     /// Per node name, the workers that received corrupt bytes from it.
     corruption_reports: SortedMap<String, SortedSet<WorkerId>>,
     /// Nodes that cannot reach holders, and until when their blobs are relayed.
     relayed_until: SortedMap<Requester, Instant>,
     /// When a node that others may have tried to reach was last lost.
-    last_loss: Option<Instant>,
+    last_peer_lost_at: Option<Instant>,
     /// Which chunks went to which worker with its tasks.
     locations: ChunkLocations,
-    pub(super) needs: ChunkNeeds,
+    pub(super) chunk_needs: ChunkNeeds,
     /// Blobs that tasks have just missed, and that a session can have recomputed.
-    missed_by_tasks: SortedSet<BlobId>,
+    to_recompute: SortedSet<BlobId>,
 }
 
 /// What a session offers.
@@ -108,7 +108,7 @@ struct Offers {
 #[derive(Debug, Default)]
 struct BlobEntry {
     /// The length, as reported by the first node that named the blob.
-    bytes: u64,
+    size_bytes: u64,
     /// Workers that hold all of it.
     complete_holders: SortedSet<WorkerId>,
     /// Workers that hold some of it.
@@ -143,15 +143,15 @@ enum Availability {
 struct WorkerStore {
     holder: Holder,
     blobs: SortedSet<BlobId>,
-    wants: SortedSet<BlobId>,
+    wanted_blobs: SortedSet<BlobId>,
 }
 
 impl Blobs {
     /// Returns the entry of a blob, creating it if needed.
     fn get_or_insert(&mut self, blob: BlobRef) -> &mut BlobEntry {
-        self.directory
+        self.entries
             .entry(blob.id)
-            .or_insert_with(|| BlobEntry { bytes: blob.bytes, ..BlobEntry::default() })
+            .or_insert_with(|| BlobEntry { size_bytes: blob.bytes, ..BlobEntry::default() })
     }
 
     fn add_holder(&mut self, worker: WorkerId, reference: BlobRef, whole: bool) -> bool {
@@ -205,7 +205,7 @@ impl Blobs {
         blob: &BlobId,
         chunks: ChunkRange,
     ) -> u32 {
-        let entry = self.directory.get(blob);
+        let entry = self.entries.get(blob);
         if entry.is_some_and(|entry| entry.complete_holders.contains(&worker)) {
             return chunks.len();
         }
@@ -213,18 +213,18 @@ impl Blobs {
             true => chunks.len().div_ceil(2),
             false => 0,
         };
-        self.locations.count(worker, blob, chunks).unwrap_or_else(half)
+        self.locations.count_held_chunks(worker, blob, chunks).unwrap_or_else(half)
     }
 
     /// A few workers that may have some of these chunks: the last ones to be assigned them, then
     /// complete holders, then partial ones.
-    pub(super) fn holders(
+    pub(super) fn likely_holders(
         &self,
         blob: BlobId,
         chunks: ChunkRange,
     ) -> impl Iterator<Item = WorkerId> + '_ {
         const HOLDERS_PER_KIND_MAX: usize = 2;
-        let entry = self.directory.get(&blob);
+        let entry = self.entries.get(&blob);
         let whole = entry
             .into_iter()
             .flat_map(|entry| entry.complete_holders.iter().take(HOLDERS_PER_KIND_MAX));
@@ -242,7 +242,7 @@ impl Blobs {
         if self.stores.values().any(is_it) {
             self.corruption_reports.entry(node.name.clone()).or_default().insert(reporter);
         }
-        let Some(entry) = self.directory.get_mut(&blob) else { return };
+        let Some(entry) = self.entries.get_mut(&blob) else { return };
         let holders = entry.complete_holders.iter().chain(&entry.partial_holders);
         let wrong = holders.copied().find(|worker| self.stores.get(worker).is_some_and(is_it));
         entry.distrusted.extend(wrong);
@@ -259,16 +259,16 @@ impl Blobs {
     fn add_want(&mut self, worker: WorkerId, reference: BlobRef, availability: Availability) {
         let blob = reference.id;
         let Some(store) = self.stores.get_mut(&worker) else { return };
-        if !store.wants.contains(&blob) && store.wants.len() >= WORKER_BLOB_REQUESTS_MAX {
+        if !store.wanted_blobs.contains(&blob) && store.wanted_blobs.len() >= WORKER_BLOB_REQUESTS_MAX {
             return;
         }
-        store.wants.insert(blob);
+        store.wanted_blobs.insert(blob);
         self.get_or_insert(reference).wanting_workers.insert(worker, availability);
     }
 
     fn remove_want(&mut self, worker: WorkerId, blob: BlobId) {
         if let Some(store) = self.stores.get_mut(&worker) {
-            store.wants.remove(&blob);
+            store.wanted_blobs.remove(&blob);
         }
         self.update_entry(blob, |entry| _ = entry.wanting_workers.remove(&worker));
     }
@@ -279,7 +279,7 @@ impl Blobs {
         for blob in store.blobs {
             self.update_entry(blob, |entry| entry.remove_holder(worker));
         }
-        for blob in store.wants {
+        for blob in store.wanted_blobs {
             self.update_entry(blob, |entry| _ = entry.wanting_workers.remove(&worker));
         }
     }
@@ -295,10 +295,10 @@ impl Blobs {
 
     /// Changes the entry of a blob, and removes it if it becomes empty.
     fn update_entry(&mut self, blob: BlobId, change: impl FnOnce(&mut BlobEntry)) {
-        let Some(entry) = self.directory.get_mut(&blob) else { return };
+        let Some(entry) = self.entries.get_mut(&blob) else { return };
         change(entry);
         if entry.is_empty() {
-            self.directory.remove(&blob);
+            self.entries.remove(&blob);
         }
     }
 
@@ -311,7 +311,7 @@ impl Blobs {
 
     /// Forgets the wants of a disconnected worker. It asks again when it reconnects.
     pub(super) fn forget_wants(&mut self, worker: WorkerId) {
-        let wants = self.stores.get(&worker).map(|store| store.wants.clone());
+        let wants = self.stores.get(&worker).map(|store| store.wanted_blobs.clone());
         for blob in wants.unwrap_or_default() {
             self.remove_want(worker, blob);
         }
@@ -340,10 +340,10 @@ impl Blobs {
         &self,
         clients: &Clients,
         blob: BlobId,
-        named: Option<&ChosenHolders>,
+        chosen: Option<&ChosenHolders>,
     ) -> Availability {
-        let Some(named) = named else { return Availability::NoHolder };
-        let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
+        let Some(chosen) = chosen else { return Availability::NoHolder };
+        let has_all = !chosen.clients.is_empty() || chosen.workers.iter().any(|(_, whole)| *whole);
         if has_all || !self.may_be_offered_again(clients, blob) {
             Availability::Complete
         } else {
@@ -406,7 +406,7 @@ impl BlobHandler<'_> {
         let StoreInfo { node_name, mut addresses, blobs, .. } = store_info;
         addresses.truncate(ADDRESSES_MAX);
         let holder = Holder { node: Node { role: Role::Worker, name: node_name }, addresses };
-        let store = WorkerStore { holder, blobs: SortedSet::new(), wants: SortedSet::new() };
+        let store = WorkerStore { holder, blobs: SortedSet::new(), wanted_blobs: SortedSet::new() };
         self.blobs.stores.insert(worker, store);
         let is_all = blobs.len() < WORKER_BLOBS_MAX;
         for (blob, whole) in blobs.into_iter().take(WORKER_BLOBS_MAX) {
@@ -414,7 +414,7 @@ impl BlobHandler<'_> {
             self.notify_waiting(blob.id, out);
         }
         if is_all {
-            self.blobs.recheck_replica(worker);
+            self.blobs.mark_missing_as_fetching(worker);
         }
         self.resend_keep_orders(worker);
         // The recorded chunk locations remain valid for the blobs that the worker still has.
@@ -427,7 +427,7 @@ impl BlobHandler<'_> {
     pub(super) fn reinstate_store(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
         self.resend_keep_orders(worker);
         let Some(store) = self.blobs.stores.get(&worker) else { return };
-        let both: SortedSet<BlobId> = store.blobs.iter().chain(&store.wants).copied().collect();
+        let both: SortedSet<BlobId> = store.blobs.iter().chain(&store.wanted_blobs).copied().collect();
         for blob in both {
             self.notify_waiting(blob, out);
         }
@@ -466,10 +466,10 @@ impl BlobHandler<'_> {
         if !self.blobs.stores.contains_key(&worker) {
             return;
         }
-        let entry = self.blobs.directory.get(&blob.id);
+        let entry = self.blobs.entries.get(&blob.id);
         let before = entry.and_then(|entry| entry.wanting_workers.get(&worker).copied());
-        let named = self.choose_holders(Some(worker), blob.id);
-        let availability = self.blobs.availability(self.clients, blob.id, named.as_ref());
+        let chosen = self.choose_holders(Some(worker), blob.id);
+        let availability = self.blobs.availability(self.clients, blob.id, chosen.as_ref());
         self.blobs.add_want(worker, blob, availability);
         // Without a response the worker asks again. By then the offering client may be back, or
         // gone for good.
@@ -479,13 +479,13 @@ impl BlobHandler<'_> {
             Availability::NoHolder => !self.blobs.may_be_offered_again(self.clients, blob.id),
         };
         if should_respond {
-            self.send_holders(worker, blob.id, named.unwrap_or_default(), out);
+            self.send_holders(worker, blob.id, chosen.unwrap_or_default(), out);
         }
     }
 
     /// Notifies the nodes that wait for a blob after a holder has appeared.
     fn notify_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
-        let Some(entry) = self.blobs.directory.get(&blob) else { return };
+        let Some(entry) = self.blobs.entries.get(&blob) else { return };
         let there = |id: &WorkerId| self.workers.is_present(*id);
         let waiting = entry
             .wanting_workers
@@ -493,13 +493,13 @@ impl BlobHandler<'_> {
             .filter(|(id, availability)| **availability != Availability::Complete && there(id));
         let waiting: Vec<(WorkerId, Availability)> =
             waiting.map(|(id, availability)| (*id, *availability)).collect();
-        let reference = BlobRef { id: blob, bytes: entry.bytes };
+        let reference = BlobRef { id: blob, bytes: entry.size_bytes };
         for (worker, before) in waiting {
-            let Some(named) = self.choose_holders(Some(worker), blob) else { continue };
-            let availability = self.blobs.availability(self.clients, blob, Some(&named));
+            let Some(chosen) = self.choose_holders(Some(worker), blob) else { continue };
+            let availability = self.blobs.availability(self.clients, blob, Some(&chosen));
             if availability != before {
                 self.blobs.add_want(worker, reference, availability);
-                self.send_holders(worker, blob, named, out);
+                self.send_holders(worker, blob, chosen, out);
             }
         }
         self.notify_waiting_sessions(blob, out);
@@ -509,21 +509,21 @@ impl BlobHandler<'_> {
         &mut self,
         worker: WorkerId,
         blob: BlobId,
-        named: ChosenHolders,
+        chosen: ChosenHolders,
         out: &mut Vec<Action>,
     ) {
-        let clients = named.clients.iter().filter_map(|session| {
+        let clients = chosen.clients.iter().filter_map(|session| {
             let name = self.blobs.offers.get(session)?.owner.clone();
             let node = Node { role: Role::Client, name };
             Some((Holder { node, addresses: Vec::new() }, true))
         });
-        let mut holders = self.blobs.holder_addresses(&named.workers);
+        let mut holders = self.blobs.holder_addresses(&chosen.workers);
         holders.extend(clients);
         // Two clients with the same name are one node to the worker.
         holders.dedup();
-        out.push(Action::Holders { worker, blob, holders });
+        out.push(Action::SendHolders { worker, blob, holders });
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
-        for session in named.clients {
+        for session in chosen.clients {
             if let Some(requester) = by.clone() {
                 self.clients.send(session, ToClient::BlobWanted { blob, requester }, out);
             }
@@ -544,7 +544,7 @@ impl BlobHandler<'_> {
         only_trusted: bool,
     ) -> Option<ChosenHolders> {
         let nobody = BlobEntry::default();
-        let entry = self.blobs.directory.get(&blob).unwrap_or(&nobody);
+        let entry = self.blobs.entries.get(&blob).unwrap_or(&nobody);
         let can_be_dialled = |id: &WorkerId| {
             self.blobs.stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty())
         };
@@ -594,7 +594,7 @@ impl BlobHandler<'_> {
         let soon = soon.filter(|id| usable(id) && !holds(id)).take(left - part.len());
         let soon: Vec<WorkerId> = soon.collect();
         let last = [whole.last(), part.last(), soon.last()].map(Option::<&_>::copied);
-        if let Some(entry) = self.blobs.directory.get_mut(&blob) {
+        if let Some(entry) = self.blobs.entries.get_mut(&blob) {
             entry.rotation_cursors =
                 [0, 1, 2].map(|list| last[list].or(entry.rotation_cursors[list]));
         }

@@ -20,7 +20,7 @@ use allhands_common::wire::resident::FromReader;
 
 use super::timers::{SilenceCheck, Timers};
 use super::view::messages::MessageBudget;
-use super::{Config, Dispatcher, Timer, cancelled};
+use super::{Config, Dispatcher, Timer, cancellation_error};
 use crate::state::Batch;
 use crate::{Action, Command, Requester, State};
 use deliver::Delivery;
@@ -30,28 +30,28 @@ use deliver::Delivery;
 pub(super) struct Clients {
     term: Term,
     /// How long a client may be silent, unless it has asked for another lease.
-    lease: Duration,
+    default_lease: Duration,
     by_session: SortedMap<SessionId, ClientEntry>,
     deliveries: SortedMap<BatchId, Delivery>,
     /// Clients with unsent [`CommitNotices`].
-    with_notices: SortedSet<SessionId>,
+    with_unsent_notices: SortedSet<SessionId>,
     /// Clients that get another message in this step, which their notices can travel with.
     messaged_this_step: SortedSet<SessionId>,
     /// The latest sessions whose job an operator has cancelled, with that operator's name.
-    cancelled: VecDeque<(SessionId, String)>,
+    cancelled_sessions: VecDeque<(SessionId, String)>,
 }
 
 /// A client that this leader knows of.
 #[derive(Debug)]
 struct ClientEntry {
     /// Whether it has a connection to this leader.
-    attached: bool,
+    is_attached: bool,
     /// Whether it has ever attached to this leader. If so, its offers are known.
     was_attached: bool,
     last_seen: Instant,
     /// The batches that it named when attaching, with the number of outcome segments received. Kept
     /// until it is welcomed.
-    batches: Vec<(BatchId, u32)>,
+    resumed_batches: Vec<(BatchId, u32)>,
     /// Requests below this id are known to be answered.
     lowest_open_request: RequestId,
     notices: CommitNotices,
@@ -65,8 +65,8 @@ struct ClientEntry {
 struct CommitNotices {
     batches: SortedSet<BatchId>,
     /// Bytes of arguments that were committed.
-    bytes: u64,
-    due: Option<Instant>,
+    committed_bytes: u64,
+    due_at: Option<Instant>,
 }
 
 /// How long a notice waits for another message to travel with.
@@ -88,10 +88,10 @@ impl ClientEntry {
     /// A client that has not attached to this leader yet.
     fn unattached(now: Instant) -> Self {
         Self {
-            attached: false,
+            is_attached: false,
             was_attached: false,
             last_seen: now,
-            batches: Vec::new(),
+            resumed_batches: Vec::new(),
             lowest_open_request: RequestId(0),
             notices: CommitNotices::default(),
             message_budget: MessageBudget::default(),
@@ -109,15 +109,15 @@ impl Clients {
     ) -> Self {
         let mut clients = Self {
             term: config.term,
-            lease: config.client_lease,
+            default_lease: config.client_lease,
             by_session: SortedMap::new(),
             deliveries: SortedMap::new(),
-            with_notices: SortedSet::new(),
+            with_unsent_notices: SortedSet::new(),
             messaged_this_step: SortedSet::new(),
-            cancelled: VecDeque::new(),
+            cancelled_sessions: VecDeque::new(),
         };
         for session in state.sessions.keys() {
-            timers.set(now + clients.lease_of(state, session), Timer::Session(*session));
+            timers.set(now + clients.lease_of(state, session), Timer::SessionLease(*session));
             clients.by_session.insert(*session, ClientEntry::unattached(now));
         }
         clients
@@ -128,19 +128,19 @@ impl Clients {
     }
 
     pub(super) fn is_attached(&self, session: &SessionId) -> bool {
-        self.by_session.get(session).is_some_and(|client| client.attached)
+        self.by_session.get(session).is_some_and(|client| client.is_attached)
     }
 
     /// The clients without a connection, each with whether it has ever attached to this leader.
     pub(super) fn disconnected(&self) -> impl Iterator<Item = (&SessionId, bool)> {
-        let away = self.by_session.iter().filter(|(_, client)| !client.attached);
+        let away = self.by_session.iter().filter(|(_, client)| !client.is_attached);
         away.map(|(session, client)| (session, client.was_attached))
     }
 
     /// Notes that a client has lost its connection.
     pub(super) fn mark_disconnected(&mut self, session: SessionId) {
         if let Some(client) = self.by_session.get_mut(&session) {
-            client.attached = false;
+            client.is_attached = false;
         }
     }
 
@@ -152,14 +152,14 @@ impl Clients {
 
     /// Notes that an operator has cancelled the job of a session.
     pub(super) fn note_cancelled(&mut self, session: SessionId, operator: String) {
-        self.cancelled.truncate(CANCELLED_JOBS_MAX - 1);
-        self.cancelled.push_front((session, operator));
+        self.cancelled_sessions.truncate(CANCELLED_JOBS_MAX - 1);
+        self.cancelled_sessions.push_front((session, operator));
     }
 
     /// Tells a client that its session was closed while it was disconnected. The client then
     /// submits its calls again, unless it has received a refusal first.
     fn send_session_expired(&self, session: SessionId, out: &mut Vec<Action>) {
-        if let Some((_, operator)) = self.cancelled.iter().find(|(id, _)| *id == session) {
+        if let Some((_, operator)) = self.cancelled_sessions.iter().find(|(id, _)| *id == session) {
             let reason = format!(
                 "{operator} cancelled this program's job while the program was disconnected"
             );
@@ -186,7 +186,7 @@ impl Clients {
 
     /// Tells clients the number of slots, for their progress displays and `n_jobs`.
     pub(super) fn announce_slots(&self, slots: u32, out: &mut Vec<Action>) {
-        let clients = self.by_session.iter().filter(|(_, client)| client.attached);
+        let clients = self.by_session.iter().filter(|(_, client)| client.is_attached);
         out.extend(clients.map(|(session, _)| Action::SendToClient {
             session: *session,
             message: ToClient::Slots { slots },
@@ -204,7 +204,7 @@ impl Clients {
     /// How long a client may be silent before its session is closed.
     fn lease_of(&self, state: &State, session: &SessionId) -> Duration {
         let own = state.leases.get(session).map(|ms| Duration::from_millis((*ms).into()));
-        own.unwrap_or(self.lease)
+        own.unwrap_or(self.default_lease)
     }
 
     /// Closes a session whose lease has expired. `at` is when this check was due.
@@ -226,7 +226,7 @@ impl Clients {
                 now + lease
             }
         };
-        timers.set(next, Timer::Session(session));
+        timers.set(next, Timer::SessionLease(session));
     }
 
     /// Welcomes the client of a session that is now in the state.
@@ -277,19 +277,19 @@ impl Clients {
         out: &mut Vec<Action>,
     ) {
         let Some(client) = self.by_session.get_mut(&session) else { return };
-        let named: SortedMap<BatchId, u32> = client.batches.drain(..).collect();
-        let theirs = |id: &BatchId| {
+        let named: SortedMap<BatchId, u32> = client.resumed_batches.drain(..).collect();
+        let owned_batch = |id: &BatchId| {
             let batch = state.batches.get(id)?;
             state.job_of(batch).filter(|job| job.session == session).map(|_| batch)
         };
         let batches: Vec<(BatchId, u32)> =
-            named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
+            named.keys().filter_map(|id| Some((*id, owned_batch(id)?.task_count))).collect();
         let message = ToClient::Attached { term: self.term, batches, slots };
         self.send(session, message, out);
         self.send_worker_names(state, session, out);
         // A batch that is not named is left alone: this may be a late `Attach` of an old
         // connection. A client that is done with a batch says so explicitly, on each connection.
-        for (id, received) in named.iter().filter(|(id, _)| theirs(id).is_some()) {
+        for (id, received) in named.iter().filter(|(id, _)| owned_batch(id).is_some()) {
             self.redeliver(state, *id, *received, out);
             self.queue_commit_notice(state, *id, 0);
         }
@@ -303,8 +303,8 @@ impl Clients {
         };
         if let Some(client) = self.by_session.get_mut(&job.session) {
             client.notices.batches.insert(batch);
-            client.notices.bytes += bytes;
-            self.with_notices.insert(job.session);
+            client.notices.committed_bytes += bytes;
+            self.with_unsent_notices.insert(job.session);
         }
     }
 
@@ -319,11 +319,11 @@ impl Clients {
     ) {
         let mut waiting = SortedSet::new();
         let messaged = core::mem::take(&mut self.messaged_this_step);
-        for session in core::mem::take(&mut self.with_notices) {
+        for session in core::mem::take(&mut self.with_unsent_notices) {
             let Some(client) = self.by_session.get_mut(&session) else { continue };
             let notices = &mut client.notices;
-            let due = *notices.due.get_or_insert(now + NOTICE_DELAY);
-            if !messaged.contains(&session) && notices.bytes < NOTICE_FLUSH_BYTES && now < due {
+            let due = *notices.due_at.get_or_insert(now + NOTICE_DELAY);
+            if !messaged.contains(&session) && notices.committed_bytes < NOTICE_FLUSH_BYTES && now < due {
                 timers.set(due, Timer::Wake);
                 waiting.insert(session);
                 continue;
@@ -334,16 +334,16 @@ impl Clients {
                 .filter(|id| !told(id))
                 .filter_map(|id| state.batches.get(&id).map(|batch| commit_progress(id, batch)))
                 .collect();
-            if !appended.is_empty() && client.attached {
+            if !appended.is_empty() && client.is_attached {
                 out.push(Action::SendToClient { session, message: ToClient::Appended(appended) });
             }
         }
-        self.with_notices = waiting;
+        self.with_unsent_notices = waiting;
     }
 }
 
 impl Dispatcher {
-    pub(super) fn handle_client(
+    pub(super) fn handle_client_message(
         &mut self,
         now: Instant,
         state: &State,
@@ -352,11 +352,11 @@ impl Dispatcher {
         message: FromClient,
         out: &mut Vec<Action>,
     ) {
-        if let FromClient::Attach { low_water_mark, batches, .. } = message {
+        if let FromClient::Attach { low_water_mark, batches: resumed_batches, .. } = message {
             let client = ClientEntry {
-                attached: true,
+                is_attached: true,
                 was_attached: true,
-                batches,
+                resumed_batches,
                 lowest_open_request: low_water_mark,
                 ..ClientEntry::unattached(now)
             };
@@ -365,11 +365,11 @@ impl Dispatcher {
         let Some(client) = self.clients.by_session.get_mut(&session) else {
             return self.clients.send_session_expired(session, out);
         };
-        if !client.attached {
+        if !client.is_attached {
             return;
         }
         client.last_seen = now;
-        let mine = |batch: &BatchId| {
+        let is_own_batch = |batch: &BatchId| {
             let its_job = state.batches.get(batch).and_then(|batch| state.job_of(batch));
             its_job.is_none_or(|job| job.session == session)
         };
@@ -406,12 +406,12 @@ impl Dispatcher {
                 if state.jobs.get(&job).is_none_or(|job_state| job_state.session != session) {
                     return;
                 }
-                Command::StopJob { job, remaining_failure: cancelled(reason) }
+                Command::StopJob { job, remaining_failure: cancellation_error(reason) }
             }
             FromClient::CancelGroup { group } => {
                 let jobs = state.jobs.iter().filter(|(_, job_state)| job_state.session == session);
                 for (job, _) in jobs {
-                    let failed = cancelled("the task's group was cancelled".into());
+                    let failed = cancellation_error("the task's group was cancelled".into());
                     let job = *job;
                     let group = group.clone();
                     out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
@@ -432,7 +432,7 @@ impl Dispatcher {
                 dependencies,
             } => {
                 if let Some(reason) = refusal_reason(&spec) {
-                    self.blobs.needs.forget(batch);
+                    self.blobs.chunk_needs.forget(batch);
                     let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
                     return self.clients.send(session, refused, out);
                 }
@@ -440,7 +440,7 @@ impl Dispatcher {
                     session,
                     batch,
                     sequence,
-                    call: call_sequence,
+                    call_number: call_sequence,
                     job,
                     spec,
                     context,
@@ -451,12 +451,12 @@ impl Dispatcher {
                     dependencies,
                 }
             }
-            FromClient::Append { batch, first_task, tasks, segment, dependencies } if mine(&batch) => {
+            FromClient::Append { batch, first_task, tasks, segment, dependencies } if is_own_batch(&batch) => {
                 Command::Append { batch, first: first_task, tasks, segment, dependencies }
             }
-            FromClient::Seal { batch, tasks } if mine(&batch) => Command::Seal { batch, tasks },
+            FromClient::Seal { batch, tasks } if is_own_batch(&batch) => Command::Seal { batch, tasks },
             FromClient::Acknowledge(mut batches) => {
-                batches.retain(|(batch, _)| mine(batch));
+                batches.retain(|(batch, _)| is_own_batch(batch));
                 for (batch, segments) in &batches {
                     self.clients.on_consumed(state, *batch, *segments, out);
                 }
@@ -465,17 +465,17 @@ impl Dispatcher {
                 }
                 Command::Acknowledge(batches)
             }
-            FromClient::Cancel { batch, reason } if mine(&batch) => {
-                Command::Stop { batch, remaining_failure: cancelled(reason) }
+            FromClient::Cancel { batch, reason } if is_own_batch(&batch) => {
+                Command::Stop { batch, remaining_failure: cancellation_error(reason) }
             }
-            FromClient::Fetched { batch, tasks } if mine(&batch) => {
+            FromClient::Fetched { batch, tasks } if is_own_batch(&batch) => {
                 return self.on_results_fetched(state, batch, tasks);
             }
-            FromClient::CancelTasks { batch, range } if mine(&batch) => {
-                let failed = cancelled("the caller no longer needs the result".into());
+            FromClient::CancelTasks { batch, range } if is_own_batch(&batch) => {
+                let failed = cancellation_error("the caller no longer needs the result".into());
                 Command::CancelTasks { batch, range, failed }
             }
-            FromClient::Dropped { batch, tasks } if mine(&batch) && state.allows_residents() => {
+            FromClient::Dropped { batch, tasks } if is_own_batch(&batch) && state.supports_resident_values() => {
                 Command::DropValues { batch, tasks }
             }
             FromClient::Reader(FromReader::Want(ids)) => {
@@ -523,7 +523,7 @@ impl Dispatcher {
             FromClient::Release { blobs } => {
                 return self.blob_handler().release_session_claims(session, &blobs);
             }
-            FromClient::Needs { batch, first_task, needs } if mine(&batch) => {
+            FromClient::Needs { batch, first_task, needs } if is_own_batch(&batch) => {
                 return self.blobs.set_needs(state, session, batch, first_task, needs);
             }
             FromClient::Needs { .. } => return,
@@ -545,7 +545,7 @@ impl Dispatcher {
     ) {
         let session_state = state.sessions.get(&session);
         if session_state.is_none()
-            && (!client.batches.is_empty() || client.lowest_open_request > RequestId(0))
+            && (!client.resumed_batches.is_empty() || client.lowest_open_request > RequestId(0))
         {
             return self.clients.send_session_expired(session, out);
         }
@@ -556,7 +556,7 @@ impl Dispatcher {
             return;
         }
         let lease = self.clients.lease_of(state, &session);
-        self.timers.set(client.last_seen + lease, Timer::Session(session));
+        self.timers.set(client.last_seen + lease, Timer::SessionLease(session));
         self.clients.by_session.insert(session, client);
         // The client will repeat its offers, wants, awaits and claims.
         self.blobs.remove_session(session);
@@ -577,7 +577,7 @@ impl Dispatcher {
             return;
         }
         if let Some(active) = self.backlog.get_mut(&batch) {
-            active.unfetched.remove_fetched(&tasks);
+            active.unfetched_results.remove_fetched(&tasks);
         }
         self.workers.notify_fetched(batch, &tasks);
         self.task_handler(state).requeue(batch);
@@ -587,8 +587,8 @@ impl Dispatcher {
 /// The commit progress of a batch. A stopped batch counts as fully committed, so that its client
 /// drops what it would append.
 fn commit_progress(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
-    let stopped = batch_state.stopped().is_some();
-    let tasks = if stopped { u32::MAX } else { batch_state.tasks };
+    let stopped = batch_state.stop_reason().is_some();
+    let tasks = if stopped { u32::MAX } else { batch_state.task_count };
     CommittedTasks { batch, tasks, sealed: batch_state.sealed || stopped }
 }
 

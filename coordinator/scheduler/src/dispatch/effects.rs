@@ -29,13 +29,13 @@ impl Dispatcher {
             Effect::StoreSegment { .. }
             | Effect::DeleteSegment { .. }
             | Effect::PublishToCache { .. }
-            | Effect::Trust { .. } => {}
-            Effect::Resident(resident) => self.values.add(&resident),
+            | Effect::TrustChangeDecided { .. } => {}
+            Effect::ResidentValueAdded(resident) => self.values.add(&resident),
             Effect::ValueRemoved { task, place } => {
                 self.values.on_value_removed(&mut self.workers, state, task, place);
             }
             Effect::JobEnded(summary) => {
-                self.affinities.forget(summary.job);
+                self.affinities.forget_job(summary.job);
                 self.health.forget_job(summary.job);
                 self.workers.forget_job(summary.job);
                 self.usages.forget_job(now, summary.job);
@@ -53,11 +53,11 @@ impl Dispatcher {
                 self.graph.clear_client_waits(session);
                 self.timers.schedule_job_expiries(state, session);
                 if state.jobs.values().any(|job| job.session == session) {
-                    self.replace_runs(state, out);
+                    self.cancel_replaced_runs(state, out);
                 }
                 self.blobs.remove_session(session);
                 self.blob_handler().release_all_session_claims(session);
-                self.blobs.needs.forget_session(session);
+                self.blobs.chunk_needs.forget_session(session);
                 let used = |id: &_| state.jobs.values().any(|job| job.program.id == *id);
                 self.workers.retain_programs(used);
                 self.backlog.retain_programs(used);
@@ -74,25 +74,25 @@ impl Dispatcher {
             }
             Effect::Refused { session, batch, request, reason } => {
                 if let Some(batch) = batch.filter(|batch| !state.batches.contains_key(batch)) {
-                    self.blobs.needs.forget(batch);
+                    self.blobs.chunk_needs.forget(batch);
                 }
                 self.clients.send(session, ToClient::Refused { batch, request, reason }, out);
             }
             Effect::BatchOpened { batch, tasks } => {
                 self.on_batch_opened(state, batch, TaskRange::new(0, tasks), out);
             }
-            Effect::Appended { batch, range } => self.on_tasks_appended(state, batch, range),
-            Effect::Sealed { batch } => {
+            Effect::TasksAppended { batch, range } => self.on_tasks_appended(state, batch, range),
+            Effect::BatchSealed { batch } => {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
-                let tasks = state.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
+                let tasks = state.batches.get(&batch).map_or(0, |batch_state| batch_state.task_count);
                 self.task_handler(state).wake_waiters(batch, TaskRange::new(tasks, u32::MAX));
                 self.clients.queue_commit_notice(state, batch, 0);
                 self.task_handler(state).requeue(batch);
                 self.clients.deliver(state, batch, out);
             }
-            Effect::Repeated { batch } => self.clients.queue_commit_notice(state, batch, 0),
-            Effect::Ended { batch, range } => {
-                if self.backlog.get(&batch).is_some_and(|active| active.has_copies) {
+            Effect::DuplicateSubmission { batch } => self.clients.queue_commit_notice(state, batch, 0),
+            Effect::TasksEnded { batch, range } => {
+                if self.backlog.get(&batch).is_some_and(|active| active.has_speculative_copies) {
                     self.attempt_handler(now, state).on_tasks_cancelled(batch, range);
                 }
                 self.on_tasks_ended(state, batch, range, out);
@@ -105,46 +105,46 @@ impl Dispatcher {
                     .on_outcomes_committed(ReportOrigin { batch, attempt, worker }, range);
             }
             Effect::Superseded { task } => self.attempt_handler(now, state).supersede(task, out),
-            Effect::NotForwarded { task } => self.task_handler(state).on_forward_failed(task),
-            Effect::Charged { batch, index } => {
-                self.attempt_handler(now, state).on_charge_applied(batch, index);
+            Effect::ForwardFailed { task } => self.task_handler(state).on_forward_failed(task),
+            Effect::TryCounted { batch, index } => {
+                self.attempt_handler(now, state).on_retry_applied(batch, index);
             }
-            Effect::Started { batch, attempt, worker, range } => {
+            Effect::StartCommitted { batch, attempt, worker, range } => {
                 self.attempt_handler(now, state).on_start_committed(
                     ReportOrigin { batch, attempt, worker },
                     range,
                     out,
                 );
             }
-            Effect::Called { batch, attempt, worker, new } => {
-                if new {
+            Effect::ChildCallCommitted { batch, attempt, worker, is_new } => {
+                if is_new {
                     self.task_handler(state).track_batch(batch, FULL_RANGE);
                 }
-                self.workers.order(worker, Order::SubmitAcknowledged { batch, attempt });
+                self.workers.queue_order(worker, Order::SubmitAcknowledged { batch, attempt });
             }
-            Effect::CalledWithArrays { holder, worker, arrays, new } => {
-                self.blob_handler().on_call_with_arrays(holder, worker, &arrays, new, out);
+            Effect::CalledWithArrays { holder, worker, arrays, is_new } => {
+                self.blob_handler().on_call_with_arrays(holder, worker, &arrays, is_new, out);
             }
-            Effect::CallsEnded { holder, arrays } => {
+            Effect::CallArraysReleased { holder, arrays } => {
                 self.blob_handler().release_call_claims(holder, &arrays, out);
             }
             Effect::BatchEnded { batch } => self.on_batch_ended(now, state, batch, out),
-            Effect::CallShrunk { batch, job, sequence, call } => {
+            Effect::CallShrunk { batch, job, sequence, call_number } => {
                 // The job may have ended with the same entry.
                 self.timers.schedule_job_expiry(state, job);
-                self.untrack_batch(now, state, batch, job, sequence, call);
+                self.untrack_batch(now, state, batch, job, sequence, call_number);
             }
-            Effect::Acknowledged { batch } => {
+            Effect::OutcomesAcknowledged { batch } => {
                 self.task_handler(state).requeue(batch);
-                self.clients.deliver_more(state, batch, out);
+                self.clients.continue_delivery(state, batch, out);
             }
-            Effect::BatchForgotten { batch, job, sequence, call } => {
-                self.on_batch_forgotten(now, state, batch, job, sequence, call);
+            Effect::BatchForgotten { batch, job, sequence, call_number } => {
+                self.on_batch_forgotten(now, state, batch, job, sequence, call_number);
             }
-            Effect::JobBlobs { job, blobs } => {
+            Effect::JobBlobsChanged { job, blobs } => {
                 self.blob_handler().update_job_claims(state, job, &blobs);
             }
-            Effect::Persisted { session, job, blobs } => {
+            Effect::PersistRequested { session, job, blobs } => {
                 self.blob_handler().on_persist_committed(state, session, job, &blobs, out);
             }
             Effect::RosterChanged { worker, present } => {
@@ -163,7 +163,7 @@ impl Dispatcher {
     ) {
         self.task_handler(state).track_batch(id, range);
         if state.batches.get(&id).and_then(|batch| named_run_of(state, batch)).is_some() {
-            self.replace_runs(state, out);
+            self.cancel_replaced_runs(state, out);
         }
         self.clients.queue_commit_notice(state, id, argument_bytes(state, id, range));
     }
@@ -196,14 +196,14 @@ impl Dispatcher {
         self.failures.record(state, id, range);
         self.single_flight.share_outcomes(&self.backlog, id, range, out);
         self.task_handler(state).wake_waiters(id, range);
-        self.blobs.needs.remove_tasks(id, range);
+        self.blobs.chunk_needs.remove_tasks(id, range);
         self.task_handler(state).requeue(id);
         self.clients.deliver(state, id, out);
     }
 
     /// Handles the end of a batch: cancels its attempts if it was stopped, and tells its client.
     fn on_batch_ended(&mut self, now: Instant, state: &State, id: BatchId, out: &mut Vec<Action>) {
-        if state.batches.get(&id).is_some_and(|batch| batch.stopped().is_some()) {
+        if state.batches.get(&id).is_some_and(|batch| batch.stop_reason().is_some()) {
             self.attempt_handler(now, state).cancel_batch_attempts(id);
             self.record_not_run(state, id);
             if let Some(active) = self.backlog.get_mut(&id) {
@@ -211,20 +211,20 @@ impl Dispatcher {
             }
             self.single_flight.abandon_computations(&self.backlog, id, FULL_RANGE);
             self.task_handler(state).wake_waiters(id, FULL_RANGE);
-            self.blobs.needs.forget(id);
+            self.blobs.chunk_needs.forget(id);
         }
         if let Some(job) = state.batches.get(&id).map(|batch| batch.job) {
             self.timers.schedule_job_expiry(state, job);
         }
         self.task_handler(state).requeue(id);
-        self.backlog.deactivate(state, id);
+        self.backlog.deactivate_if_finished(state, id);
         self.clients.deliver(state, id, out);
     }
 
     /// Records the unassigned tasks of a stopped batch as not run.
     fn record_not_run(&mut self, state: &State, id: BatchId) {
         let Some(batch) = state.batches.get(&id) else { return };
-        let whole = TaskRange::new(0, batch.tasks);
+        let whole = TaskRange::new(0, batch.task_count);
         let idle: Vec<TaskRange> = match self.backlog.get(&id) {
             Some(active) => active.unassigned(whole).collect(),
             None => batch.unfinished(whole).iter().collect(),
@@ -241,7 +241,7 @@ impl Dispatcher {
         id: BatchId,
         job: JobId,
         sequence: u32,
-        call: u32,
+        call_number: u32,
     ) {
         // A batch called by a task may be the job's last to end, and is forgotten at once.
         if !crate::planted("last_call_not_watched") {
@@ -255,7 +255,7 @@ impl Dispatcher {
         self.task_handler(state).wake_waiters(id, FULL_RANGE);
         self.graph.forget_forwards(id);
         self.records.forget_batch(id);
-        self.untrack_batch(now, state, id, job, sequence, call);
+        self.untrack_batch(now, state, id, job, sequence, call_number);
     }
 
     /// Stops tracking a batch: cancels its attempts, and tells workers to drop what they hold of
@@ -267,18 +267,18 @@ impl Dispatcher {
         id: BatchId,
         job: JobId,
         sequence: u32,
-        call: u32,
+        call_number: u32,
     ) {
         self.attempt_handler(now, state).cancel_batch_attempts(id);
         self.clients.end_delivery(id);
         self.single_flight.abandon_computations(&self.backlog, id, FULL_RANGE);
-        self.blobs.needs.forget(id);
+        self.blobs.chunk_needs.forget(id);
         self.workers.forget_batch(id);
-        self.task_handler(state).remove_from_backlog(id, job, sequence, call);
+        self.task_handler(state).remove_from_backlog(id, job, sequence, call_number);
     }
 }
 
 fn argument_bytes(state: &State, id: BatchId, range: TaskRange) -> u64 {
     let segments = state.batches.get(&id).into_iter().flat_map(|batch| batch.arguments_of(range));
-    segments.map(|segment| u64::from(segment.bytes)).sum()
+    segments.map(|segment| u64::from(segment.size_bytes)).sum()
 }

@@ -34,13 +34,13 @@ use super::handlers::TaskHandler;
 use super::timers::Timers;
 use super::view::record::Records;
 use super::workers::Workers;
-use crate::state::{Batch, FaultKind, TaskStatus, unknown_execution};
+use crate::state::{Batch, FaultKind, TaskStatus, unknown_execution_message};
 use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
 use unknown_tasks::UnknownTaskWaits;
 
 /// Weighted size of the order that sends an outcome to a worker, without the outcome itself.
-const OUTCOME_ORDER_BYTES: usize = 4 * 80;
+const OUTCOME_ORDER_OVERHEAD_BYTES: usize = 4 * 80;
 
 /// A waiter for an outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,9 +48,9 @@ enum Watcher {
     /// A task that cannot start without the outcome.
     Dependant {
         task: TaskId,
-        need: DependencyKind,
+        kind: DependencyKind,
         /// The dependency as the task names it, before following forwards.
-        named: TaskId,
+        dependency: TaskId,
     },
     /// Blocked tasks of a worker.
     Worker(WorkerId, Awaited),
@@ -80,9 +80,9 @@ pub(super) struct Graph {
 impl Graph {
     /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its
     /// status.
-    fn follow<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, TaskStatus<'a>) {
+    fn follow_forwards<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, TaskStatus<'a>) {
         let last_known = self.last_known_target(task);
-        let (end, status) = state.follow(last_known);
+        let (end, status) = state.follow_forwards(last_known);
         if end != last_known {
             self.forward_targets.insert(task, end);
         }
@@ -92,7 +92,7 @@ impl Graph {
     /// Follows the forwards of an awaited task, if the waiter wants that.
     fn follow_if_requested(&mut self, state: &State, awaited: Awaited) {
         if awaited.follow {
-            self.follow(state, awaited.task);
+            self.follow_forwards(state, awaited.task);
         }
     }
 
@@ -116,10 +116,10 @@ impl Graph {
     }
 
     /// The task at which a waiter for `awaited` is registered.
-    fn resolve(&self, state: &State, awaited: Awaited) -> TaskId {
+    fn watched_task(&self, state: &State, awaited: Awaited) -> TaskId {
         match awaited.follow {
-            true => state.follow(self.last_known_target(awaited.task)).0,
-            false => state.merged_into(awaited.task),
+            true => state.follow_forwards(self.last_known_target(awaited.task)).0,
+            false => state.merge_target(awaited.task),
         }
     }
 
@@ -134,7 +134,7 @@ impl Graph {
         if owner.is_some() && !may_read(state, owner, awaited.task) {
             return None;
         }
-        let end = self.resolve(state, awaited);
+        let end = self.watched_task(state, awaited);
         match state.task_status(end) {
             TaskStatus::Unfinished => Some((end, false)),
             TaskStatus::Unknown if !state.batches.contains_key(&end.batch) => Some((end, true)),
@@ -151,18 +151,18 @@ impl Graph {
         &mut self,
         state: &State,
         task: TaskId,
-        named: TaskId,
-        need: DependencyKind,
+        dependency: TaskId,
+        kind: DependencyKind,
     ) -> DependencyState {
         let (end, status) = match crate::planted("forwarded_not_followed") {
-            true => (named, state.task_status(named)),
-            false => self.follow(state, named),
+            true => (dependency, state.task_status(dependency)),
+            false => self.follow_forwards(state, dependency),
         };
         let owner = owner_of(state, task);
-        if !may_read(state, owner, named) || end != named && !may_read(state, owner, end) {
-            return DependencyState::Failed(access_denied_cause(named));
+        if !may_read(state, owner, dependency) || end != dependency && !may_read(state, owner, end) {
+            return DependencyState::Failed(access_denied_cause(dependency));
         }
-        match (status, need) {
+        match (status, kind) {
             (TaskStatus::Value, _) => DependencyState::Met,
             (TaskStatus::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
                 DependencyState::Met
@@ -175,12 +175,12 @@ impl Graph {
                 DependencyState::Met
             }
             (TaskStatus::Unknown, _) if state.batches.contains_key(&end.batch) => {
-                DependencyState::Failed(expired_cause(named))
+                DependencyState::Failed(expired_cause(dependency))
             }
             (TaskStatus::Unknown | TaskStatus::Unfinished | TaskStatus::Forwarded(_), _) => {
                 self.watch(
                     end,
-                    Watcher::Dependant { task, need, named },
+                    Watcher::Dependant { task, kind, dependency },
                     status == TaskStatus::Unknown,
                 );
                 DependencyState::Pending
@@ -219,7 +219,7 @@ impl Graph {
         of: &[Awaited],
     ) {
         for awaited in of {
-            let end = self.resolve(state, *awaited);
+            let end = self.watched_task(state, *awaited);
             if let Some(watchers) = self.watchers.get_mut(&end)
                 && watchers.remove(&Watcher::Session(session, *awaited))
             {
@@ -279,7 +279,7 @@ impl Graph {
 
     /// The outcomes that a task is blocked on, if it is blocked.
     pub(super) fn blocked_on(&self, task: TaskId) -> Option<&[Awaited]> {
-        self.blocked.get(&task).map(|waits| waits.on.as_slice())
+        self.blocked.get(&task).map(|waits| waits.awaited.as_slice())
     }
 
     fn respond_to_worker(
@@ -309,13 +309,13 @@ impl Graph {
         all: Vec<Awaited>,
     ) {
         // The worker repeats the request until the response arrives.
-        for of in all {
-            if workers.is_outcome_in_flight(worker, of) {
+        for awaited in all {
+            if workers.is_outcome_in_flight(worker, awaited) {
                 continue;
             }
-            match may_read(state, Some(owner), of.task) {
-                true => self.respond_to_worker(workers, state, worker, of),
-                false => workers.send_refusal(worker, Some(owner), of),
+            match may_read(state, Some(owner), awaited.task) {
+                true => self.respond_to_worker(workers, state, worker, awaited),
+                false => workers.send_access_denied(worker, Some(owner), awaited),
             }
         }
     }
@@ -330,10 +330,10 @@ impl Graph {
         awaited: Awaited,
     ) {
         if !may_read(state, Some(owner), awaited.task) {
-            return workers.send_refusal(worker, Some(owner), awaited);
+            return workers.send_access_denied(worker, Some(owner), awaited);
         }
         match self.pending_target(state, None, awaited) {
-            Some(_) => workers.order(worker, Order::NotReady { awaited }),
+            Some(_) => workers.queue_order(worker, Order::NotReady { awaited }),
             None => workers.send_outcome(state, worker, awaited),
         }
     }
@@ -370,7 +370,7 @@ impl Graph {
     }
 
     /// Whether any task has started and waits for outcomes.
-    pub(super) fn has_blocked(&self) -> bool {
+    pub(super) fn has_blocked_tasks(&self) -> bool {
         !self.blocked.is_empty()
     }
 }
@@ -378,7 +378,7 @@ impl Graph {
 /// What a blocked task waits for.
 #[derive(Debug)]
 struct BlockedTask {
-    on: Vec<Awaited>,
+    awaited: Vec<Awaited>,
     /// Whether the task is part of a cycle and is being told so.
     is_in_cycle: bool,
 }
@@ -391,16 +391,16 @@ enum DependencyState {
 }
 
 impl Workers {
-    pub(super) fn send_outcome(&mut self, state: &State, id: WorkerId, of: Awaited) {
-        let bytes = outcome_bytes(state, of.task) + OUTCOME_ORDER_BYTES;
-        self.order_sized(id, outcome_order(owner_of(state, of.task), of), bytes);
-        self.note_outcome_sent(id, of);
+    pub(super) fn send_outcome(&mut self, state: &State, id: WorkerId, awaited: Awaited) {
+        let bytes = outcome_bytes(state, awaited.task) + OUTCOME_ORDER_OVERHEAD_BYTES;
+        self.queue_sized_order(id, outcome_order(owner_of(state, awaited.task), awaited), bytes);
+        self.note_outcome_sent(id, awaited);
     }
 
     /// Responds to tasks of `owner` that may not read an outcome. The shell fills in a refusal for
     /// that owner only.
-    fn send_refusal(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
-        self.order_sized(id, outcome_order(owner, of), OUTCOME_ORDER_BYTES);
+    fn send_access_denied(&mut self, id: WorkerId, owner: Option<&str>, awaited: Awaited) {
+        self.queue_sized_order(id, outcome_order(owner, awaited), OUTCOME_ORDER_OVERHEAD_BYTES);
     }
 }
 
@@ -408,10 +408,10 @@ impl TaskHandler<'_> {
     /// Makes the tasks of `range` wait for their unfinished dependencies.
     pub(super) fn register_dependencies(&mut self, id: BatchId, range: TaskRange) {
         let Some(links) = self.state.batches.get(&id).and_then(Batch::links) else { return };
-        for (index, named) in links.dependencies.range(range.start..range.end) {
+        for (index, dependencies) in links.dependencies.range(range.start..range.end) {
             let task = TaskId { batch: id, index: *index };
             let needs: SortedSet<&(TaskId, DependencyKind)> =
-                named.iter().filter(|(_, need)| need.delays_start()).collect();
+                dependencies.iter().filter(|(_, need)| need.delays_start()).collect();
             let mut waits = 0;
             let mut failure = None;
             for (on, need) in needs {
@@ -424,14 +424,14 @@ impl TaskHandler<'_> {
             if waits == 0 && failure.is_none() {
                 // The dependencies were already met at submission, or this leader is new and does
                 // not know when they were met.
-                if self.workers.is_resuming() && named.iter().any(|(_, need)| need.delays_start()) {
+                if self.workers.is_resuming() && dependencies.iter().any(|(_, need)| need.delays_start()) {
                     self.start_queue_timeout(id, *index);
                 }
                 self.prioritize_if_consumer(task);
                 continue;
             }
             let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-            if !active.wait_for_dependencies(*index, waits, self.state.applied) {
+            if !active.wait_for_dependencies(*index, waits, self.state.last_applied) {
                 continue;
             }
             match failure {
@@ -448,7 +448,7 @@ impl TaskHandler<'_> {
             && let Some(active) = self.backlog.activate(self.workers, self.state, id)
             && active.pending.contains(index)
         {
-            active.consumers.insert(TaskRange::new(index, index + 1));
+            active.large_value_consumers.insert(TaskRange::new(index, index + 1));
         }
     }
 
@@ -475,9 +475,9 @@ impl TaskHandler<'_> {
         for end in ended {
             for watcher in self.graph.watchers.remove(&end).unwrap_or_default() {
                 match watcher {
-                    Watcher::Dependant { task, need, named } => {
+                    Watcher::Dependant { task, kind, dependency } => {
                         changed.insert(task.batch);
-                        self.recheck_dependant(task, named, need);
+                        self.recheck_dependant(task, dependency, kind);
                     }
                     Watcher::Worker(worker, awaited) => self.recheck_worker_wait(worker, awaited),
                     Watcher::Session(session, awaited) => {
@@ -493,18 +493,18 @@ impl TaskHandler<'_> {
     }
 
     /// Checks a dependant again after one of its dependencies has ended.
-    fn recheck_dependant(&mut self, task: TaskId, named: TaskId, need: DependencyKind) {
+    fn recheck_dependant(&mut self, task: TaskId, dependency: TaskId, need: DependencyKind) {
         let waits = self.backlog.has_unmet_dependencies(task);
         let unfinished = self.state.task_status(task) == TaskStatus::Unfinished;
         if !waits || !unfinished {
             return;
         }
-        match self.graph.check_dependency(self.state, task, named, need) {
+        match self.graph.check_dependency(self.state, task, dependency, need) {
             DependencyState::Pending => self.fail_if_in_cycle(task),
             DependencyState::Met => {
                 let active = self.backlog.get_mut(&task.batch);
                 if active
-                    .is_some_and(|active| active.dependency_met(task.index, self.state.applied))
+                    .is_some_and(|active| active.mark_dependency_met(task.index, self.state.last_applied))
                 {
                     self.start_queue_timeout(task.batch, task.index);
                     self.prioritize_if_consumer(task);
@@ -518,12 +518,12 @@ impl TaskHandler<'_> {
     }
 
     /// Notes that a started task waits for the outcomes `on`.
-    pub(super) fn block(&mut self, worker: WorkerId, task: TaskId, mut on: Vec<Awaited>) {
+    pub(super) fn record_blocked_task(&mut self, worker: WorkerId, task: TaskId, mut on: Vec<Awaited>) {
         let owner = owner_of(self.state, task);
         on.retain(|awaited| {
             let may = owner.is_none() || may_read(self.state, owner, awaited.task);
             if !may {
-                self.workers.send_refusal(worker, owner, *awaited);
+                self.workers.send_access_denied(worker, owner, *awaited);
             }
             may
         });
@@ -534,11 +534,11 @@ impl TaskHandler<'_> {
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or
         // has changed.
-        let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
+        let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.awaited == on);
         let new = blocked.is_none();
         let is_in_cycle = blocked.is_some_and(|blocked| blocked.is_in_cycle);
         if new {
-            self.graph.blocked.insert(task, BlockedTask { on, is_in_cycle });
+            self.graph.blocked.insert(task, BlockedTask { awaited: on, is_in_cycle });
         }
         if is_in_cycle || new && self.is_in_unbreakable_cycle(task) {
             self.graph.report_cycle(self.workers, self.state, worker, task);
@@ -547,8 +547,8 @@ impl TaskHandler<'_> {
 }
 
 /// The order that sends an outcome to tasks of `owner`. The shell fills in the outcome.
-fn outcome_order(owner: Option<&str>, of: Awaited) -> Order {
-    Order::AwaitedOutcome { owner: owner.map(Into::into), reply: outcome_placeholder(of) }
+fn outcome_order(owner: Option<&str>, awaited: Awaited) -> Order {
+    Order::AwaitedOutcome { owner: owner.map(Into::into), reply: outcome_placeholder(awaited) }
 }
 
 /// A response whose outcome the shell has yet to fill in.
@@ -562,11 +562,11 @@ pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     if task.segment_number().is_some() {
         return state
             .outcome_segment_of(task)
-            .map_or(0, |all| all.bytes as usize + state.resident_bytes(task.batch, all.tasks));
+            .map_or(0, |all| all.size_bytes as usize + state.resident_bytes(task.batch, all.tasks));
     }
-    let (end, _) = state.follow(task);
+    let (end, _) = state.follow_forwards(task);
     let share =
-        state.outcome_of(end).map_or(0, |outcome| outcome.bytes / outcome.tasks.len().max(1));
+        state.outcome_of(end).map_or(0, |outcome| outcome.size_bytes / outcome.tasks.len().max(1));
     share as usize + state.resident_bytes(end.batch, TaskRange::new(end.index, end.index + 1))
 }
 
@@ -582,7 +582,7 @@ fn may_read(state: &State, owner: Option<&str>, task: TaskId) -> bool {
 }
 
 fn expired_cause(task: TaskId) -> Cause {
-    Cause::Expired { message: unknown_execution(task) }
+    Cause::Expired { message: unknown_execution_message(task) }
 }
 
 fn access_denied_cause(task: TaskId) -> Cause {

@@ -54,7 +54,7 @@ pub(super) struct AttemptHandler<'a> {
     pub(super) records: &'a mut Records,
     pub(super) timers: &'a mut Timers,
     pub(super) blobs: &'a mut Blobs,
-    pub(super) messages: &'a mut TaskMessages,
+    pub(super) task_messages: &'a mut TaskMessages,
     pub(super) values: &'a mut LargeValues,
     pub(super) health: &'a mut Health,
 }
@@ -121,7 +121,7 @@ impl Dispatcher {
             records: &mut self.records,
             timers: &mut self.timers,
             blobs: &mut self.blobs,
-            messages: &mut self.messages,
+            task_messages: &mut self.task_messages,
             values: &mut self.values,
             health: &mut self.health,
         }

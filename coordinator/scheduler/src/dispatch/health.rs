@@ -29,8 +29,8 @@ use super::timers::Timer;
 use crate::state::Batch;
 
 /// The pause after the second failed wave of calls. Each further one has four times the pause.
-const PAUSE_FIRST: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const PROBE_PAUSE_INITIAL: Duration = Duration::from_millis(25);
+const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The shortest pause between the probes of an excluded worker.
 const EXCLUDED_PAUSE_MIN: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ struct JobHealth {
     /// The job's functions that have failed, by label.
     functions: BTreeMap<String, FunctionHealth>,
     /// The workers whose exclusion has been announced to the job's program.
-    announced: SortedSet<WorkerId>,
+    announced_exclusions: SortedSet<WorkerId>,
 }
 
 /// The record of one function of a job, kept since its first failure.
@@ -81,20 +81,20 @@ pub(super) struct FunctionHealth {
 /// The failures of a function on a worker since its last value there.
 #[derive(Debug, Default)]
 struct Streak {
-    number: u64,
+    id: u64,
     failed_tasks: u64,
     /// The number of failed waves. Calls that were assigned before a failure was known count as one
     /// wave.
-    waves: u32,
+    failed_waves: u32,
     /// The first attempt of the next wave.
     next_wave_start: AttemptId,
     next_probe_at: Instant,
     strikes: u32,
     /// The latest probes that were sent after successes on other workers, oldest first. If one of
     /// them fails, that is a strike.
-    witness_probes: VecDeque<AttemptId>,
+    control_probes: VecDeque<AttemptId>,
     /// Only attempts after this one count as successes toward the next witness probe.
-    successes_after: AttemptId,
+    count_successes_after: AttemptId,
     is_excluded: bool,
     /// The last failure, and its task.
     last_error: (String, Option<TaskId>),
@@ -106,23 +106,23 @@ pub(super) enum Probe {
     /// The next call.
     Next,
     /// The next call, whose neighbours have succeeded elsewhere.
-    Witness,
+    Control,
     /// A call from further on, in case the next ones are all bad inputs.
     SkipAhead,
 }
 
 impl Streak {
-    fn pause(&self) -> Duration {
-        let pause = match self.waves.checked_sub(2) {
+    fn probe_pause(&self) -> Duration {
+        let pause = match self.failed_waves.checked_sub(2) {
             None => Duration::ZERO,
-            Some(more) => PAUSE_FIRST.saturating_mul(4u32.saturating_pow(more)).min(PAUSE_MAX),
+            Some(more) => PROBE_PAUSE_INITIAL.saturating_mul(4u32.saturating_pow(more)).min(PROBE_PAUSE_MAX),
         };
         if self.is_excluded { pause.max(EXCLUDED_PAUSE_MIN) } else { pause }
     }
 }
 
 impl FunctionHealth {
-    pub(super) fn is_proven(&self, worker: WorkerId) -> bool {
+    pub(super) fn last_succeeded_on(&self, worker: WorkerId) -> bool {
         self.proven_workers.contains(&worker)
     }
 
@@ -140,17 +140,17 @@ impl FunctionHealth {
 
     /// The number of a worker's streak.
     pub(super) fn streak_number(&self, worker: WorkerId) -> Option<u64> {
-        self.streaks.get(&worker).map(|streak| streak.number)
+        self.streaks.get(&worker).map(|streak| streak.id)
     }
 
     /// The probe that is due for a worker with a streak, if one is.
     pub(super) fn due_probe(&self, now: Instant, worker: WorkerId) -> Option<Probe> {
         let streak = self.streaks.get(&worker)?;
         let between = streak.strikes as usize % SUCCESSES_BETWEEN_STRIKES_MAX;
-        if !streak.is_excluded && self.recent_successes[between] > streak.successes_after {
-            return Some(Probe::Witness);
+        if !streak.is_excluded && self.recent_successes[between] > streak.count_successes_after {
+            return Some(Probe::Control);
         }
-        let probe = if streak.waves < 2 { Probe::Next } else { Probe::SkipAhead };
+        let probe = if streak.failed_waves < 2 { Probe::Next } else { Probe::SkipAhead };
         (streak.next_probe_at <= now).then_some(probe)
     }
 
@@ -164,7 +164,7 @@ impl FunctionHealth {
         ))
     }
 
-    fn note_values(
+    fn record_successes(
         &mut self,
         ReportOrigin { attempt, worker, .. }: ReportOrigin,
         values: u32,
@@ -194,7 +194,7 @@ impl FunctionHealth {
         let mistakes = (0..streak.strikes.min(1 << 10)).fold(outcomes, |all, _| all * rate);
         // A single failed wave may be an outage that would have hit any worker.
         let excludes =
-            !streak.is_excluded && streak.waves > 1 && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
+            !streak.is_excluded && streak.failed_waves > 1 && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
         streak.is_excluded |= excludes;
         self.excluded_count += u32::from(excludes);
         excludes
@@ -257,14 +257,14 @@ impl AttemptHandler<'_> {
         for range in succeeded {
             values += range.len();
             let tried =
-                self.backlog.get(&origin.batch).into_iter().flat_map(|it| it.tries.in_range(range));
-            let failures = tried.flat_map(|(_, tried)| tried.streaks());
+                self.backlog.get(&origin.batch).into_iter().flat_map(|it| it.tried_tasks.in_range(range));
+            let failures = tried.flat_map(|(_, tried)| tried.failure_streaks());
             struck.extend(
                 failures
                     .filter(|(worker, streak)| function.streak_number(*worker) == Some(*streak)),
             );
         }
-        function.note_values(origin, values, errors);
+        function.record_successes(origin, values, errors);
         struck.retain(|(worker, _)| function.add_strike(*worker));
         for (worker, _) in struck {
             self.announce_exclusion(batch, origin.attempt, worker);
@@ -281,23 +281,23 @@ impl AttemptHandler<'_> {
         tasks: u32,
     ) {
         let ReportOrigin { attempt, worker, .. } = origin;
-        let number = self.health.last_streak_number + 1;
-        self.health.last_streak_number = number;
+        let id = self.health.last_streak_number + 1;
+        self.health.last_streak_number = id;
         let Some(function) = self.health.track(batch) else { return };
         function.proven_workers.remove(&worker);
-        let successes_after = attempt;
-        let new = || Streak { number, successes_after, ..Streak::default() };
+        let count_successes_after = attempt;
+        let new = || Streak { id, count_successes_after, ..Streak::default() };
         let streak = function.streaks.entry(worker).or_insert_with(new);
         streak.failed_tasks += u64::from(tasks);
         streak.last_error = (error, Some(task));
         if attempt >= streak.next_wave_start {
-            streak.waves += 1;
+            streak.failed_waves += 1;
             streak.next_wave_start = self.attempts.next_id();
-            streak.next_probe_at = self.now + streak.pause();
+            streak.next_probe_at = self.now + streak.probe_pause();
             self.timers.set(streak.next_probe_at, Timer::Wake);
         }
-        let witness = streak.witness_probes.iter().position(|witness| *witness == attempt);
-        if witness.and_then(|at| streak.witness_probes.remove(at)).is_some()
+        let control = streak.control_probes.iter().position(|control| *control == attempt);
+        if control.and_then(|at| streak.control_probes.remove(at)).is_some()
             && function.add_strike(worker)
         {
             self.announce_exclusion(batch, attempt, worker);
@@ -308,14 +308,14 @@ impl AttemptHandler<'_> {
     pub(super) fn note_probe(&mut self, batch: &Batch, worker: WorkerId, probe: Probe) {
         let streak = self.health.get_mut(batch).and_then(|it| it.streaks.get_mut(&worker));
         let Some(streak) = streak else { return };
-        if probe == Probe::Witness {
-            streak.successes_after = self.attempts.next_id();
-            if streak.witness_probes.len() == 2 * SUCCESSES_BETWEEN_STRIKES_MAX {
-                streak.witness_probes.pop_front();
+        if probe == Probe::Control {
+            streak.count_successes_after = self.attempts.next_id();
+            if streak.control_probes.len() == 2 * SUCCESSES_BETWEEN_STRIKES_MAX {
+                streak.control_probes.pop_front();
             }
-            streak.witness_probes.push_back(streak.successes_after);
+            streak.control_probes.push_back(streak.count_successes_after);
         }
-        streak.next_probe_at = self.now + streak.pause();
+        streak.next_probe_at = self.now + streak.probe_pause();
         self.timers.set(streak.next_probe_at, Timer::Wake);
     }
 
@@ -324,19 +324,19 @@ impl AttemptHandler<'_> {
         self.note_probe(batch, worker, Probe::Next);
         let label = batch.spec.label();
         let name = self.state.worker_name(worker);
-        let Some(JobHealth { functions, announced }) = self.health.jobs.get_mut(&batch.job) else {
+        let Some(JobHealth { functions, announced_exclusions }) = self.health.jobs.get_mut(&batch.job) else {
             return;
         };
         let Some(function) = functions.get(label) else { return };
         let task = function.streaks.get(&worker).and_then(|streak| streak.last_error.1);
         if let Some((why, task)) = function.describe_streak(label, worker).zip(task)
-            && announced.insert(worker)
+            && announced_exclusions.insert(worker)
         {
             let text = format!(
                 "worker {name} gets no more calls of {label} in this job, but for one now and \
                  then, which runs again elsewhere if it fails: {why}"
             );
-            self.messages.queue_notice(batch.job, task, attempt, &text);
+            self.task_messages.queue_notice(batch.job, task, attempt, &text);
         }
     }
 }

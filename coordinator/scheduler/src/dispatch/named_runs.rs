@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use allhands_common::caching::RUN_PREFIX;
 use allhands_common::range::TaskRange;
 
-use super::{Dispatcher, cancelled};
+use super::{Dispatcher, cancellation_error};
 use crate::state::{Batch, Job};
 use crate::{Action, Command, State};
 
@@ -23,7 +23,7 @@ pub(super) fn named_run_of<'a>(state: &'a State, batch: &'a Batch) -> Option<(&'
 
 impl Dispatcher {
     /// Cancels the unassigned calls of all runs that are replaced.
-    pub(super) fn replace_runs(&self, state: &State, out: &mut Vec<Action>) {
+    pub(super) fn cancel_replaced_runs(&self, state: &State, out: &mut Vec<Action>) {
         let runs = || {
             state.batches.iter().filter_map(|(id, it)| Some((*id, it, named_run_of(state, it)?)))
         };
@@ -36,8 +36,8 @@ impl Dispatcher {
             let is_replaced = newest.get(&(&job.owner, name)) > Some(&batch.job);
             let Some(active) = self.backlog.get(&id) else { continue };
             if is_replaced && !state.is_attached(job) {
-                out.extend(active.unassigned(TaskRange::new(0, batch.tasks)).map(|range| {
-                    let failed = cancelled(
+                out.extend(active.unassigned(TaskRange::new(0, batch.task_count)).map(|range| {
+                    let failed = cancellation_error(
                         "a later program has resumed this run, by using the same run name".into(),
                     );
                     Action::Propose(Command::CancelTasks { batch: id, range, failed })

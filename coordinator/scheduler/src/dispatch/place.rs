@@ -53,7 +53,7 @@ pub(super) const FULL_RANGE: TaskRange = TaskRange::new(0, u32::MAX);
 
 /// The batch whose turn it is.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Candidate {
+pub(super) struct CandidateBatch {
     pub(super) class: ClassId,
     pub(super) batch: BatchId,
     pub(super) job: JobId,
@@ -64,16 +64,16 @@ pub(super) struct Candidate {
 /// A rule's decision that the range must wait. The rule is evaluated again after every event, and
 /// at the given time, if any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Wait(Option<Instant>);
+struct WaitUntil(Option<Instant>);
 
 /// A worker, and the tasks from which its range is cut.
-type Choice = Result<(WorkerId, TaskRange), Wait>;
+type WorkerChoice = Result<(WorkerId, TaskRange), WaitUntil>;
 
 /// Decides whether a worker may get the range. A filter is built once for a range, and then called
 /// for each worker in turn.
-trait Filter: Fn(WorkerId) -> Result<(), Wait> {}
+trait WorkerFilter: Fn(WorkerId) -> Result<(), WaitUntil> {}
 
-impl<F: Fn(WorkerId) -> Result<(), Wait>> Filter for F {}
+impl<F: Fn(WorkerId) -> Result<(), WaitUntil>> WorkerFilter for F {}
 
 impl Dispatcher {
     /// Places the next range of a batch. `least_loaded` is the least loaded worker with room for
@@ -82,18 +82,18 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         state: &State,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         least_loaded: WorkerId,
-    ) -> Result<(Assignment, TaskRange), Wait> {
+    ) -> Result<(Assignment, TaskRange), WaitUntil> {
         let (first, within) = self.choose_by_locality(now, state, candidate, least_loaded)?;
         let (worker, within, is_new) =
             self.placer(now, state).apply_filters(candidate, first, within)?;
-        let worker = self.affinities.pin(now, state, &mut self.workers, candidate, worker)?;
-        let Candidate { class, batch, .. } = candidate;
+        let worker = self.affinities.pinned_worker(now, state, &mut self.workers, candidate, worker)?;
+        let CandidateBatch { class, batch, .. } = candidate;
         let placer = self.placer(now, state);
-        let assignment = placer.assignment(class, batch, worker).ok_or(Wait(None))?;
+        let assignment = placer.assignment(class, batch, worker).ok_or(WaitUntil(None))?;
 
-        let probe = is_new.then(|| placer.probe(candidate, assignment.worker, within)).flatten();
+        let probe = is_new.then(|| placer.choose_probe(candidate, assignment.worker, within)).flatten();
         let Some(((probe, one), batch)) = probe.zip(state.batches.get(&batch)) else {
             return Ok((assignment, within));
         };
@@ -108,21 +108,21 @@ impl Placer<'_> {
     /// try. If no worker passes, returns the shortest wait.
     fn apply_filters(
         &self,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         first: WorkerId,
         within: TaskRange,
-    ) -> Result<(WorkerId, TaskRange, bool), Wait> {
+    ) -> Result<(WorkerId, TaskRange, bool), WaitUntil> {
         let crowd = self.crowd_filter(candidate);
         let memory = self.memory_filter(candidate);
         let mut soonest = None;
         for (tasks, tried) in self.split_by_tries(candidate, within) {
-            let filters: [&dyn Filter; _] = match tried {
+            let filters: [&dyn WorkerFilter; _] = match tried {
                 None => [&crowd, &memory, &self.streak_filter(candidate)],
                 Some(tried) => [&crowd, &memory, &self.retry_filter(candidate, tried)],
             };
             let mut fits = |worker: &WorkerId| {
                 let refusal = filters.iter().find_map(|filter| filter(*worker).err());
-                soonest = soonest.into_iter().chain(refusal.and_then(|Wait(until)| until)).min();
+                soonest = soonest.into_iter().chain(refusal.and_then(|WaitUntil(until)| until)).min();
                 refusal.is_none()
             };
             let is_first = fits(&first).then_some(first);
@@ -131,39 +131,39 @@ impl Placer<'_> {
                 return Ok((worker, tasks, tried.is_none()));
             }
         }
-        Err(Wait(soonest))
+        Err(WaitUntil(soonest))
     }
 
     /// The workers that could run a task of the batch sooner or later, so that it may wait for
     /// them.
-    fn eligible_workers(&self, candidate: Candidate) -> impl Iterator<Item = (WorkerId, &Worker)> {
+    fn eligible_workers(&self, candidate: CandidateBatch) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let memory_bytes = self.memory_need(candidate.class, candidate.batch);
         self.workers.class(candidate.class).into_iter().flat_map(move |class| {
             // A blocked task keeps its GPU and its memory, and may wait for this very task.
-            let frees_all = class.need.is_plain() || !self.graph.has_blocked();
+            let frees_all = class.required_resources.is_plain() || !self.graph.has_blocked_tasks();
             let all = class
                 .workers_below_load(u32::MAX)
                 .filter_map(|id| Some((id, self.workers.get(&id)?)));
             all.filter(move |(_, worker)| {
-                worker.total.memory_bytes >= memory_bytes
+                worker.capacity.memory_bytes >= memory_bytes
                     && (frees_all || self.has_room(candidate, worker))
             })
         })
     }
 
-    fn has_room(&self, Candidate { class, job, is_short, .. }: Candidate, worker: &Worker) -> bool {
-        self.workers.class(class).is_some_and(|it| worker.has_room(&it.need, Some(job), is_short))
+    fn has_room(&self, CandidateBatch { class, job, is_short, .. }: CandidateBatch, worker: &Worker) -> bool {
+        self.workers.class(class).is_some_and(|it| worker.has_room(&it.required_resources, Some(job), is_short))
     }
 
     /// Whether `worker` would get the tasks `open` of a batch, if they were pending.
-    pub(super) fn would_get(
+    pub(super) fn passes_failure_filters(
         &self,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         open: &RangeSet,
         worker: WorkerId,
     ) -> bool {
         let first = self.backlog.get(&candidate.batch).zip(open.first());
-        match first.and_then(|(active, first)| active.tries.get(first.start)) {
+        match first.and_then(|(active, first)| active.tried_tasks.get(first.start)) {
             Some(tried) => self.retry_filter(candidate, tried)(worker).is_ok(),
             None => self.streak_filter(candidate)(worker).is_ok(),
         }
@@ -171,5 +171,5 @@ impl Placer<'_> {
 }
 
 fn is_eligible(class: &Class, worker: &Worker) -> bool {
-    worker.is_usable() && worker.can_run(&class.need, &class.program)
+    worker.is_usable() && worker.can_run(&class.required_resources, &class.program)
 }

@@ -35,20 +35,20 @@ const LOOKUPS_PER_STEP_MAX: u32 = 1 << 14;
 pub(super) struct SingleFlight {
     in_progress: BTreeMap<CacheKey, Computation>,
     /// The key of each computing task.
-    keys: BTreeMap<TaskId, CacheKey>,
+    computing_keys: BTreeMap<TaskId, CacheKey>,
     /// Computing tasks that have ever had a waiter from another batch.
-    with_foreign_waiters: BTreeSet<TaskId>,
+    with_cross_batch_waiters: BTreeSet<TaskId>,
     /// The key of each waiting task.
-    waiters: BTreeMap<TaskId, CacheKey>,
+    waiter_keys: BTreeMap<TaskId, CacheKey>,
     /// Waiters of computations that began before the cache was cleared, by computing task. No task
     /// may join these.
-    closed: SortedMap<TaskId, Vec<TaskId>>,
+    closed_computations: SortedMap<TaskId, Vec<TaskId>>,
     /// Tasks that still have to be looked up.
     queued_lookups: VecDeque<(BatchId, TaskRange)>,
     /// Outstanding look-ups by their first task: the look-up's number and its exclusive end.
     open_lookups: SortedMap<TaskId, (u64, u32)>,
     /// Number of the latest look-up.
-    last_lookup: u64,
+    last_lookup_number: u64,
     /// Keys whose computation ended while look-ups were outstanding, with the number of the latest
     /// look-up at that time. Look-ups up to that number may have missed the result.
     recently_ended: SortedMap<CacheKey, u64>,
@@ -76,16 +76,16 @@ struct Computation {
 impl SingleFlight {
     /// The task that computes what `task` waits for.
     pub(super) fn computing_task_for(&self, task: TaskId) -> Option<TaskId> {
-        Some(self.in_progress.get(self.waiters.get(&task)?)?.computing_task)
+        Some(self.in_progress.get(self.waiter_keys.get(&task)?)?.computing_task)
     }
 
     /// Removes the computation for a key.
-    fn take(&mut self, key: &CacheKey) -> Option<Computation> {
+    fn take_computation(&mut self, key: &CacheKey) -> Option<Computation> {
         let computation = self.in_progress.remove(key)?;
-        self.keys.remove(&computation.computing_task);
-        self.with_foreign_waiters.remove(&computation.computing_task);
+        self.computing_keys.remove(&computation.computing_task);
+        self.with_cross_batch_waiters.remove(&computation.computing_task);
         for task in &computation.waiting {
-            self.waiters.remove(task);
+            self.waiter_keys.remove(task);
         }
         Some(computation)
     }
@@ -94,18 +94,18 @@ impl SingleFlight {
     pub(super) fn is_consistent(&self) -> bool {
         let waiting =
             self.in_progress.values().map(|computation| computation.waiting.len()).sum::<usize>();
-        self.keys.len() == self.in_progress.len()
-            && self.waiters.len() == waiting
-            && self.with_foreign_waiters.iter().all(|by| self.keys.contains_key(by))
+        self.computing_keys.len() == self.in_progress.len()
+            && self.waiter_keys.len() == waiting
+            && self.with_cross_batch_waiters.iter().all(|by| self.computing_keys.contains_key(by))
             && self
                 .in_progress
                 .iter()
-                .all(|(key, computation)| self.keys.get(&computation.computing_task) == Some(key))
+                .all(|(key, computation)| self.computing_keys.get(&computation.computing_task) == Some(key))
     }
 
     /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait
     /// for them.
-    pub(super) fn look_up_adopted(&mut self, attempts: &Attempts, state: &State) {
+    pub(super) fn queue_lookups_for_running(&mut self, attempts: &Attempts, state: &State) {
         let cached = |id: &BatchId| {
             let batch = state.batches.get(id);
             batch.is_some_and(|batch| batch.spec.policy.caching.is_some())
@@ -135,10 +135,10 @@ impl SingleFlight {
                 self.queued_lookups.push_front((batch, TaskRange::new(end, range.end)));
             }
             room -= end - range.start;
-            self.last_lookup += 1;
+            self.last_lookup_number += 1;
             let first = TaskId { batch, index: range.start };
-            self.open_lookups.insert(first, (self.last_lookup, end));
-            out.push(Action::LookUp { batch, range: TaskRange::new(range.start, end) });
+            self.open_lookups.insert(first, (self.last_lookup_number, end));
+            out.push(Action::LookUpInCache { batch, range: TaskRange::new(range.start, end) });
         }
     }
 
@@ -186,8 +186,8 @@ impl SingleFlight {
             }
         };
         for key in &stale {
-            let computation = self.take(key).filter(|computation| !computation.waiting.is_empty());
-            self.closed.extend(
+            let computation = self.take_computation(key).filter(|computation| !computation.waiting.is_empty());
+            self.closed_computations.extend(
                 computation.map(|computation| (computation.computing_task, computation.waiting)),
             );
         }
@@ -206,24 +206,24 @@ impl SingleFlight {
         id: BatchId,
         range: TaskRange,
     ) -> Vec<(TaskId, Vec<TaskId>)> {
-        if self.keys.is_empty() && self.closed.is_empty() {
+        if self.computing_keys.is_empty() && self.closed_computations.is_empty() {
             return Vec::new();
         }
         let at = |index| TaskId { batch: id, index };
-        let ended = self.keys.range(at(range.start)..at(range.end));
+        let ended = self.computing_keys.range(at(range.start)..at(range.end));
         let ended: Vec<(TaskId, CacheKey)> = ended.map(|(task, key)| (*task, *key)).collect();
         let mut taken = Vec::new();
         for (by, key) in ended {
             if !self.open_lookups.is_empty() {
-                self.recently_ended.insert(key, self.last_lookup);
+                self.recently_ended.insert(key, self.last_lookup_number);
             }
-            let computation = self.take(&key);
+            let computation = self.take_computation(&key);
             taken.extend(computation.map(|computation| (by, computation.waiting)));
         }
-        let closed = self.closed.range(at(range.start)..at(range.end));
+        let closed = self.closed_computations.range(at(range.start)..at(range.end));
         let closed: Vec<TaskId> = closed.map(|(by, _)| *by).collect();
         for by in closed {
-            taken.extend(self.closed.remove(&by).map(|waiting| (by, waiting)));
+            taken.extend(self.closed_computations.remove(&by).map(|waiting| (by, waiting)));
         }
         // Waiters may have been cancelled in the meantime.
         for (_, waiting) in &mut taken {
@@ -244,7 +244,7 @@ impl TaskHandler<'_> {
             // A cache step is always looked up, because the lookup also returns its key.
             let needs_lookup = caching.is_some_and(|caching| !caching.refresh)
                 || batch.spec.cache_step().is_some();
-            needs_lookup && batch.stopped().is_none()
+            needs_lookup && batch.stop_reason().is_none()
         };
         if !self.state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
             return false;
@@ -293,7 +293,7 @@ impl TaskHandler<'_> {
         LookupResponse { batch: id, range, keys, hits }: LookupResponse<'_>,
         look_up: u64,
     ) -> Vec<((TaskId, CacheStep), CacheKey)> {
-        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stop_reason().is_none())
         else {
             return Vec::new();
         };
@@ -303,7 +303,7 @@ impl TaskHandler<'_> {
         // A delayed task must not make other tasks wait.
         let is_shared = batch.spec.policy.delay_ms.is_none();
         let mut free = RangeSet::new();
-        let mut foreign_waiters = Vec::new();
+        let mut cross_batch_waiters = Vec::new();
         for (index, key) in (range.start..range.end).zip(keys) {
             if hits.contains(index) || batch.has_ended(index) {
                 continue;
@@ -325,7 +325,7 @@ impl TaskHandler<'_> {
                 None => true,
                 Some((key, Entry::Vacant(vacant))) => {
                     vacant.insert(Computation { computing_task, waiting: Vec::new() });
-                    self.single_flight.keys.insert(computing_task, key);
+                    self.single_flight.computing_keys.insert(computing_task, key);
                     true
                 }
                 Some((_, Entry::Occupied(computation)))
@@ -348,12 +348,12 @@ impl TaskHandler<'_> {
                 Some((key, Entry::Occupied(mut computation))) => {
                     let computation = computation.get_mut();
                     // The task may have been looked up twice.
-                    if self.single_flight.waiters.insert(computing_task, key).is_none() {
+                    if self.single_flight.waiter_keys.insert(computing_task, key).is_none() {
                         computation.waiting.push(computing_task);
                     }
                     if computation.computing_task.batch != id {
-                        self.single_flight.with_foreign_waiters.insert(computation.computing_task);
-                        foreign_waiters.push((computation.computing_task, computing_task));
+                        self.single_flight.with_cross_batch_waiters.insert(computation.computing_task);
+                        cross_batch_waiters.push((computation.computing_task, computing_task));
                     }
                     false
                 }
@@ -366,12 +366,12 @@ impl TaskHandler<'_> {
             self.make_pending(id, part);
         }
         self.requeue(id);
-        for (by, foreign_waiter) in foreign_waiters {
-            if self.backlog.starts_after(self.state, by, foreign_waiter) {
-                self.hand_over(by, foreign_waiter);
+        for (by, waiter) in cross_batch_waiters {
+            if self.backlog.starts_after(self.state, by, waiter) {
+                self.transfer_computation(by, waiter);
             } else if self.graph.blocked_on(by).is_some() {
                 // The computing task may be blocked on this waiter, directly or not.
-                self.is_in_unbreakable_cycle(foreign_waiter);
+                self.is_in_unbreakable_cycle(waiter);
             }
         }
         steps
@@ -379,15 +379,15 @@ impl TaskHandler<'_> {
 
     /// Makes a waiter leave its computation and compute the result itself.
     pub(super) fn compute_independently(&mut self, task: TaskId) {
-        let SingleFlight { in_progress, waiters, .. } = &mut self.single_flight;
-        let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
+        let SingleFlight { in_progress, waiter_keys, .. } = &mut self.single_flight;
+        let computation = waiter_keys.remove(&task).and_then(|key| in_progress.get_mut(&key));
         let Some(computation) = computation else { return };
         computation.waiting.retain(|other| *other != task);
-        self.send_to_workers(task);
+        self.stop_awaiting_cache(task);
     }
 
     /// Makes a task pending, if it still waits for the cache.
-    fn send_to_workers(&mut self, task: TaskId) {
+    fn stop_awaiting_cache(&mut self, task: TaskId) {
         if self.backlog.awaits_cache(task) {
             self.make_pending(task.batch, TaskRange::new(task.index, task.index + 1));
             self.requeue(task.batch);
@@ -411,10 +411,10 @@ impl TaskHandler<'_> {
     }
 
     /// Swaps the roles of the computing task `by` and its waiter `to`.
-    fn hand_over(&mut self, by: TaskId, to: TaskId) {
-        let SingleFlight { in_progress, keys, with_foreign_waiters, waiters, .. } =
+    fn transfer_computation(&mut self, by: TaskId, to: TaskId) {
+        let SingleFlight { in_progress, computing_keys, with_cross_batch_waiters, waiter_keys, .. } =
             &mut self.single_flight;
-        let Some(key) = keys.get(&by).copied() else { return };
+        let Some(key) = computing_keys.get(&by).copied() else { return };
         let Some(computation) =
             in_progress.get_mut(&key).filter(|computation| computation.waiting.contains(&to))
         else {
@@ -423,12 +423,12 @@ impl TaskHandler<'_> {
         computation.waiting.retain(|task| *task != to);
         computation.waiting.push(by);
         computation.computing_task = to;
-        keys.remove(&by);
-        keys.insert(to, key);
-        with_foreign_waiters.remove(&by);
-        with_foreign_waiters.insert(to);
-        waiters.remove(&to);
-        waiters.insert(by, key);
+        computing_keys.remove(&by);
+        computing_keys.insert(to, key);
+        with_cross_batch_waiters.remove(&by);
+        with_cross_batch_waiters.insert(to);
+        waiter_keys.remove(&to);
+        waiter_keys.insert(by, key);
         let one = |task: TaskId| TaskRange::new(task.index, task.index + 1);
         if let Some(active) = self.backlog.get_mut(&by.batch) {
             active.pending.remove(one(by));
@@ -441,25 +441,25 @@ impl TaskHandler<'_> {
     }
 
     /// Hands the unstarted computations of a paused batch over to waiters from other batches.
-    pub(super) fn hand_over_from_paused(&mut self, id: BatchId) {
+    pub(super) fn transfer_paused_computations(&mut self, id: BatchId) {
         let Some(active) = self.backlog.get(&id).filter(|active| !active.pending.is_empty()) else {
             return;
         };
         let at = |index| TaskId { batch: id, index };
-        let theirs = self.single_flight.with_foreign_waiters.range(at(0)..=at(u32::MAX));
+        let theirs = self.single_flight.with_cross_batch_waiters.range(at(0)..=at(u32::MAX));
         let theirs = theirs.filter(|by| active.pending.contains(by.index));
         let stuck = theirs.filter_map(|by| {
             let computation =
-                self.single_flight.in_progress.get(self.single_flight.keys.get(by)?)?;
-            let foreign_waiter = computation
+                self.single_flight.in_progress.get(self.single_flight.computing_keys.get(by)?)?;
+            let waiter = computation
                 .waiting
                 .iter()
                 .find(|task| task.batch != id && self.backlog.awaits_cache(**task))?;
-            Some((*by, *foreign_waiter))
+            Some((*by, *waiter))
         });
         let stuck: Vec<(TaskId, TaskId)> = stuck.collect();
-        for (by, foreign_waiter) in stuck {
-            self.hand_over(by, foreign_waiter);
+        for (by, waiter) in stuck {
+            self.transfer_computation(by, waiter);
         }
     }
 
@@ -471,7 +471,7 @@ impl TaskHandler<'_> {
             return self.single_flight.look_up_again(tasks);
         }
         for task in tasks {
-            self.send_to_workers(*task);
+            self.stop_awaiting_cache(*task);
         }
     }
 }

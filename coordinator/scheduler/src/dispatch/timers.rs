@@ -24,17 +24,17 @@ const RESUME_STALL_THRESHOLD: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
     /// The time for the roster's workers to register is over.
-    Resume,
+    ResumeDeadline,
     /// A worker may have been silent too long.
-    Worker(WorkerId),
+    WorkerTimeout(WorkerId),
     /// A client may have been silent too long.
-    Session(SessionId),
+    SessionLease(SessionId),
     /// A detached job may have expired.
-    Job(JobId),
+    JobExpiry(JobId),
     /// A batch has a deadline, a queue timeout, or a task to be tried again.
-    Batch(BatchId),
+    BatchTimeLimit(BatchId),
     /// The grace period of a class that no worker can run may be over.
-    Class(ClassId),
+    UnplaceableClass(ClassId),
     /// A worker is idle while others may have too much.
     Balance,
     /// Blocked tasks may be in a resource deadlock.
@@ -44,9 +44,9 @@ pub(super) enum Timer {
     /// The caller that has reserved a cache key may have ended.
     Reservations,
     /// A resident value may have lost a replica.
-    Values,
+    ValueReplicas,
     /// A worker's delayed orders are due.
-    Orders(WorkerId),
+    DelayedOrders(WorkerId),
     /// Only triggers a step, whose end sends or assigns whatever is due.
     Wake,
 }
@@ -99,7 +99,7 @@ impl Timers {
     }
 
     /// The cluster's time in microseconds, for the record.
-    pub(super) fn moment(&self, now: Instant) -> Moment {
+    pub(super) fn cluster_time_us(&self, now: Instant) -> Moment {
         let (then, at) = self.epoch;
         let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
         Moment(at.0.saturating_mul(1000).saturating_add(since))
@@ -122,11 +122,11 @@ pub(super) enum SilenceCheck {
 impl SilenceCheck {
     /// `ends` is the peer's deadline, and `at` is when this check was due. If the check is late,
     /// the leader itself was stalled, and the peer gets `allowed` once more.
-    pub(super) fn evaluate(ends: Instant, at: Instant, now: Instant, allowed: Duration) -> Self {
-        if ends > now {
-            Self::RecheckAt(ends)
-        } else if at <= ends && now > at + STALL_THRESHOLD {
-            Self::RecheckAt(now + allowed)
+    pub(super) fn evaluate(deadline: Instant, due_at: Instant, now: Instant, timeout: Duration) -> Self {
+        if deadline > now {
+            Self::RecheckAt(deadline)
+        } else if due_at <= deadline && now > due_at + STALL_THRESHOLD {
+            Self::RecheckAt(now + timeout)
         } else {
             Self::TimedOut
         }
@@ -139,22 +139,22 @@ impl Dispatcher {
             match timer {
                 // The leader was stalled before the workers could register. They get the time once
                 // more.
-                Timer::Resume
+                Timer::ResumeDeadline
                     if now > at + RESUME_STALL_THRESHOLD
                         && at <= self.timers.started_at() + self.config.resume_wait =>
                 {
-                    self.timers.set(now + self.config.resume_wait, Timer::Resume);
+                    self.timers.set(now + self.config.resume_wait, Timer::ResumeDeadline);
                 }
-                Timer::Resume => self.finish_resume(now, state, out),
-                Timer::Worker(worker) => self.check_worker_timeout(at, now, state, worker, out),
-                Timer::Session(session) => {
+                Timer::ResumeDeadline => self.finish_resume(now, state, out),
+                Timer::WorkerTimeout(worker) => self.check_worker_timeout(at, now, state, worker, out),
+                Timer::SessionLease(session) => {
                     self.clients.check_lease(&mut self.timers, at, now, state, session, out);
                 }
-                Timer::Batch(batch) => {
+                Timer::BatchTimeLimit(batch) => {
                     self.attempt_handler(now, state).enforce_time_limits(batch, out);
                 }
-                Timer::Job(job) => self.timers.check_job_expiry(now, state, job, out),
-                Timer::Class(class) => {
+                Timer::JobExpiry(job) => self.timers.check_job_expiry(now, state, job, out),
+                Timer::UnplaceableClass(class) => {
                     self.task_handler(state).fail_if_unplaceable(now, class, out);
                 }
                 Timer::Balance => self.balance(now, state),
@@ -163,8 +163,8 @@ impl Dispatcher {
                 Timer::Reservations => {
                     self.single_flight.check_reservations(&mut self.timers, now, state);
                 }
-                Timer::Values => self.values.timer_fired(),
-                Timer::Orders(id) => self.workers.flush_delayed_orders(id),
+                Timer::ValueReplicas => self.values.timer_fired(),
+                Timer::DelayedOrders(id) => self.workers.flush_delayed_orders(id),
                 Timer::Wake => {}
             }
         }

@@ -27,7 +27,7 @@ use crate::state::{LargeValue, State, ValueLocation};
 
 /// Maximum bytes in transit from replicas into the log. It equals what the log's entries in flight
 /// can hold.
-const STORING_BYTES_MAX: usize = 16 << 20;
+const MOVING_TO_LOG_BYTES_MAX: usize = 16 << 20;
 
 /// How long readers wait while both replicas of a value are away. They may only be cut off from the
 /// leader.
@@ -39,15 +39,15 @@ pub(super) struct LargeValues {
     /// few pairs.
     by_replicas: BTreeMap<[Replica; 2], ReplicaPair>,
     /// The replica that was asked for each value that is to be stored, and the value's length.
-    storing: BTreeMap<TaskId, (Replica, u32)>,
+    moving_to_log: BTreeMap<TaskId, (Replica, u32)>,
     /// The replicas that have responded that they do not have a value.
-    missing_at: BTreeSet<(TaskId, Replica)>,
+    reported_missing: BTreeSet<(TaskId, Replica)>,
     /// The readers that wait for each value to be stored in the log.
-    readers: BTreeMap<ValueId, SortedSet<Requester>>,
+    waiting_readers: BTreeMap<ValueId, SortedSet<Requester>>,
     /// The workers that have fetched a large value for their tasks.
     fetched_by: BTreeMap<TaskId, SortedSet<WorkerId>>,
     /// Whether [`Self::finish_step`] may find something to do.
-    is_due: bool,
+    needs_check: bool,
     has_timer: bool,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct LargeValues {
 struct ReplicaPair {
     tasks: BTreeSet<TaskId>,
     /// Since when both replicas have been away.
-    away_since: Option<Instant>,
+    disconnected_since: Option<Instant>,
 }
 
 impl LargeValues {
@@ -89,16 +89,16 @@ impl LargeValues {
                 self.by_replicas.remove(&replicas);
             }
             for replica in replicas {
-                self.missing_at.remove(&(task, replica));
+                self.reported_missing.remove(&(task, replica));
             }
-            self.is_due |= self.storing.remove(&task).is_some() || !self.readers.is_empty();
+            self.needs_check |= self.moving_to_log.remove(&task).is_some() || !self.waiting_readers.is_empty();
         }
         let others = self.fetched_by.remove(&task).unwrap_or_default();
         // If the batch was forgotten, a single order has already dropped all its values.
         if state.batches.contains_key(&task.batch) {
             for worker in place.workers().chain(others) {
                 let tasks = alloc::vec![TaskRange::new(task.index, task.index + 1)];
-                workers.order(worker, Order::Fetched { batch: task.batch, tasks });
+                workers.queue_order(worker, Order::Fetched { batch: task.batch, tasks });
             }
         }
     }
@@ -109,11 +109,11 @@ impl LargeValues {
         task: TaskId,
         value: &LargeValue,
     ) -> impl Iterator<Item = WorkerId> {
-        value.place.workers().chain(self.fetched_by.get(&task).into_iter().flatten().copied())
+        value.location.workers().chain(self.fetched_by.get(&task).into_iter().flatten().copied())
     }
 
     pub(super) fn is_on_worker(&self, worker: WorkerId, task: TaskId, value: &LargeValue) -> bool {
-        value.place.workers().any(|it| it == worker)
+        value.location.workers().any(|it| it == worker)
             || self.fetched_by.get(&task).is_some_and(|all| all.contains(&worker))
     }
 
@@ -125,14 +125,14 @@ impl LargeValues {
     }
 
     /// Whether a value has one replica left, so that it will soon be either stored or lost.
-    pub(super) fn is_in_doubt(
+    pub(super) fn is_on_last_replica(
         &self,
         state: &State,
         ResidentRef { id, replicas, .. }: ResidentRef,
     ) -> bool {
         let may_have =
-            |it: &Replica| !state.is_gone(*it) && !self.missing_at.contains(&(id.task, *it));
-        replicas.iter().any(|it| state.is_gone(*it)) && replicas.iter().any(may_have)
+            |it: &Replica| !state.is_replica_gone(*it) && !self.reported_missing.contains(&(id.task, *it));
+        replicas.iter().any(|it| state.is_replica_gone(*it)) && replicas.iter().any(may_have)
     }
 
     /// Whether a worker keeps a value that is not stored.
@@ -141,7 +141,7 @@ impl LargeValues {
             let mut own = replicas
                 .iter()
                 .filter(|it| it.worker == worker && workers.is_replica_present(**it));
-            own.any(|it| pair.tasks.iter().any(|task| !self.missing_at.contains(&(*task, *it))))
+            own.any(|it| pair.tasks.iter().any(|task| !self.reported_missing.contains(&(*task, *it))))
         })
     }
 
@@ -157,11 +157,11 @@ impl LargeValues {
         for id in ids {
             let job = state.job_by_batch(&id.task.batch);
             match job.is_some_and(|job| owner.is_none_or(|owner| owner == job.owner)) {
-                true => _ = self.readers.entry(id).or_default().insert(to),
+                true => _ = self.waiting_readers.entry(id).or_default().insert(to),
                 false => out.push(Action::SendValue { to, id, segment: None }),
             }
         }
-        self.is_due = true;
+        self.needs_check = true;
     }
 
     /// Handles a replica's response.
@@ -172,25 +172,25 @@ impl LargeValues {
         out: &mut Vec<Action>,
     ) {
         let task = value.id.task;
-        let Some(&(replica, _)) = self.storing.get(&task).filter(|(it, _)| it.worker == worker)
+        let Some(&(replica, _)) = self.moving_to_log.get(&task).filter(|(it, _)| it.worker == worker)
         else {
             return;
         };
         if value.bytes().is_some() {
             return out.push(Action::Propose(Command::StoreValue(value)));
         }
-        self.missing_at.insert((task, replica));
-        self.storing.remove(&task);
-        self.is_due = true;
+        self.reported_missing.insert((task, replica));
+        self.moving_to_log.remove(&task);
+        self.needs_check = true;
     }
 
     /// Forgets what a worker was asked over an earlier connection.
     pub(super) fn on_worker_registered(&mut self, worker: WorkerId) {
-        self.storing.retain(|_, (replica, _)| replica.worker != worker);
+        self.moving_to_log.retain(|_, (replica, _)| replica.worker != worker);
     }
 
     pub(super) const fn timer_fired(&mut self) {
-        self.is_due = true;
+        self.needs_check = true;
         self.has_timer = false;
     }
 
@@ -204,14 +204,14 @@ impl LargeValues {
         out: &mut Vec<Action>,
     ) {
         if !self.by_replicas.is_empty() && !core::mem::replace(&mut self.has_timer, true) {
-            timers.set(now + Duration::from_millis(HEARTBEAT_MS), Timer::Values);
+            timers.set(now + Duration::from_millis(HEARTBEAT_MS), Timer::ValueReplicas);
         }
-        if !core::mem::take(&mut self.is_due) {
+        if !core::mem::take(&mut self.needs_check) {
             return;
         }
-        for (replicas, ReplicaPair { away_since, .. }) in &mut self.by_replicas {
+        for (replicas, ReplicaPair { disconnected_since, .. }) in &mut self.by_replicas {
             let is_away = !replicas.iter().any(|replica| workers.is_replica_present(*replica));
-            *away_since = is_away.then(|| away_since.unwrap_or(now));
+            *disconnected_since = is_away.then(|| disconnected_since.unwrap_or(now));
         }
         self.respond_to_readers(workers, now, state, out);
         self.request_from_replicas(workers, state, out);
@@ -225,8 +225,8 @@ impl LargeValues {
         out: &mut Vec<Action>,
     ) {
         let may_come = |ResidentRef { id, replicas, .. }: ResidentRef| {
-            let away_since = self.by_replicas.get(&replicas).and_then(|pair| pair.away_since);
-            let lacks = |replica: &Replica| self.missing_at.contains(&(id.task, *replica));
+            let away_since = self.by_replicas.get(&replicas).and_then(|pair| pair.disconnected_since);
+            let lacks = |replica: &Replica| self.reported_missing.contains(&(id.task, *replica));
             let may_return = !replicas.iter().any(lacks)
                 && away_since.is_none_or(|since| now < since + REPLICA_RETURN_TIMEOUT);
             replicas.iter().any(|replica| match workers.is_replica_present(*replica) {
@@ -234,8 +234,8 @@ impl LargeValues {
                 false => may_return && !workers.has_restarted(*replica),
             })
         };
-        self.readers.retain(|&id, readers| {
-            let segment = match state.large_value(id.task).map(|value| value.place) {
+        self.waiting_readers.retain(|&id, readers| {
+            let segment = match state.large_value(id.task).map(|value| value.location) {
                 Some(ValueLocation::Resident(it)) if it.id == id && may_come(it) => return true,
                 Some(ValueLocation::Stored(stored, segment)) if stored == id => Some(segment),
                 Some(_) | None => None,
@@ -246,31 +246,31 @@ impl LargeValues {
     }
 
     fn request_from_replicas(&mut self, workers: &Workers, state: &State, out: &mut Vec<Action>) {
-        self.storing.retain(|_, (replica, _)| workers.is_replica_present(*replica));
+        self.moving_to_log.retain(|_, (replica, _)| workers.is_replica_present(*replica));
         let mut storing_bytes: usize =
-            self.storing.values().map(|(_, bytes)| *bytes as usize).sum();
+            self.moving_to_log.values().map(|(_, bytes)| *bytes as usize).sum();
         let stays =
             |it: &Replica| workers.is_replica_present(*it) && !workers.is_draining(it.worker);
         let at_risk = self.by_replicas.iter().filter(|(replicas, pair)| {
-            pair.away_since.is_none()
+            pair.disconnected_since.is_none()
                 && !replicas.iter().all(stays)
                 && !crate::planted("last_copy_not_stored")
         });
-        let wanted = self.readers.keys().map(|id| &id.task);
+        let wanted = self.waiting_readers.keys().map(|id| &id.task);
         let mut asked = SortedMap::<WorkerId, Vec<ValueId>>::new();
         for &task in wanted.chain(at_risk.flat_map(|(_, pair)| &pair.tasks)) {
-            if storing_bytes >= STORING_BYTES_MAX {
+            if storing_bytes >= MOVING_TO_LOG_BYTES_MAX {
                 break;
             }
             let has_it = |it: &Replica| {
-                workers.is_replica_present(*it) && !self.missing_at.contains(&(task, *it))
+                workers.is_replica_present(*it) && !self.reported_missing.contains(&(task, *it))
             };
-            if !self.storing.contains_key(&task)
-                && let Some(ResidentRef { id, value_bytes, replicas }) = state.resident(task)
+            if !self.moving_to_log.contains_key(&task)
+                && let Some(ResidentRef { id, value_bytes, replicas }) = state.resident_value(task)
                 && let Some(replica) = replicas.into_iter().find(has_it)
             {
                 storing_bytes += value_bytes as usize;
-                self.storing.insert(task, (replica, value_bytes));
+                self.moving_to_log.insert(task, (replica, value_bytes));
                 asked.entry(replica.worker).or_default().push(id);
             }
         }

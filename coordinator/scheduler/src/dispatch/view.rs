@@ -26,17 +26,17 @@ use crate::state::{Batch, Job};
 
 impl Dispatcher {
     /// The paths under which programs' files appear on each worker that has reported them.
-    pub fn paths(&self) -> Vec<(WorkerId, PathMode)> {
-        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.paths.clone()?))).collect()
+    pub fn worker_path_modes(&self) -> Vec<(WorkerId, PathMode)> {
+        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.path_mode.clone()?))).collect()
     }
 
     /// A worker's paths, and each reason for which it is passed over.
     pub fn worker_details(&self, id: WorkerId) -> WorkerDetails {
         let worker = self.workers.get(&id);
         let disk_fault = worker.and_then(|worker| worker.disk_fault());
-        let refusal = worker.and_then(|worker| worker.refused.values().next());
+        let refusal = worker.and_then(|worker| worker.refused_programs.values().next());
         WorkerDetails {
-            paths: worker.and_then(|worker| worker.paths.clone()),
+            paths: worker.and_then(|worker| worker.path_mode.clone()),
             disk_fault: disk_fault.map(|fault| truncate_name(&fault.description)),
             program_failure: refusal.map(|refusal| truncate_name(&refusal.cause.to_string())),
             exclusion: self.health.exclusion_reason(id).map(|why| truncate_name(&why)),
@@ -59,7 +59,7 @@ impl Dispatcher {
             WorkerView {
                 worker: *id,
                 name: record.name.clone(),
-                present: worker_state.is_some_and(|worker| worker.present),
+                present: worker_state.is_some_and(|worker| worker.is_present),
                 draining: worker_state.is_some_and(|worker| worker.draining),
                 resources: record.resources.clone(),
                 tasks: held(id),
@@ -80,8 +80,8 @@ impl Dispatcher {
         let unfinished: u64 = state
             .batches
             .values()
-            .filter(|batch| batch.stopped().is_none())
-            .map(|batch| u64::from(batch.tasks - batch.ended_count()))
+            .filter(|batch| batch.stop_reason().is_none())
+            .map(|batch| u64::from(batch.task_count - batch.ended_count()))
             .sum();
         let running: u64 = self.attempts.all().values().map(|a| u64::from(a.open.len())).sum();
         Status {
@@ -101,7 +101,7 @@ impl Dispatcher {
     }
 
     /// Summaries of all jobs, or of those of `owner`. Visits each batch once.
-    pub fn jobs(&self, state: &State, owner: Option<&str>) -> Jobs {
+    pub fn job_summaries(&self, state: &State, owner: Option<&str>) -> Jobs {
         let all = state.jobs.iter().filter(|(_, job)| owner.is_none_or(|owner| job.owner == owner));
         let more = all.clone().count().saturating_sub(JOBS_SHOWN_MAX);
         let shown = all.skip(more).map(|(id, job)| (*id, empty_summary(*id, job)));
@@ -111,24 +111,24 @@ impl Dispatcher {
                 self.add_to_summary(*id, batch, summary);
             }
         }
-        for job in state.shrunk_calls() {
+        for job in state.jobs_of_shrunk_calls() {
             if let Some(job) = shown.get_mut(&job) {
-                count_shrunk(job);
+                add_shrunk_call(job);
             }
         }
         Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), omitted: more as u64 }
     }
 
     /// One job with its batches. Visits each batch once.
-    pub fn job(&self, state: &State, id: JobId) -> Option<JobView> {
+    pub fn job_view(&self, state: &State, id: JobId) -> Option<JobView> {
         let mut summary = empty_summary(id, state.jobs.get(&id)?);
         let mut batches: Vec<(bool, u32, BatchId)> = Vec::new();
         for (id, batch) in state.batches_of(id) {
             self.add_to_summary(*id, batch, &mut summary);
             batches.push((batch.is_over(), batch.sequence, *id));
         }
-        let shrunk = state.shrunk_calls().filter(|job| *job == id);
-        let shrunk = shrunk.map(|_| count_shrunk(&mut summary)).count();
+        let shrunk = state.jobs_of_shrunk_calls().filter(|job| *job == id);
+        let shrunk = shrunk.map(|_| add_shrunk_call(&mut summary)).count();
         let more = batches.len().saturating_sub(BATCHES_SHOWN_MAX);
         if more > 0 {
             batches.select_nth_unstable(BATCHES_SHOWN_MAX);
@@ -141,12 +141,12 @@ impl Dispatcher {
 
     fn add_to_summary(&self, id: BatchId, batch: &Batch, summary: &mut JobSummary) {
         summary.batches += 1;
-        summary.tasks += u64::from(batch.tasks);
+        summary.tasks += u64::from(batch.task_count);
         summary.ended += u64::from(batch.ended_count());
-        summary.failed += u64::from(batch.progress().map_or(0, |progress| progress.failed));
+        summary.failed += u64::from(batch.progress().map_or(0, |progress| progress.failed_count));
         summary.running += u64::from(self.assigned_task_count(id));
-        if batch.kept && !batch.is_over() {
-            summary.open_executions += u64::from(batch.tasks - batch.ended_count());
+        if batch.keeps_outcomes && !batch.is_over() {
+            summary.open_executions += u64::from(batch.task_count - batch.ended_count());
         }
     }
 
@@ -163,18 +163,18 @@ impl Dispatcher {
             batch: id,
             name: truncate_name(&batch.spec.name),
             group: batch.spec.policy.group.as_deref().map(truncate_name),
-            tasks: batch.tasks,
+            tasks: batch.task_count,
             sealed: batch.sealed,
             ended: batch.ended_count(),
-            failed: batch.progress().map_or(0, |progress| progress.failed),
+            failed: batch.progress().map_or(0, |progress| progress.failed_count),
             running: self.assigned_task_count(id),
-            stopped: batch.stopped().is_some(),
+            stopped: batch.stop_reason().is_some(),
         })
     }
 }
 
 /// Counts a shrunk call: one that ended with a value, and of which nothing else is stored.
-const fn count_shrunk(summary: &mut JobSummary) {
+const fn add_shrunk_call(summary: &mut JobSummary) {
     summary.batches += 1;
     summary.tasks += 1;
     summary.ended += 1;

@@ -42,10 +42,10 @@ pub(super) const FULL_LOAD: u32 = 1000;
 
 /// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait
 /// for the leader.
-pub(super) const PREFILL: u32 = 2;
+pub(super) const RANGES_PER_SLOT: u32 = 2;
 
 /// Like [`PREFILL`], for short ranges. Many of them finish while one message travels.
-const SHORT_PREFILL: u32 = 32;
+const SHORT_RANGES_PER_SLOT: u32 = 32;
 
 /// How long a worker is not given a program that it has refused. Its disk may have room afterwards.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ const EARLIER_BOOTS_MAX: usize = 8;
 
 /// Why, and until when, a worker is not given a program.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct ProgramRefusal {
     pub(super) cause: Cause,
     until: Instant,
 }
@@ -95,96 +95,96 @@ pub(super) struct Workers {
 /// A worker that has registered.
 #[derive(Debug)]
 pub(super) struct Worker {
-    boot: BootId,
+    boot_id: BootId,
     /// The latest earlier boot ids of its daemon.
     earlier_boots: Vec<BootId>,
     pub(super) name: String,
     pub(super) platform: Platform,
     /// Its capacity.
-    pub(super) total: Resources,
+    pub(super) capacity: Resources,
     /// The resources that its attempts occupy.
-    pub(super) held: Resources,
+    pub(super) occupied: Resources,
     /// For each job, the slots among `held` whose ranges wait for their program to start, as of the
     /// last heartbeat.
     lent_slots: SortedMap<JobId, u32>,
     /// The attempts of those ranges.
-    starting: SortedSet<AttemptId>,
+    starting_attempts: SortedSet<AttemptId>,
     /// Number of its attempts that occupy slots and are not short.
-    long_ranges: u32,
+    long_running_ranges: u32,
     /// Whether it is connected and not given up.
-    pub(super) present: bool,
+    pub(super) is_present: bool,
     /// Whether it was silent too long. Its attempts were given up, but it is still connected.
     is_declared_lost: bool,
     /// Whether it takes nothing new.
     pub(super) draining: bool,
     /// The paths under which programs' files appear on this worker, once it has reported them.
-    pub(super) paths: Option<PathMode>,
+    pub(super) path_mode: Option<PathMode>,
     bad_disk: Option<BadDisk>,
     /// Whether the worker gets no new work because of its disk.
     is_quarantined: bool,
     last_seen: Instant,
     /// Number of the last message to it in this registration.
-    last_message: u64,
+    last_sent_number: u64,
     /// Number of its last heartbeat.
-    last_heartbeat: u64,
+    last_heartbeat_number: u64,
     /// The value of `last_message` at the last heartbeat.
-    last_message_at_heartbeat: u64,
+    sent_number_at_heartbeat: u64,
     /// Batches of which it holds something, and whether it has their shared part.
-    batches: HashMap<BatchId, bool>,
+    held_batches: HashMap<BatchId, bool>,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that it has refused.
-    pub(super) refused: SortedMap<ProgramId, Refusal>,
+    pub(super) refused_programs: SortedMap<ProgramId, ProgramRefusal>,
     /// Outcomes sent for its tasks, with the number of the message, until it has processed that
     /// message.
     outcomes_in_flight: SortedMap<Awaited, u64>,
     /// Orders that are not sent yet.
-    orders: Vec<Order>,
+    unsent_orders: Vec<Order>,
     /// Indices in `orders` at which a new message begins because the previous one is full.
     message_boundaries: Vec<usize>,
     /// Weighted size of the last of these messages, see [`Workers::order_sized`].
-    bundle_bytes: usize,
+    current_message_bytes: usize,
     /// Whether it is listed in `Workers::to_flush`.
-    to_flush: bool,
+    needs_flush: bool,
     /// When non-urgent orders are sent at the latest.
-    orders_due: Option<Instant>,
+    orders_due_at: Option<Instant>,
 }
 
 impl Worker {
     /// Whether it may be assigned work.
     pub(super) const fn is_usable(&self) -> bool {
-        self.present && !self.draining && !self.is_quarantined
+        self.is_present && !self.draining && !self.is_quarantined
     }
 
     /// Whether it can ever hold a task of this kind.
     pub(super) fn can_run(&self, need: &Resources, program: &Program) -> bool {
-        need.fits(&self.total)
-            && !self.refused.contains_key(&program.id)
+        need.fits(&self.capacity)
+            && !self.refused_programs.contains_key(&program.id)
             && program.platform.incompatibility(&self.platform).is_none()
     }
 
     /// The occupied slots, in thousandths of the worker's total.
     pub(super) fn load(&self) -> u32 {
-        let held = u64::from(self.held.cpus);
-        let total = u64::from(self.total.cpus.max(1));
+        let held = u64::from(self.occupied.cpus);
+        let total = u64::from(self.capacity.cpus.max(1));
         u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
     }
 
     /// The load at which a worker takes no more ranges. It is higher for `short` ones.
     pub(super) const fn load_limit(short: bool) -> u32 {
-        FULL_LOAD * if short { SHORT_PREFILL } else { PREFILL }
+        FULL_LOAD * if short { SHORT_RANGES_PER_SLOT } else { RANGES_PER_SLOT }
     }
 
     /// Slots in which it could start a task at once.
     pub(super) const fn idle_slots(&self) -> u32 {
-        if self.is_usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
+        if self.is_usable() { self.capacity.cpus.saturating_sub(self.occupied.cpus) } else { 0 }
     }
 
     /// Whether the worker can take another range of `need`, to run or to queue. Short ranges may
     /// queue deeper, unless every slot has a long-running one. With a `job`, the slots that other
     /// jobs lend to it count as free.
     pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
-        let queues = short && self.long_ranges < self.total.cpus;
-        self.has_room_at_depth(need, job, if queues { SHORT_PREFILL } else { PREFILL })
+        let queues = short && self.long_running_ranges < self.capacity.cpus;
+        self.has_room_at_depth(need, job, if queues { SHORT_RANGES_PER_SLOT } else { RANGES_PER_SLOT })
     }
 
     /// Whether `need` fits if each slot may hold `depth` ranges. Other resources are not
@@ -196,9 +196,9 @@ impl Worker {
         depth: u32,
     ) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
-        let slots = u64::from(depth) * u64::from(self.total.cpus);
+        let slots = u64::from(depth) * u64::from(self.capacity.cpus);
         fits(self.slots_held(job).into(), need.cpus.into(), slots)
-            && fits(self.held.memory_bytes, need.memory_bytes, self.total.memory_bytes)
+            && fits(self.occupied.memory_bytes, need.memory_bytes, self.capacity.memory_bytes)
             && self.has_custom_resources(need)
     }
 
@@ -206,7 +206,7 @@ impl Worker {
     pub(super) fn has_custom_resources(&self, need: &Resources) -> bool {
         need.custom.iter().all(|(name, need)| {
             let of = |all: &Resources| u64::from(all.custom.get(name).copied().unwrap_or(0));
-            *need == 0 || of(&self.held) + u64::from(*need) <= of(&self.total)
+            *need == 0 || of(&self.occupied) + u64::from(*need) <= of(&self.capacity)
         })
     }
 
@@ -238,12 +238,12 @@ impl Workers {
     }
 
     pub(super) fn is_present(&self, id: WorkerId) -> bool {
-        self.get(&id).is_some_and(|worker| worker.present)
+        self.get(&id).is_some_and(|worker| worker.is_present)
     }
 
     /// Whether a replica's worker is present and has not restarted.
     pub(super) fn is_replica_present(&self, replica: Replica) -> bool {
-        self.get(&replica.worker).is_some_and(|it| it.present && it.boot == replica.boot)
+        self.get(&replica.worker).is_some_and(|it| it.is_present && it.boot_id == replica.boot)
     }
 
     /// Whether a replica's worker is known to have restarted.
@@ -281,7 +281,7 @@ impl Workers {
     }
 
     /// The number of workers that a new leader still waits for. `None` once the wait is over.
-    pub(super) fn awaited_count(&self) -> Option<usize> {
+    pub(super) fn unregistered_count(&self) -> Option<usize> {
         self.awaiting_registration.as_ref().map(SortedSet::len)
     }
 
@@ -306,15 +306,15 @@ impl Workers {
         long_ranges: u32,
     ) {
         self.update(id, |worker| {
-            worker.held.add(need);
-            worker.long_ranges += long_ranges;
+            worker.occupied.add(need);
+            worker.long_running_ranges += long_ranges;
             worker.attempts.insert(attempt);
         });
     }
 
     /// Changes what an attempt holds from `before` to `after`, and adds `long_ranges` to the
     /// worker's number of long-running ranges.
-    pub(super) fn update_held(
+    pub(super) fn update_occupied(
         &mut self,
         id: WorkerId,
         before: &Resources,
@@ -322,23 +322,23 @@ impl Workers {
         long_ranges: i32,
     ) {
         self.update(id, |worker| {
-            worker.held.subtract(before);
-            worker.held.add(after);
-            worker.long_ranges = worker.long_ranges.strict_add_signed(long_ranges);
+            worker.occupied.subtract(before);
+            worker.occupied.add(after);
+            worker.long_running_ranges = worker.long_running_ranges.strict_add_signed(long_ranges);
         });
     }
 
     /// The boot ids of a worker's daemon before `boot`, and whether `boot` differs from the last
     /// one.
-    fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
+    fn boot_history(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
         let mut earlier_boots = worker.earlier_boots.clone();
-        let has_restarted = worker.boot != boot;
+        let has_restarted = worker.boot_id != boot;
         if has_restarted {
             if earlier_boots.len() == EARLIER_BOOTS_MAX {
                 earlier_boots.remove(0);
             }
-            earlier_boots.push(worker.boot);
+            earlier_boots.push(worker.boot_id);
         }
         (earlier_boots, has_restarted)
     }
@@ -348,7 +348,7 @@ impl Workers {
     }
 
     pub(super) fn is_draining(&self, worker: WorkerId) -> bool {
-        self.get(&worker).is_some_and(|worker_state| worker_state.present && worker_state.draining)
+        self.get(&worker).is_some_and(|worker_state| worker_state.is_present && worker_state.draining)
     }
 
     /// Replaces what is known of a worker, except its attempts.
@@ -356,48 +356,48 @@ impl Workers {
         let id = new.worker;
         // A worker that has lost its directory comes back with a new id and the same name.
         self.lost.retain(|worker, lost| *worker != id && lost.name != new.name);
-        let (held, long_ranges, attempts) = match self.get(&id) {
-            Some(worker) => (worker.held.clone(), worker.long_ranges, worker.attempts.clone()),
+        let (occupied, long_running_ranges, attempts) = match self.get(&id) {
+            Some(worker) => (worker.occupied.clone(), worker.long_running_ranges, worker.attempts.clone()),
             None => (Resources::cpus(0), 0, BTreeSet::new()),
         };
-        self.update(id, |worker| worker.present = false);
+        self.update(id, |worker| worker.is_present = false);
         self.remove_holder(id);
         self.forget_starting(id);
         self.leaving.remove(&id);
         self.by_id.insert(
             id,
             Box::new(Worker {
-                boot: new.boot,
+                boot_id: new.boot,
                 earlier_boots,
                 name: new.name.clone(),
                 platform: new.platform.clone(),
-                total: new.resources.clone(),
-                held,
+                capacity: new.resources.clone(),
+                occupied,
                 lent_slots: SortedMap::new(),
-                starting: SortedSet::new(),
-                long_ranges,
-                present: false,
+                starting_attempts: SortedSet::new(),
+                long_running_ranges,
+                is_present: false,
                 is_declared_lost: false,
                 draining: new.draining,
-                paths: None,
+                path_mode: None,
                 bad_disk: None,
                 is_quarantined: false,
                 last_seen: now,
-                last_message: 0,
-                last_heartbeat: 0,
-                last_message_at_heartbeat: 0,
-                batches: HashMap::default(),
+                last_sent_number: 0,
+                last_heartbeat_number: 0,
+                sent_number_at_heartbeat: 0,
+                held_batches: HashMap::default(),
                 attempts,
-                refused: SortedMap::new(),
+                refused_programs: SortedMap::new(),
                 outcomes_in_flight: SortedMap::new(),
-                orders: Vec::new(),
+                unsent_orders: Vec::new(),
                 message_boundaries: Vec::new(),
-                bundle_bytes: 0,
-                to_flush: self.to_flush.contains(&id),
-                orders_due: None,
+                current_message_bytes: 0,
+                needs_flush: self.to_flush.contains(&id),
+                orders_due_at: None,
             }),
         );
-        self.update(id, |worker| worker.present = true);
+        self.update(id, |worker| worker.is_present = true);
     }
 
     /// Changes a worker, and updates the slot counts and its entries in the classes.
@@ -405,7 +405,7 @@ impl Workers {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
         let was = worker.is_usable();
         let old = worker.load();
-        let slots = worker.total.cpus;
+        let slots = worker.capacity.cpus;
         self.idle_slots -= worker.idle_slots();
         change(worker);
         self.idle_slots += worker.idle_slots();
@@ -417,7 +417,7 @@ impl Workers {
                 self.classes.remove_worker(id, old);
             }
             (false, true) => {
-                self.slots += worker.total.cpus;
+                self.slots += worker.capacity.cpus;
                 self.classes.add_worker(id, worker);
             }
             (false, false) => {}
@@ -427,12 +427,12 @@ impl Workers {
     /// Changes which tasks a worker can run, and recomputes its classes.
     fn update_capabilities(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.get(&id) else { return };
-        let present = worker.present;
-        self.update(id, |worker| worker.present = false);
+        let present = worker.is_present;
+        self.update(id, |worker| worker.is_present = false);
         if let Some(worker) = self.by_id.get_mut(&id) {
             change(worker);
         }
-        self.update(id, |worker| worker.present = present);
+        self.update(id, |worker| worker.is_present = present);
     }
 
     /// Stops giving a program to a worker for a while.
@@ -443,24 +443,24 @@ impl Workers {
         program: ProgramId,
         cause: Cause,
     ) {
-        let refusal = Refusal { cause, until: now + REFUSAL_PERIOD };
-        self.update_capabilities(id, |worker| _ = worker.refused.insert(program, refusal));
+        let refusal = ProgramRefusal { cause, until: now + REFUSAL_PERIOD };
+        self.update_capabilities(id, |worker| _ = worker.refused_programs.insert(program, refusal));
     }
 
     /// Lets a new job try a refused program. All Python programs of one interpreter are the same to
     /// the cluster.
     pub(super) fn forget_refusals_of(&mut self, program: ProgramId) {
-        let refusing = self.iter().filter(|(_, worker)| worker.refused.contains_key(&program));
+        let refusing = self.iter().filter(|(_, worker)| worker.refused_programs.contains_key(&program));
         for id in refusing.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.update_capabilities(id, |worker| _ = worker.refused.remove(&program));
+            self.update_capabilities(id, |worker| _ = worker.refused_programs.remove(&program));
         }
     }
 
     fn expire_refusals(&mut self, now: Instant, id: WorkerId) {
-        let over = |refusal: &Refusal| refusal.until <= now;
-        if self.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
+        let over = |refusal: &ProgramRefusal| refusal.until <= now;
+        if self.get(&id).is_some_and(|worker| worker.refused_programs.values().any(over)) {
             self.update_capabilities(id, |worker| {
-                worker.refused.retain(|_, refusal| !over(refusal));
+                worker.refused_programs.retain(|_, refusal| !over(refusal));
             });
         }
     }

@@ -28,24 +28,24 @@ pub(super) struct NewJob {
     pub(super) program: Program,
     pub(super) name: String,
     /// The retention period in milliseconds, if the job is detached.
-    pub(super) detached: Option<u64>,
+    pub(super) detached_retention_ms: Option<u64>,
 }
 
 /// The fields of a `Command::OpenBatch` that describe the batch.
 pub(super) struct NewBatch {
     pub(super) sequence: u32,
-    pub(super) call: u32,
+    pub(super) call_number: u32,
     pub(super) job: JobId,
     pub(super) spec: Arc<BatchSpec>,
-    pub(super) kept: bool,
+    pub(super) keeps_outcomes: bool,
     pub(super) context: Bytes,
 }
 
 /// The tasks that a `Command::OpenBatch` carries.
-pub(super) struct FirstTasks<'a> {
+pub(super) struct InitialTasks<'a> {
     pub(super) tasks: u32,
     /// Their argument segment.
-    pub(super) bytes: Bytes,
+    pub(super) argument_segment: Bytes,
     pub(super) sealed: bool,
     pub(super) dependencies: &'a [Dependency],
 }
@@ -65,18 +65,18 @@ impl State {
         &mut self,
         session: SessionId,
         request: RequestId,
-        low: RequestId,
+        low_water_mark: RequestId,
         new: NewJob,
         out: &mut Vec<Effect>,
     ) {
-        let NewJob { program, name, detached } = new;
+        let NewJob { program, name, detached_retention_ms } = new;
         let Some(session_state) = self.sessions.get_mut(&session) else { return };
-        session_state.replies = session_state.replies.split_off(&low);
+        session_state.replies = session_state.replies.split_off(&low_water_mark);
         if let Some(job) = session_state.replies.get(&request) {
             out.push(Effect::JobOpened { session, request, job: *job });
             return;
         }
-        if request < low {
+        if request < low_water_mark {
             return;
         }
         if session_state.replies.len() >= SESSION_REPLIES_MAX {
@@ -90,12 +90,12 @@ impl State {
         self.next_job.0 += 1;
         session_state.replies.insert(request, job);
         let owner = session_state.owner.clone();
-        let specs = Vec::new();
+        let interned_specs = Vec::new();
         let equal_calls = BTreeMap::new();
-        let detached = detached.map(Detached::new);
+        let detached = detached_retention_ms.map(Detached::new);
         let cancelled = None;
         let opened =
-            Job { session, request, owner, name, program, specs, equal_calls, detached, cancelled };
+            Job { session, request, owner, name, program, interned_specs, equal_calls, detached, cancelled };
         self.jobs.insert(job, opened);
         self.open_summary(job);
         out.push(Effect::JobOpened { session, request, job });
@@ -109,10 +109,10 @@ impl State {
         new: NewBatch,
         out: &mut Vec<Effect>,
     ) -> bool {
-        let NewBatch { sequence, call, job, spec, kept, context } = new;
+        let NewBatch { sequence, call_number, job, spec, keeps_outcomes, context } = new;
         let Some(session_state) = self.sessions.get_mut(&session) else { return false };
-        if session_state.opened.contains(sequence) && !crate::planted("batch_opened_twice") {
-            out.push(Effect::Repeated { batch });
+        if session_state.opened_sequences.contains(sequence) && !crate::planted("batch_opened_twice") {
+            out.push(Effect::DuplicateSubmission { batch });
             return false;
         }
         let Some(owner) = self.jobs.get_mut(&job).filter(|owner| owner.session == session) else {
@@ -130,20 +130,20 @@ impl State {
         }
         // A client that opens a batch has received its job's id, so that reply can go.
         session_state.replies.remove(&owner.request);
-        session_state.opened.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
+        session_state.opened_sequences.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
         let spec = owner.intern_spec(spec);
-        let kept = kept || owner.detached.is_some();
+        let keeps_outcomes = keeps_outcomes || owner.detached.is_some();
         owner.adjust_open_batches(true);
         let mut opened = Batch {
             job,
             sequence,
-            call,
-            tasks: 0,
+            call_number,
+            task_count: 0,
             spec,
-            opened_at: self.at,
+            opened_at: self.applied_at,
             arguments: SmallVec::new(),
             sealed: false,
-            kept,
+            keeps_outcomes,
             progress: None,
         };
         if !context.is_empty() {
@@ -157,19 +157,19 @@ impl State {
     }
 
     /// Adds the first tasks to a batch that was just opened.
-    pub(super) fn add_first_tasks(
+    pub(super) fn add_initial_tasks(
         &mut self,
         batch: BatchId,
-        first: FirstTasks<'_>,
+        first: InitialTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
-        let FirstTasks { tasks, bytes, sealed, dependencies } = first;
+        let InitialTasks { tasks, argument_segment, sealed, dependencies } = first;
         let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if tasks > 0 {
-            batch_state.append_tasks(segment, TaskRange::new(0, tasks), bytes.len(), 0);
+            batch_state.append_tasks(segment, TaskRange::new(0, tasks), argument_segment.len(), 0);
             self.next_segment.0 += 1;
-            out.push(Effect::StoreSegment { segment, bytes: bytes.clone() });
+            out.push(Effect::StoreSegment { segment, bytes: argument_segment.clone() });
         }
         batch_state.sealed = sealed;
         let over = batch_state.is_over();
@@ -181,8 +181,8 @@ impl State {
         }
         let job = self.batches.get(&batch).and_then(|batch_state| self.job_of(batch_state));
         match job.and_then(|job| job.cancelled.clone()) {
-            Some(rest) => self.stop(batch, rest, out),
-            None => self.merge_equal_calls(batch, TaskRange::new(0, tasks), bytes, out),
+            Some(rest) => self.stop_batch(batch, rest, out),
+            None => self.merge_equal_calls(batch, TaskRange::new(0, tasks), argument_segment, out),
         }
     }
 
@@ -192,23 +192,23 @@ impl State {
         &mut self,
         session: SessionId,
         batch: BatchId,
-        first: FirstTasks<'_>,
+        first: InitialTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
-        let FirstTasks { tasks, bytes, sealed, dependencies } = first;
+        let InitialTasks { tasks, argument_segment, sealed, dependencies } = first;
         let job = self.batches.get(&batch).and_then(|batch_state| self.job_of(batch_state));
         if job.is_none_or(|job| job.session != session) {
             return;
         }
         if tasks > 0 {
-            self.append(batch, 0, tasks, bytes, dependencies, out);
+            self.append_to_batch(batch, 0, tasks, argument_segment, dependencies, out);
         }
         if sealed {
             self.seal(batch, tasks, out);
         }
     }
 
-    pub(super) fn append(
+    pub(super) fn append_to_batch(
         &mut self,
         batch: BatchId,
         first: u32,
@@ -217,12 +217,12 @@ impl State {
         dependencies: &[Dependency],
         out: &mut Vec<Effect>,
     ) {
-        let at = self.at;
+        let at = self.applied_at;
         let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let Some(end) = first.checked_add(tasks).filter(|_| tasks > 0) else { return };
-        if batch_state.tasks != first || batch_state.sealed || batch_state.stopped().is_some() {
-            out.push(Effect::Repeated { batch });
+        if batch_state.task_count != first || batch_state.sealed || batch_state.stop_reason().is_some() {
+            out.push(Effect::DuplicateSubmission { batch });
             return;
         }
         let range = TaskRange::new(first, end);
@@ -236,20 +236,20 @@ impl State {
         self.link_dependencies(batch, range, dependencies);
         self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::StoreSegment { segment, bytes: bytes.clone() });
-        out.push(Effect::Appended { batch, range });
+        out.push(Effect::TasksAppended { batch, range });
         self.merge_equal_calls(batch, range, bytes, out);
     }
 
     pub(super) fn seal(&mut self, batch: BatchId, tasks: u32, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
-        if batch_state.sealed || batch_state.tasks != tasks {
-            out.push(Effect::Repeated { batch });
+        if batch_state.sealed || batch_state.task_count != tasks {
+            out.push(Effect::DuplicateSubmission { batch });
             return;
         }
         batch_state.sealed = true;
-        let stopped = batch_state.stopped().is_some();
+        let stopped = batch_state.stop_reason().is_some();
         let over = batch_state.is_over();
-        out.push(Effect::Sealed { batch });
+        out.push(Effect::BatchSealed { batch });
         if over && !stopped {
             self.end_batch(batch, out);
         }
@@ -257,25 +257,25 @@ impl State {
 
     /// Counts a try against a task, at most once per attempt, and sets the earliest time of its
     /// next try.
-    pub(super) fn charge(
+    pub(super) fn count_try(
         &mut self,
         batch: BatchId,
         index: u32,
         attempt: AttemptId,
-        charge: RerunReason,
+        reason: RerunReason,
         not_before: ClusterTime,
         out: &mut Vec<Effect>,
     ) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
-        if index >= batch_state.tasks
+        if index >= batch_state.task_count
             || batch_state.has_ended(index)
-            || batch_state.stopped().is_some()
+            || batch_state.stop_reason().is_some()
         {
             return;
         }
-        let exception = batch_state.progress_mut().try_counts.entry(index).or_default();
-        let is_new = attempt > exception.last_charged;
-        match charge {
+        let counts = batch_state.progress_mut().try_counts.entry(index).or_default();
+        let is_new = attempt > counts.last_counted_attempt;
+        match reason {
             RerunReason::ReturnedUnstarted => {}
             RerunReason::Failure
             | RerunReason::KilledExecutor
@@ -283,31 +283,31 @@ impl State {
             | RerunReason::SuspectedOfCrash
             | RerunReason::NextRound
                 if !is_new => {}
-            RerunReason::Failure => exception.failures = exception.failures.saturating_add(1),
-            RerunReason::KilledExecutor => exception.deaths = exception.deaths.saturating_add(1),
-            RerunReason::WorkerLost => exception.losses = exception.losses.saturating_add(1),
-            RerunReason::SuspectedOfCrash => exception.suspect = true,
-            RerunReason::NextRound => exception.end_round(),
+            RerunReason::Failure => counts.failures = counts.failures.saturating_add(1),
+            RerunReason::KilledExecutor => counts.executor_deaths = counts.executor_deaths.saturating_add(1),
+            RerunReason::WorkerLost => counts.worker_losses = counts.worker_losses.saturating_add(1),
+            RerunReason::SuspectedOfCrash => counts.is_crash_suspect = true,
+            RerunReason::NextRound => counts.end_round(),
         }
-        if charge != RerunReason::ReturnedUnstarted {
-            exception.last_charged = exception.last_charged.max(attempt);
+        if reason != RerunReason::ReturnedUnstarted {
+            counts.last_counted_attempt = counts.last_counted_attempt.max(attempt);
         }
-        exception.not_before = exception.not_before.max(not_before);
+        counts.not_before = counts.not_before.max(not_before);
         batch_state.remove_from_started(index);
-        if charge == RerunReason::NextRound && is_new {
+        if reason == RerunReason::NextRound && is_new {
             // The next round makes its own calls, so those of this round are released.
             let one = TaskRange::new(index, index + 1);
             self.release_children(batch, one, SurvivingChildren::FromAttempt(attempt));
         }
         if is_new
             && matches!(
-                charge,
+                reason,
                 RerunReason::Failure | RerunReason::KilledExecutor | RerunReason::WorkerLost
             )
         {
             self.update_counts(batch, |counts| counts.retries += 1);
         }
-        out.push(Effect::Charged { batch, index });
+        out.push(Effect::TryCounted { batch, index });
     }
 
     pub(super) fn record_start(
@@ -317,25 +317,25 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
-        if batch_state.stopped().is_some() || batch_state.unfinished(started.range).is_empty() {
+        if batch_state.stop_reason().is_some() || batch_state.unfinished(started.range).is_empty() {
             return;
         }
-        batch_state.progress_mut().started.push(started);
+        batch_state.progress_mut().started_ranges.push(started);
         let StartedRange { attempt, worker, range } = started;
-        out.push(Effect::Started { batch, attempt, worker, range });
+        out.push(Effect::StartCommitted { batch, attempt, worker, range });
     }
 }
 
 impl Job {
     /// Interns `spec`: returns an equal recent specification, or remembers this one.
     pub(super) fn intern_spec(&mut self, spec: Arc<BatchSpec>) -> Arc<BatchSpec> {
-        if let Some(equal) = self.specs.iter().find(|other| **other == spec) {
+        if let Some(equal) = self.interned_specs.iter().find(|other| **other == spec) {
             return equal.clone();
         }
-        if self.specs.len() >= INTERNED_SPECS_MAX {
-            self.specs.remove(0);
+        if self.interned_specs.len() >= INTERNED_SPECS_MAX {
+            self.interned_specs.remove(0);
         }
-        self.specs.push(spec.clone());
+        self.interned_specs.push(spec.clone());
         spec
     }
 }
@@ -349,12 +349,12 @@ impl Batch {
         bytes: usize,
         after_ms: u64,
     ) {
-        self.tasks = range.end;
+        self.task_count = range.end;
         self.arguments.push(ArgumentSegment {
             segment,
             tasks: range,
-            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
-            after_ms: u32::try_from(after_ms).unwrap_or(u32::MAX),
+            size_bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            appended_after_ms: u32::try_from(after_ms).unwrap_or(u32::MAX),
         });
     }
 
@@ -371,7 +371,7 @@ impl Batch {
             };
             parts.map(|range| StartedRange { range, ..*started })
         };
-        progress.started.update(|started| {
+        progress.started_ranges.update(|started| {
             let rest = started.iter().flat_map(without);
             *started = rest.filter(|started| !started.range.is_empty()).collect();
         });

@@ -12,7 +12,7 @@ use crate::Effect;
 
 impl State {
     /// The session that holds the arrays put by a job's program. `None` for a detached job.
-    pub fn holder_for(&self, job: JobId) -> Option<SessionId> {
+    pub fn array_holder(&self, job: JobId) -> Option<SessionId> {
         self.jobs.get(&job).filter(|job| job.detached.is_none()).map(|job| job.session)
     }
 
@@ -22,7 +22,7 @@ impl State {
     pub(super) fn record_call_arrays(
         &mut self,
         batch: BatchId,
-        new: bool,
+        is_new: bool,
         worker: WorkerId,
         mut arrays: Vec<(BlobRef, bool)>,
         out: &mut Vec<Effect>,
@@ -32,15 +32,15 @@ impl State {
         }
         arrays.sort_unstable();
         arrays.dedup_by_key(|(blob, _)| blob.id);
-        if new {
+        if is_new {
             let Some(batch_state) = self.batches.get_mut(&batch).filter(|it| !it.is_over()) else {
                 return;
             };
             *batch_state.links_mut().arrays = arrays.iter().map(|(blob, _)| *blob).collect();
         }
         let holder =
-            self.batches.get(&batch).and_then(|batch_state| self.holder_for(batch_state.job));
-        out.push(Effect::CalledWithArrays { holder, worker, arrays, new });
+            self.batches.get(&batch).and_then(|batch_state| self.array_holder(batch_state.job));
+        out.push(Effect::CalledWithArrays { holder, worker, arrays, is_new });
     }
 
     /// Releases the arrays of a call that is over.
@@ -52,8 +52,8 @@ impl State {
         let arrays = core::mem::take(&mut batch_state.links_mut().arrays);
         let arrays = arrays.iter().map(|blob| blob.id).collect();
         let holder =
-            self.batches.get(&batch).and_then(|batch_state| self.holder_for(batch_state.job));
-        out.push(Effect::CallsEnded { holder, arrays });
+            self.batches.get(&batch).and_then(|batch_state| self.array_holder(batch_state.job));
+        out.push(Effect::CallArraysReleased { holder, arrays });
     }
 
     /// The arrays of all unfinished calls, once per call, each with its job's
@@ -61,7 +61,7 @@ impl State {
     pub fn arrays_of_calls(&self) -> impl Iterator<Item = (Option<SessionId>, &BlobRef)> {
         self.batches.values().flat_map(|batch: &Batch| {
             let arrays = batch.links().into_iter().flat_map(|links| links.arrays.iter());
-            arrays.map(|blob| (self.holder_for(batch.job), blob))
+            arrays.map(|blob| (self.array_holder(batch.job), blob))
         })
     }
 }

@@ -26,9 +26,9 @@ pub struct Batch {
     /// number.
     pub sequence: u32,
     /// The `sequence` of its call's first batch.
-    pub call: u32,
+    pub call_number: u32,
     /// Tasks so far.
-    pub tasks: u32,
+    pub task_count: u32,
     pub spec: Arc<BatchSpec>,
     /// When it was opened.
     pub opened_at: ClusterTime,
@@ -38,7 +38,7 @@ pub struct Batch {
     pub sealed: bool,
     /// Whether its outcomes stay until it is forgotten, because tasks or handles refer to its
     /// tasks.
-    pub kept: bool,
+    pub keeps_outcomes: bool,
     /// The batch's outcomes, tries and links. Allocated when first needed.
     pub progress: Option<Box<Progress>>,
 }
@@ -49,9 +49,9 @@ pub struct ArgumentSegment {
     pub segment: SegmentId,
     pub tasks: TaskRange,
     /// The segment's length.
-    pub bytes: u32,
+    pub size_bytes: u32,
     /// When it was appended, in milliseconds after the batch was opened.
-    pub after_ms: u32,
+    pub appended_after_ms: u32,
 }
 
 /// The outcomes, tries and links of a batch.
@@ -62,15 +62,15 @@ pub struct Progress {
     /// Tasks that have ended.
     pub ended: RangeSet,
     /// How many ended tasks have no value, including those whose function returned an error.
-    pub failed: u32,
+    pub failed_count: u32,
     /// How many of the failed tasks count for `fail_after`.
     pub counted_failures: u32,
     /// Outcome segments in the order of their commit, from `dropped` on.
     pub outcomes: SmallVec<[OutcomeSegment; 1]>,
     /// How many outcome segments were dropped after being consumed. Kept batches drop none.
-    pub dropped: u32,
+    pub dropped_segments: u32,
     /// How many outcome segments the client has consumed.
-    pub acknowledged: u32,
+    pub acknowledged_segments: u32,
     /// Whether no client reads the batch any more. It is removed once nothing pins it.
     pub has_no_reader: bool,
     /// Bytes of outcomes that the client has not consumed.
@@ -78,7 +78,7 @@ pub struct Progress {
     /// Tasks that were tried before.
     pub try_counts: LazyBox<BTreeMap<u32, TryCounts>>,
     /// Ranges that must not run twice and are with a worker.
-    pub started: LazyBox<Vec<StartedRange>>,
+    pub started_ranges: LazyBox<Vec<StartedRange>>,
     /// Set if the batch was stopped early.
     pub stopped: Option<Box<StopReason>>,
     /// Results of tasks below this index are not cached, because the cache was cleared after their
@@ -100,15 +100,15 @@ pub struct StopReason {
 pub struct OutcomeSegment {
     pub segment: SegmentId,
     /// The task of the segment's first row.
-    pub first: u32,
+    pub first_task: u32,
     /// The tasks whose outcomes were accepted from the segment.
     pub tasks: TaskRange,
     /// The attempt that produced them. The default (lowest) id if the tasks did not run.
     pub attempt: AttemptId,
     /// These tasks' approximate share of the segment's bytes.
-    pub bytes: u32,
+    pub size_bytes: u32,
     /// Whether this is the last record that refers to the segment.
-    pub last: bool,
+    pub is_last_reference: bool,
 }
 
 /// The counts of a task's earlier tries.
@@ -117,43 +117,43 @@ pub struct TryCounts {
     /// Times the function failed.
     pub failures: u32,
     /// How many executors died while running the task.
-    pub deaths: u8,
+    pub executor_deaths: u8,
     /// Workers that were lost while it ran.
-    pub losses: u8,
+    pub worker_losses: u8,
     /// For a task that runs in rounds until it has a result: its tries up to and including the last
     /// successful round.
-    pub rounds: u32,
+    pub tries_in_past_rounds: u32,
     /// Whether it must run alone, because it was one of several running when its executor died.
-    pub suspect: bool,
+    pub is_crash_suspect: bool,
     /// The earliest time of the next try.
     pub not_before: ClusterTime,
     /// The newest attempt that was counted.
-    pub last_charged: AttemptId,
+    pub last_counted_attempt: AttemptId,
 }
 
 impl TryCounts {
     /// Whether the task was ever started, as far as is known.
     pub const fn was_tried(&self) -> bool {
-        self.suspect || self.rounds > 0 || self.tries() > 0
+        self.is_crash_suspect || self.tries_in_past_rounds > 0 || self.failed_tries() > 0
     }
 
     /// Whether it has failed or killed its executor since its last round.
     pub const fn has_failed(&self) -> bool {
-        self.failures > 0 || self.deaths > 0
+        self.failures > 0 || self.executor_deaths > 0
     }
 
     /// How often it was tried since its last round.
-    const fn tries(&self) -> u32 {
-        self.failures + self.deaths as u32 + self.losses as u32
+    const fn failed_tries(&self) -> u32 {
+        self.failures + self.executor_deaths as u32 + self.worker_losses as u32
     }
 
     /// Records a successful round, and resets the counts of failures.
     pub(super) const fn end_round(&mut self) {
-        self.rounds = self.rounds.saturating_add(self.tries() + 1);
+        self.tries_in_past_rounds = self.tries_in_past_rounds.saturating_add(self.failed_tries() + 1);
         self.failures = 0;
-        self.deaths = 0;
-        self.losses = 0;
-        self.suspect = false;
+        self.executor_deaths = 0;
+        self.worker_losses = 0;
+        self.is_crash_suspect = false;
     }
 }
 
@@ -184,7 +184,7 @@ impl Batch {
     }
 
     /// Why the batch was stopped early, if it was.
-    pub fn stopped(&self) -> Option<&StopReason> {
+    pub fn stop_reason(&self) -> Option<&StopReason> {
         self.progress()?.stopped.as_deref()
     }
 
@@ -210,12 +210,12 @@ impl Batch {
 
     /// Whether nothing more of it will run.
     pub fn is_over(&self) -> bool {
-        self.stopped().is_some()
+        self.stop_reason().is_some()
             || self.sealed
-                && (self.tasks == 0
+                && (self.task_count == 0
                     || self
                         .progress()
-                        .is_some_and(|p| p.ended.covers(TaskRange::new(0, self.tasks))))
+                        .is_some_and(|p| p.ended.covers(TaskRange::new(0, self.task_count))))
     }
 
     /// Whether any of its tasks was forwarded: it returned an execution, or is the same as another
@@ -233,30 +233,30 @@ impl Batch {
     /// Whether a retried caller makes this call anew: it is over, some task has no value, and it
     /// may run twice.
     pub fn is_repeated_on_retry(&self) -> bool {
-        let failed = self.progress().is_some_and(|progress| progress.failed > 0);
-        self.is_over() && (failed || self.stopped().is_some()) && self.spec.policy.idempotent
+        let failed = self.progress().is_some_and(|progress| progress.failed_count > 0);
+        self.is_over() && (failed || self.stop_reason().is_some()) && self.spec.policy.idempotent
     }
 
     /// Whether it is over and nobody reads it.
-    pub(super) fn is_done(&self) -> bool {
+    pub(super) fn is_over_without_reader(&self) -> bool {
         self.is_over() && self.progress().is_some_and(|progress| progress.has_no_reader)
     }
 
     /// How many outcome segments it has had.
-    pub fn outcome_segments(&self) -> u32 {
-        self.progress().map_or(0, |p| p.dropped + p.outcomes.len() as u32)
+    pub fn outcome_segment_count(&self) -> u32 {
+        self.progress().map_or(0, |p| p.dropped_segments + p.outcomes.len() as u32)
     }
 
     /// Its outcome segment with this number, unless that is dropped or does not exist yet.
     pub fn outcome_segment(&self, number: u32) -> Option<&OutcomeSegment> {
         let progress = self.progress()?;
-        progress.outcomes.get(number.checked_sub(progress.dropped)? as usize)
+        progress.outcomes.get(number.checked_sub(progress.dropped_segments)? as usize)
     }
 
     /// Whether a task called it with several tasks at once. Such a batch is read by outcome
     /// segment, not by task.
     pub fn is_read_in_segments(&self) -> bool {
-        self.tasks > 1 && self.depth() > 0
+        self.task_count > 1 && self.depth() > 0
     }
 
     /// The tasks of `range` that have not ended, in order.
@@ -282,9 +282,9 @@ impl Batch {
     }
 
     /// The number of a task's next try, counted from 1.
-    pub fn next_try(&self, index: u32) -> u32 {
-        let exception = self.try_counts(index);
-        1 + exception.rounds + exception.tries()
+    pub fn next_try_number(&self, index: u32) -> u32 {
+        let counts = self.try_counts(index);
+        1 + counts.tries_in_past_rounds + counts.failed_tries()
     }
 }
 

@@ -21,11 +21,11 @@ const RETAINED_CAPACITY: usize = 1024;
 pub struct Batches {
     list: Vec<(BatchId, Batch)>,
     /// Indices into the list, by the hash of the id.
-    table: HashTable<u32>,
+    positions: HashTable<u32>,
 }
 
 /// An id is a hash already. It is mixed just enough that sequential ids spread too.
-fn hash(id: &BatchId) -> u64 {
+fn hash_id(id: &BatchId) -> u64 {
     let number = u128::from_le_bytes(id.0);
     let folded = (number >> 64) as u64 ^ (number as u64).rotate_left(32);
     folded.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32)
@@ -33,7 +33,7 @@ fn hash(id: &BatchId) -> u64 {
 
 impl Batches {
     fn position(&self, id: &BatchId) -> Option<usize> {
-        let found = self.table.find(hash(id), |place| self.list[*place as usize].0 == *id)?;
+        let found = self.positions.find(hash_id(id), |place| self.list[*place as usize].0 == *id)?;
         Some(*found as usize)
     }
 
@@ -81,26 +81,26 @@ impl Batches {
             *batch_state = batch;
             return;
         }
-        let Self { list, table } = self;
+        let Self { list, positions } = self;
         let place = u32::try_from(list.len()).unwrap_or(u32::MAX);
         list.push((id, batch));
-        table.insert_unique(hash(&id), place, |place| hash(&list[*place as usize].0));
+        positions.insert_unique(hash_id(&id), place, |place| hash_id(&list[*place as usize].0));
     }
 
     /// Removes a batch, and shrinks the list if it is mostly empty.
     pub(super) fn remove(&mut self, id: &BatchId) -> Option<Batch> {
-        let Self { list, table } = self;
+        let Self { list, positions } = self;
         let same = |place: &u32| list[*place as usize].0 == *id;
-        let (place, _) = table.find_entry(hash(id), same).ok()?.remove();
+        let (place, _) = positions.find_entry(hash_id(id), same).ok()?.remove();
         let last = list.len() - 1;
-        let moved = hash(&list[last].0);
-        if let Some(of_last) = table.find_mut(moved, |place| *place as usize == last) {
+        let moved = hash_id(&list[last].0);
+        if let Some(of_last) = positions.find_mut(moved, |place| *place as usize == last) {
             *of_last = place;
         }
         let (_, gone) = list.swap_remove(place as usize);
         if list.capacity() > RETAINED_CAPACITY && list.capacity() / 4 > list.len() {
             list.shrink_to(list.len() * 2);
-            table.shrink_to(list.len() * 2, |place| hash(&list[*place as usize].0));
+            positions.shrink_to(list.len() * 2, |place| hash_id(&list[*place as usize].0));
         }
         Some(gone)
     }
@@ -175,13 +175,13 @@ mod tests {
         Batch {
             job: JobId(0),
             sequence,
-            call: sequence,
-            tasks: 0,
+            call_number: sequence,
+            task_count: 0,
             spec,
             opened_at: ClusterTime(0),
             arguments: SmallVec::new(),
             sealed: false,
-            kept: false,
+            keeps_outcomes: false,
             progress: None,
         }
     }
@@ -226,7 +226,7 @@ mod tests {
         }
         assert!(
             batches.list.capacity() <= RETAINED_CAPACITY
-                && batches.table.capacity() <= 2 * RETAINED_CAPACITY
+                && batches.positions.capacity() <= 2 * RETAINED_CAPACITY
         );
         for number in 19_990..20_000 {
             assert_eq!(batches[&id(number)].sequence, number);

@@ -33,23 +33,23 @@ impl State {
             alone.remove(TaskRange::new(*index, *index + 1));
         }
         for part in alone.iter() {
-            self.end_tasks(batch, part, failed, out);
+            self.fail_and_cancel(batch, part, failed, out);
         }
         for index in shared {
             if let Some(TaskId { batch, index }) = self.withdraw_interest(TaskId { batch, index }) {
-                self.end_tasks(batch, TaskRange::new(index, index + 1), failed, out);
+                self.fail_and_cancel(batch, TaskRange::new(index, index + 1), failed, out);
             }
         }
     }
 
-    fn end_tasks(
+    fn fail_and_cancel(
         &mut self,
         batch: BatchId,
         range: TaskRange,
         failed: &Failed,
         out: &mut Vec<Effect>,
     ) {
-        self.fail(batch, range, failed, out);
+        self.fail_tasks(batch, range, failed, out);
         out.push(Effect::TasksCancelled { batch, range });
     }
 
@@ -57,16 +57,16 @@ impl State {
     /// it: `task` itself, the task that it is the same as, or its own call that it was forwarded
     /// to.
     fn withdraw_interest(&mut self, task: TaskId) -> Option<TaskId> {
-        let (end, status) = self.follow(task);
+        let (end, status) = self.follow_forwards(task);
         if status != TaskStatus::Unfinished {
             return None;
         }
-        let is_its = end == task || self.is_descendant_of(end, task);
+        let is_owned = end == task || self.is_descendant_of(end, task);
         let wanted = self.batches.get(&end.batch)?.links().map(|links| &links.wanted_by);
         let Some(wanted) = wanted.and_then(|wanted| wanted.get(&end.index)) else {
-            return is_its.then_some(end);
+            return is_owned.then_some(end);
         };
-        let theirs: Vec<TaskId> = match wanted.contains(&task) {
+        let withdrawn: Vec<TaskId> = match wanted.contains(&task) {
             true => [task].into(),
             // It is one of the calls of `task`, not `task` itself, that was merged into `end`.
             false => {
@@ -74,7 +74,7 @@ impl State {
             }
         };
         let left = self.batches.get_mut(&end.batch)?.links_mut().wanted_by.get_mut(&end.index)?;
-        for one in &theirs {
+        for one in &withdrawn {
             left.remove(one);
         }
         left.is_empty().then_some(end)

@@ -33,10 +33,10 @@ impl State {
             dependencies,
             arrays,
         } = child;
-        let mut called = Effect::Called { batch, attempt, worker, new: false };
+        let mut called = Effect::ChildCallCommitted { batch, attempt, worker, is_new: false };
         let caller = self.batches.get(&parent.batch).filter(|caller| {
-            let waits = caller.stopped().is_none() && !caller.has_ended(parent.index);
-            parent.index < caller.tasks && waits
+            let waits = caller.stop_reason().is_none() && !caller.has_ended(parent.index);
+            parent.index < caller.task_count && waits
         });
         let Some(caller) = caller else { return out.push(called) };
         let job = caller.job;
@@ -56,31 +56,31 @@ impl State {
             self.record_call_arrays(batch, false, worker, arrays, out);
             return out.push(called);
         }
-        let Some(job_known) = self.jobs.get_mut(&job) else { return out.push(called) };
-        let spec = job_known.intern_spec(spec);
-        job_known.adjust_open_batches(true);
+        let Some(job_state) = self.jobs.get_mut(&job) else { return out.push(called) };
+        let spec = job_state.intern_spec(spec);
+        job_state.adjust_open_batches(true);
         let mut opened = Batch {
             job,
             sequence,
-            call: call_number,
-            tasks: 0,
+            call_number,
+            task_count: 0,
             spec,
-            opened_at: self.at,
+            opened_at: self.applied_at,
             arguments: SmallVec::new(),
             sealed: true,
-            kept: true,
+            keeps_outcomes: true,
             progress: None,
         };
         let range = TaskRange::new(0, tasks);
-        let name = self.new_segment_id();
-        opened.append_tasks(name, range, segment.bytes.len(), 0);
+        let segment_id = self.new_segment_id();
+        opened.append_tasks(segment_id, range, segment.bytes.len(), 0);
         opened.links_mut().parent =
             Some(Parent { task: parent, attempt, depth, is_released: false });
         opened.progress_mut().has_no_reader = true;
         if !context.bytes.is_empty() {
-            let name = self.new_segment_id();
-            opened.progress_mut().context = Some(name);
-            out.push(Effect::StoreSegment { segment: name, bytes: context.bytes });
+            let segment_id = self.new_segment_id();
+            opened.progress_mut().context = Some(segment_id);
+            out.push(Effect::StoreSegment { segment: segment_id, bytes: context.bytes });
         }
         self.batches.insert(batch, opened);
         self.take_early_pins(batch);
@@ -92,9 +92,9 @@ impl State {
         self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
         // This must precede `Called`: once its worker has that confirmation, the caller may end.
         self.record_call_arrays(batch, true, worker, arrays, out);
-        out.push(Effect::StoreSegment { segment: name, bytes: segment.bytes.clone() });
-        if let Effect::Called { new, .. } = &mut called {
-            *new = true;
+        out.push(Effect::StoreSegment { segment: segment_id, bytes: segment.bytes.clone() });
+        if let Effect::ChildCallCommitted { is_new, .. } = &mut called {
+            *is_new = true;
         }
         out.push(called);
         self.merge_equal_calls(batch, range, segment.bytes, out);

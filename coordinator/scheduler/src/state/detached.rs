@@ -19,7 +19,7 @@ pub struct Detached {
     /// The number of its batches that are not over.
     pub open_batches: u32,
     /// When the last batch ended or the last client left, whichever is later.
-    pub ended_at: ClusterTime,
+    pub retention_start: ClusterTime,
     /// Whether a client has attached with `AttachJob`, as opposed to opening the job.
     pub was_attached: bool,
     /// Blobs that workers keep for it.
@@ -28,15 +28,15 @@ pub struct Detached {
 
 impl Detached {
     pub(super) fn new(retention_ms: u64) -> Self {
-        let ended_at = ClusterTime(0);
+        let retention_start = ClusterTime(0);
         let blobs = JobBlobs::default();
-        Self { retention_ms, open_batches: 0, ended_at, was_attached: false, blobs }
+        Self { retention_ms, open_batches: 0, retention_start, was_attached: false, blobs }
     }
 
     /// When the job expires, unless a client attaches. `None` while batches are open.
     pub const fn expires_at(&self) -> Option<ClusterTime> {
         match self.open_batches {
-            0 => Some(self.ended_at.plus_ms(self.retention_ms)),
+            0 => Some(self.retention_start.plus_ms(self.retention_ms)),
             _ => None,
         }
     }
@@ -64,7 +64,7 @@ impl Job {
         if let Some(detached) = &mut self.detached
             && !crate::planted("retention_counts_from_opening")
         {
-            detached.ended_at = at;
+            detached.retention_start = at;
         }
     }
 }
@@ -82,7 +82,7 @@ impl State {
             let prolongs = !job.was_attached() || !crate::planted("attaching_does_not_prolong");
             job.session == session && job.detached.is_some() && prolongs
         };
-        let at = self.at;
+        let at = self.applied_at;
         for job in self.jobs.values_mut().filter(theirs) {
             job.restart_retention(at);
         }
@@ -92,7 +92,7 @@ impl State {
         };
         let open = self.batches.iter().filter(|(_, batch)| !batch.sealed && left(&batch.job));
         let open = open.filter(|_| !crate::planted("left_batches_stay_open"));
-        let open: Vec<(BatchId, u32)> = open.map(|(id, batch)| (*id, batch.tasks)).collect();
+        let open: Vec<(BatchId, u32)> = open.map(|(id, batch)| (*id, batch.task_count)).collect();
         for (id, tasks) in open {
             self.seal(id, tasks, out);
         }
@@ -111,13 +111,13 @@ impl State {
         job: JobId,
         out: &mut Vec<Effect>,
     ) {
-        let Some(who) = self.sessions.get_mut(&session) else { return };
+        let Some(session_state) = self.sessions.get_mut(&session) else { return };
         let mut refuse = |reason| {
             let request = Some(request);
             out.push(Effect::Refused { session, batch: None, request, reason });
         };
         let lets_in = |job_state: &&mut Job| {
-            job_state.owner == who.owner || crate::planted("any_owner_attaches")
+            job_state.owner == session_state.owner || crate::planted("any_owner_attaches")
         };
         let Some(job_state) = self.jobs.get_mut(&job).filter(lets_in) else {
             let what =
@@ -131,7 +131,7 @@ impl State {
                 "job {job} is not detached: only a detached job can be attached to"
             ));
         }
-        who.replies.insert(request, job);
+        session_state.replies.insert(request, job);
         let before = job_state.session;
         if before != session && self.sessions.contains_key(&before) {
             if let Some(who) = self.sessions.get_mut(&session) {
@@ -157,7 +157,7 @@ impl State {
         let Some(job_state) = self.jobs.get(&job) else { return };
         let expires = job_state.detached.as_ref().and_then(Detached::expires_at);
         // A client may have attached and left since the command was proposed.
-        let late = |at| at <= self.at || crate::planted("attached_job_expires");
+        let late = |at| at <= self.applied_at || crate::planted("attached_job_expires");
         if !expires.is_some_and(late) || self.is_attached(job_state) {
             return;
         }
@@ -168,7 +168,7 @@ impl State {
         let batches: Vec<BatchId> =
             self.batches.iter().filter(|(_, batch)| batch.job == job).map(|(id, _)| *id).collect();
         for batch in batches {
-            self.forget(batch, out);
+            self.forget_batch(batch, out);
         }
         self.forget_shrunk_of_jobs(|gone| *gone == job, out);
     }

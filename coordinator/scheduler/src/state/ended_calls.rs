@@ -39,12 +39,12 @@ pub(super) struct EndedCalls {
 pub(super) struct ShrunkCall {
     job: JobId,
     sequence: u32,
-    call: u32,
+    call_number: u32,
     /// The segment whose only row is the call's value.
     segment: SegmentId,
-    bytes: u32,
+    value_bytes: u32,
     /// The number of references to the call.
-    pins: u32,
+    pin_count: u32,
 }
 
 impl Default for EndedCalls {
@@ -68,29 +68,29 @@ impl EndedCalls {
 
     /// A shrunk call that is pinned. An unpinned one counts as gone, even while it awaits removal.
     fn get_pinned(&self, batch: &BatchId) -> Option<&ShrunkCall> {
-        self.shrunk.get(batch).filter(|record| record.pins > 0)
+        self.shrunk.get(batch).filter(|record| record.pin_count > 0)
     }
 
     /// Where the value of a shrunk call is.
     pub(super) fn outcome_of(&self, batch: &BatchId) -> Option<OutcomeSegment> {
-        let ShrunkCall { segment, bytes, .. } = *self.get_pinned(batch)?;
+        let ShrunkCall { segment, value_bytes, .. } = *self.get_pinned(batch)?;
         let tasks = TaskRange::new(0, 1);
         let attempt = AttemptId::default();
-        Some(OutcomeSegment { segment, first: 0, tasks, attempt, bytes, last: true })
+        Some(OutcomeSegment { segment, first_task: 0, tasks, attempt, size_bytes: value_bytes, is_last_reference: true })
     }
 
     /// Pins a shrunk call. Returns `false` if `batch` is not one.
     pub(super) fn pin(&mut self, batch: &BatchId) -> bool {
-        let named = self.shrunk.get_mut(batch).filter(|record| record.pins > 0);
-        named.map(|record| record.pins += 1).is_some()
+        let named = self.shrunk.get_mut(batch).filter(|record| record.pin_count > 0);
+        named.map(|record| record.pin_count += 1).is_some()
     }
 
     /// The reverse of [`pin`](Self::pin).
     pub(super) fn unpin(&mut self, batch: &BatchId) -> bool {
-        let named = self.shrunk.get_mut(batch).filter(|record| record.pins > 0);
+        let named = self.shrunk.get_mut(batch).filter(|record| record.pin_count > 0);
         let Some(record) = named else { return false };
-        record.pins -= 1;
-        if record.pins == 0 {
+        record.pin_count -= 1;
+        if record.pin_count == 0 {
             self.unpinned.push_back(*batch);
         }
         true
@@ -102,8 +102,8 @@ impl EndedCalls {
     }
 
     /// Each shrunk call with its pin count.
-    pub(super) fn pins(&self) -> impl Iterator<Item = (&BatchId, u32)> {
-        self.shrunk.iter().map(|(batch, record)| (batch, record.pins))
+    pub(super) fn pin_counts(&self) -> impl Iterator<Item = (&BatchId, u32)> {
+        self.shrunk.iter().map(|(batch, record)| (batch, record.pin_count))
     }
 
     /// The segments that hold the shrunk calls' values.
@@ -115,15 +115,15 @@ impl EndedCalls {
 impl ShrunkCall {
     /// The shrunk form of a batch. `None` if shrinking would lose anything that is still needed.
     fn from_batch(batch: &Batch) -> Option<Self> {
-        let Batch { job, sequence, call, .. } = *batch;
+        let Batch { job, sequence, call_number, .. } = *batch;
         let progress = batch.progress()?;
         let links = batch.links()?;
-        let plain = batch.is_done() && batch.stopped().is_none() && links.is_plain();
+        let plain = batch.is_over_without_reader() && batch.stop_reason().is_none() && links.has_only_parent_and_pins();
         let [only] = progress.outcomes.as_slice() else { return None };
-        let OutcomeSegment { segment, first, tasks, bytes, .. } = *only;
-        let is_one = batch.tasks == 1 && first == 0 && tasks == TaskRange::new(0, 1);
-        let pins = links.pins;
-        (plain && is_one).then_some(Self { job, sequence, call, segment, bytes, pins })
+        let OutcomeSegment { segment, first_task, tasks, size_bytes, .. } = *only;
+        let is_one = batch.task_count == 1 && first_task == 0 && tasks == TaskRange::new(0, 1);
+        let pin_count = links.pins;
+        (plain && is_one).then_some(Self { job, sequence, call_number, segment, value_bytes: size_bytes, pin_count })
     }
 }
 
@@ -140,12 +140,12 @@ impl State {
     }
 
     /// The job of each shrunk call.
-    pub fn shrunk_calls(&self) -> impl Iterator<Item = JobId> + '_ {
+    pub fn jobs_of_shrunk_calls(&self) -> impl Iterator<Item = JobId> + '_ {
         self.ended_calls.shrunk.values().map(|record| record.job)
     }
 
     /// The job of `task`, if it is the only task, or the only segment, of a shrunk call.
-    pub fn shrunk_job(&self, task: TaskId) -> Option<JobId> {
+    pub fn job_of_shrunk_task(&self, task: TaskId) -> Option<JobId> {
         let is_it = task.segment_number().unwrap_or(task.index) == 0;
         self.ended_calls.job_of(&task.batch).filter(|_| is_it)
     }
@@ -153,7 +153,7 @@ impl State {
     /// Queues a task's call for shrinking, if it has ended with a plain value. It stays whole until
     /// enough others have ended, so that the handlers of its end and the views still find it.
     pub(super) fn note_ended_call(&mut self, batch: BatchId, outcomes: &Segment) {
-        let is_call = |batch_state: &Batch| batch_state.tasks == 1 && batch_state.depth() > 0;
+        let is_call = |batch_state: &Batch| batch_state.task_count == 1 && batch_state.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)
             && outcomes.tag_ranges().all(|(tag, _)| tag == DONE)
             && outcomes.ranges_with_result_refs().next().is_none()
@@ -175,8 +175,8 @@ impl State {
             };
             self.batches.remove(&batch);
             self.ended_calls.shrunk.insert(batch, record);
-            let ShrunkCall { job, sequence, call, .. } = record;
-            out.push(Effect::CallShrunk { batch, job, sequence, call });
+            let ShrunkCall { job, sequence, call_number, .. } = record;
+            out.push(Effect::CallShrunk { batch, job, sequence, call_number });
         }
     }
 
@@ -187,7 +187,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let shrunk = self.ended_calls.shrunk.iter();
-        let theirs = shrunk.filter(|(_, record)| record.pins > 0 && is_gone(&record.job));
+        let theirs = shrunk.filter(|(_, record)| record.pin_count > 0 && is_gone(&record.job));
         let theirs = theirs.map(|(batch, _)| *batch);
         let theirs: Vec<BatchId> = theirs.collect();
         for batch in theirs {
@@ -197,11 +197,11 @@ impl State {
 
     fn forget_shrunk(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(record) = self.ended_calls.shrunk.remove(&batch) else { return };
-        let ShrunkCall { job, sequence, call, segment, pins, .. } = record;
-        if pins > 0 {
-            self.early_pins.insert(batch, pins);
+        let ShrunkCall { job, sequence, call_number, segment, pin_count, .. } = record;
+        if pin_count > 0 {
+            self.absent_batch_pins.insert(batch, pin_count);
         }
         out.push(Effect::DeleteSegment { segment });
-        out.push(Effect::BatchForgotten { batch, job, sequence, call });
+        out.push(Effect::BatchForgotten { batch, job, sequence, call_number });
     }
 }

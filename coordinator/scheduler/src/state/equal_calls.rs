@@ -30,7 +30,7 @@ pub struct CallKey([u8; 16]);
 
 impl CallKey {
     /// The key of one row of arguments.
-    fn of(spec: &BatchSpec, how: &EqualCalls, segment: &Segment, row: u32) -> Option<Self> {
+    fn from_arguments(spec: &BatchSpec, how: &EqualCalls, segment: &Segment, row: u32) -> Option<Self> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
         let (number, stand_ins) = split_argument_tag(tag);
@@ -71,7 +71,7 @@ impl State {
         arguments: Bytes,
         out: &mut Vec<Effect>,
     ) {
-        let Some(batch_state) = self.batches.get(&batch).filter(|batch_state| batch_state.kept)
+        let Some(batch_state) = self.batches.get(&batch).filter(|batch_state| batch_state.keeps_outcomes)
         else {
             return;
         };
@@ -81,7 +81,7 @@ impl State {
         let Ok(segment) = Segment::parse(arguments) else { return };
         for index in range.start..range.end {
             let task = TaskId { batch, index };
-            let Some(key) = CallKey::of(&spec, how, &segment, index - range.start) else { return };
+            let Some(key) = CallKey::from_arguments(&spec, how, &segment, index - range.start) else { return };
             let existing = self.jobs.get(&job).and_then(|job| job.equal_calls.get(&key)).copied();
             let first =
                 existing.filter(|first| *how == EqualCalls::Memo && self.may_yield_value(*first));
@@ -93,7 +93,7 @@ impl State {
                 job.equal_calls.insert(key, task);
             }
             if let Some(batch_state) = self.batches.get_mut(&batch) {
-                batch_state.links_mut().keys.insert(index, key);
+                batch_state.links_mut().call_keys.insert(index, key);
             }
             let older = existing.filter(|older| self.task_status(*older) == TaskStatus::Unfinished);
             if let Some(older) = older {
@@ -104,15 +104,15 @@ impl State {
 
     /// Whether a task has a value that can be read, or may get one.
     fn may_yield_value(&self, task: TaskId) -> bool {
-        let (end, status) = self.follow(task);
+        let (end, status) = self.follow_forwards(task);
         matches!(status, TaskStatus::Unfinished | TaskStatus::Value)
-            && !self.resident(end).is_some_and(|it| self.is_lost(it))
+            && !self.resident_value(end).is_some_and(|it| self.is_value_lost(it))
     }
 
     /// The newest of the deferred calls that are equal to `task`, if that is another.
     pub fn newest_equal_call(&self, task: TaskId) -> Option<TaskId> {
         let batch = self.batches.get(&task.batch)?;
-        let key = batch.links()?.keys.get(&task.index)?;
+        let key = batch.links()?.call_keys.get(&task.index)?;
         let newest = *self.job_of(batch)?.equal_calls.get(key)?;
         Some(newest)
             .filter(|newest| *newest != task && self.task_status(task) == TaskStatus::Unfinished)
@@ -120,20 +120,20 @@ impl State {
 
     /// Merges a deferred call that has not started into the newest equal call, unless that one has
     /// failed or was cancelled.
-    pub(super) fn forward(&mut self, task: TaskId, out: &mut Vec<Effect>) {
+    pub(super) fn merge_deferred_call(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         if self.task_status(task) != TaskStatus::Unfinished {
             return;
         }
         let newest = self.newest_equal_call(task).filter(|newest| self.may_yield_value(*newest));
         match newest {
             Some(newest) => self.merge_into(task, newest, out),
-            None => out.push(Effect::NotForwarded { task }),
+            None => out.push(Effect::ForwardFailed { task }),
         }
     }
 
     /// Ends `task` by merging it into the equal call `target`.
     fn merge_into(&mut self, task: TaskId, target: TaskId, out: &mut Vec<Effect>) {
-        let target = self.merged_into(target);
+        let target = self.merge_target(target);
         let TaskId { batch, index: dependent_index } = task;
         if let Some(batch_state) = self.batches.get_mut(&target.batch)
             && !batch_state.has_ended(target.index)
@@ -162,7 +162,7 @@ impl State {
     }
 
     /// The task that `task` was merged into. Usually `task` itself.
-    pub fn merged_into(&self, task: TaskId) -> TaskId {
+    pub fn merge_target(&self, task: TaskId) -> TaskId {
         let mut end = task;
         for _ in 0..FORWARD_CHAIN_MAX {
             let links = self.batches.get(&end.batch).and_then(Batch::links);
@@ -177,24 +177,24 @@ impl State {
 
     /// For each task in `ended` that was forwarded, registers the calls that were merged into it as
     /// interested in the target.
-    pub(super) fn forward_interest(&mut self, batch: BatchId, ended: TaskRange) {
+    pub(super) fn transfer_interested_callers(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let wanted = links.wanted_by.range(ended.start..ended.end);
-        let led = wanted.filter(|(index, _)| links.forwards.contains_key(index));
-        let led: Vec<(u32, BTreeSet<TaskId>)> =
-            led.map(|(index, theirs)| (*index, theirs.clone())).collect();
-        for (index, theirs) in led {
+        let forwarded = wanted.filter(|(index, _)| links.forwards.contains_key(index));
+        let forwarded: Vec<(u32, BTreeSet<TaskId>)> =
+            forwarded.map(|(index, theirs)| (*index, theirs.clone())).collect();
+        for (index, theirs) in forwarded {
             let task = TaskId { batch, index };
-            let (end, TaskStatus::Unfinished) = self.follow(task) else { continue };
-            let is_its = self.is_descendant_of(end, task);
+            let (end, TaskStatus::Unfinished) = self.follow_forwards(task) else { continue };
+            let is_descendant = self.is_descendant_of(end, task);
             let batch_state = self
                 .batches
                 .get_mut(&end.batch)
-                .filter(|batch_state| end.index < batch_state.tasks);
+                .filter(|batch_state| end.index < batch_state.task_count);
             let Some(batch_state) = batch_state else { continue };
             let wanted = &mut batch_state.links_mut().wanted_by;
             let wanted = wanted.entry(end.index).or_insert_with(|| [end].into());
-            if is_its {
+            if is_descendant {
                 wanted.remove(&end);
             }
             wanted.extend(theirs);

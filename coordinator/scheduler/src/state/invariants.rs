@@ -21,14 +21,14 @@ impl State {
     /// # Errors
     /// Returns the first invariant that does not hold.
     pub fn check(&self) -> Result<(), Violation> {
-        if !self.removal_candidates.is_empty() || !self.orphaned.is_empty() {
-            let what = format!("{:?}, {:?}", self.removal_candidates, self.orphaned);
+        if !self.removal_candidates.is_empty() || !self.orphaned_batches.is_empty() {
+            let what = format!("{:?}, {:?}", self.removal_candidates, self.orphaned_batches);
             return violation("what a command lets loose it sweeps", what);
         }
         for (id, job) in &self.jobs {
             let key_of = |task: &TaskId| {
                 let batch = self.batches.get(&task.batch).filter(|batch| batch.job == *id);
-                batch.and_then(Batch::links).and_then(|links| links.keys.get(&task.index))
+                batch.and_then(Batch::links).and_then(|links| links.call_keys.get(&task.index))
             };
             if let Some((key, task)) =
                 job.equal_calls.iter().find(|(key, task)| key_of(task) != Some(key))
@@ -45,7 +45,7 @@ impl State {
             if self.job_of(batch).is_none() {
                 return violation("a batch has a job", format!("{id}"));
             }
-            if batch.is_done() && batch.links().is_none_or(|links| links.pins == 0) {
+            if batch.is_over_without_reader() && batch.links().is_none_or(|links| links.pins == 0) {
                 return violation("what nobody reads and nothing names is gone", format!("{id}"));
             }
             if let Some(links) = batch.links() {
@@ -58,9 +58,9 @@ impl State {
 
     fn check_summaries(&self) -> Result<(), Violation> {
         for Summary { job, counts, .. } in self.jobs.keys().filter_map(|job| self.summary(*job)) {
-            let open = self.batches_of(job).filter(|(_, batch)| batch.stopped().is_none());
+            let open = self.batches_of(job).filter(|(_, batch)| batch.stop_reason().is_none());
             let open: u64 =
-                open.map(|(_, batch)| u64::from(batch.tasks - batch.ended_count())).sum();
+                open.map(|(_, batch)| u64::from(batch.task_count - batch.ended_count())).sum();
             if counts.tasks != open + counts.done + counts.failed + counts.cancelled {
                 return violation(
                     "each task is counted once",
@@ -76,7 +76,7 @@ impl State {
     fn check_links(&self, id: BatchId, batch: &Batch, links: &Links) -> Result<(), Violation> {
         let named = links.dependencies.keys().chain(links.children.keys());
         let waits = |index: &&u32| {
-            **index < batch.tasks && !batch.has_ended(**index) && batch.stopped().is_none()
+            **index < batch.task_count && !batch.has_ended(**index) && batch.stop_reason().is_none()
         };
         if let Some(index) = named.clone().find(|index| !waits(index)) {
             return violation(
@@ -111,13 +111,13 @@ impl State {
             );
         }
         let outcomes = !links.outcome_positions.is_empty() || !links.faults.is_empty();
-        if !batch.kept
+        if !batch.keeps_outcomes
             && (outcomes || !links.forwards.is_empty() || !links.pinned_batches.is_empty())
         {
             return violation("outcomes that go are not noted", format!("{id}: {links:?}"));
         }
         let ended = batch.progress().into_iter().flat_map(|progress| progress.ended.iter());
-        let mut kept = ended.filter(|_| batch.kept).flat_map(|range| range.start..range.end);
+        let mut kept = ended.filter(|_| batch.keeps_outcomes).flat_map(|range| range.start..range.end);
         if let Some(index) = kept.find(|index| batch.outcome_of(*index).is_none()) {
             return violation("a kept outcome is found", format!("{id}:{index}"));
         }
@@ -133,7 +133,7 @@ impl State {
         }
         for index in links.forwards.keys() {
             let task = TaskId { batch: id, index: *index };
-            if matches!(self.follow(task).1, TaskStatus::Forwarded(_)) {
+            if matches!(self.follow_forwards(task).1, TaskStatus::Forwarded(_)) {
                 return violation("what is forwarded leads somewhere", format!("{task}"));
             }
         }
@@ -161,7 +161,7 @@ impl State {
                 );
             }
         }
-        for (id, recorded) in self.ended_calls.pins() {
+        for (id, recorded) in self.ended_calls.pin_counts() {
             // References to a call that awaits removal count as early pins.
             let named = if recorded > 0 { pins.remove(id).unwrap_or(0) } else { 0 };
             let goes = recorded > 0 || self.ended_calls.awaits_removal(id);
@@ -172,8 +172,8 @@ impl State {
                 );
             }
         }
-        if pins != self.early_pins {
-            let what = format!("{pins:?}, not {:?}", self.early_pins);
+        if pins != self.absent_batch_pins {
+            let what = format!("{pins:?}, not {:?}", self.absent_batch_pins);
             return violation("early pins are those who name what is not there", what);
         }
         Ok(())

@@ -26,28 +26,28 @@ use crate::Effect;
 pub struct JobBlobs {
     blobs: BTreeMap<BlobId, JobBlob>,
     /// The blobs that each batch's outcomes refer to, sorted.
-    outcomes: BTreeMap<BatchId, Vec<BlobId>>,
+    outcome_blobs: BTreeMap<BatchId, Vec<BlobId>>,
 }
 
 /// A blob that a job needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JobBlob {
     /// Its length.
-    pub bytes: u64,
+    pub size_bytes: u64,
     /// The replicas that the client asked for when it persisted the blob. 0 if it did not.
     requested_replicas: u8,
     /// The number of batches with an outcome that refers to it.
-    batches: u32,
+    referring_batches: u32,
 }
 
 impl JobBlob {
     /// How many workers are to keep it.
     pub fn replicas(&self) -> u8 {
-        self.requested_replicas.max(if self.batches > 0 { JOB_REPLICAS } else { 0 })
+        self.requested_replicas.max(if self.referring_batches > 0 { JOB_REPLICAS } else { 0 })
     }
 
     const fn is_unneeded(&self) -> bool {
-        self.requested_replicas == 0 && self.batches == 0
+        self.requested_replicas == 0 && self.referring_batches == 0
     }
 }
 
@@ -63,31 +63,31 @@ impl JobBlobs {
     /// Finds or creates a blob's entry. Returns `None` if the job has too many blobs.
     fn get_or_insert(&mut self, blob: BlobRef) -> Option<&mut JobBlob> {
         let has_room = self.blobs.len() < JOB_BLOBS_MAX || self.blobs.contains_key(&blob.id);
-        let new = JobBlob { bytes: blob.bytes, ..JobBlob::default() };
+        let new = JobBlob { size_bytes: blob.bytes, ..JobBlob::default() };
         has_room.then(|| self.blobs.entry(blob.id).or_insert(new))
     }
 
     /// Records that an outcome of `batch` refers to a blob. Returns whether the reference is new
     /// and there was room for it.
     fn add_reference(&mut self, batch: BatchId, blob: BlobRef) -> bool {
-        let named = self.outcomes.entry(batch).or_default();
+        let named = self.outcome_blobs.entry(batch).or_default();
         let Err(place) = named.binary_search(&blob.id) else { return false };
-        let has_room = self.get_or_insert(blob).map(|needed| needed.batches += 1).is_some();
+        let has_room = self.get_or_insert(blob).map(|job_blob| job_blob.referring_batches += 1).is_some();
         if has_room {
-            self.outcomes.entry(batch).or_default().insert(place, blob.id);
-        } else if self.outcomes.get(&batch).is_some_and(Vec::is_empty) {
-            self.outcomes.remove(&batch);
+            self.outcome_blobs.entry(batch).or_default().insert(place, blob.id);
+        } else if self.outcome_blobs.get(&batch).is_some_and(Vec::is_empty) {
+            self.outcome_blobs.remove(&batch);
         }
         has_room
     }
 
     /// Drops the references of a batch's outcomes. Returns the affected blobs.
-    fn forget(&mut self, batch: &BatchId) -> Vec<BlobId> {
-        let named = self.outcomes.remove(batch).unwrap_or_default();
+    fn release_batch(&mut self, batch: &BatchId) -> Vec<BlobId> {
+        let named = self.outcome_blobs.remove(batch).unwrap_or_default();
         for blob in &named {
-            let Some(needed) = self.blobs.get_mut(blob) else { continue };
-            needed.batches -= 1;
-            if needed.is_unneeded() {
+            let Some(job_blob) = self.blobs.get_mut(blob) else { continue };
+            job_blob.referring_batches -= 1;
+            if job_blob.is_unneeded() {
                 self.blobs.remove(blob);
             }
         }
@@ -97,11 +97,11 @@ impl JobBlobs {
     /// Drops the inputs of calls, once no more calls can come. Returns the affected blobs.
     fn release_inputs(&mut self) -> Vec<BlobId> {
         let mut released = Vec::new();
-        self.blobs.retain(|blob, needed| {
-            if core::mem::take(&mut needed.requested_replicas) > 0 {
+        self.blobs.retain(|blob, job_blob| {
+            if core::mem::take(&mut job_blob.requested_replicas) > 0 {
                 released.push(*blob);
             }
-            !needed.is_unneeded()
+            !job_blob.is_unneeded()
         });
         released
     }
@@ -109,12 +109,12 @@ impl JobBlobs {
     /// Whether each blob's batch count is right, and every entry is needed.
     pub(super) fn is_consistent(&self) -> bool {
         let mut counts: SortedMap<BlobId, u32> = SortedMap::new();
-        for blob in self.outcomes.values().flatten() {
+        for blob in self.outcome_blobs.values().flatten() {
             *counts.entry(*blob).or_default() += 1;
         }
         let mut all = self.blobs.iter();
-        let sound = all.all(|(blob, needed)| {
-            needed.batches == counts.remove(blob).unwrap_or(0) && !needed.is_unneeded()
+        let sound = all.all(|(blob, job_blob)| {
+            job_blob.referring_batches == counts.remove(blob).unwrap_or(0) && !job_blob.is_unneeded()
         });
         sound && counts.is_empty() && self.blobs.len() <= JOB_BLOBS_MAX
     }
@@ -122,7 +122,7 @@ impl JobBlobs {
 
 impl State {
     /// Records inputs that a detached job's client asks workers to keep.
-    pub(super) fn persist(
+    pub(super) fn persist_inputs(
         &mut self,
         session: SessionId,
         job: JobId,
@@ -133,12 +133,12 @@ impl State {
         let detached = job_state.and_then(|job_state| job_state.detached.as_mut());
         let Some(detached) = detached.filter(|detached| !detached.was_attached) else { return };
         for PersistRequest { blob, replicas } in &blobs {
-            if let Some(needed) = detached.blobs.get_or_insert(*blob) {
-                needed.requested_replicas = needed.requested_replicas.max(*replicas).max(1);
+            if let Some(job_blob) = detached.blobs.get_or_insert(*blob) {
+                job_blob.requested_replicas = job_blob.requested_replicas.max(*replicas).max(1);
             }
         }
         let blobs = blobs.into_iter().map(|persisted| persisted.blob.id).collect();
-        out.push(Effect::Persisted { session, job, blobs });
+        out.push(Effect::PersistRequested { session, job, blobs });
     }
 
     /// Records the blobs that accepted outcomes of a detached job refer to, so that workers keep
@@ -177,7 +177,7 @@ impl State {
     ) {
         let detached_state =
             self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
-        let blobs = detached_state.map(|detached| detached.blobs.forget(batch)).unwrap_or_default();
+        let blobs = detached_state.map(|detached| detached.blobs.release_batch(batch)).unwrap_or_default();
         emit_blobs_changed(job, blobs, out);
     }
 
@@ -203,6 +203,6 @@ pub(super) fn release_all_blobs(id: JobId, job: &Job, out: &mut Vec<Effect>) {
 
 fn emit_blobs_changed(job: JobId, blobs: Vec<BlobId>, out: &mut Vec<Effect>) {
     if !blobs.is_empty() {
-        out.push(Effect::JobBlobs { job, blobs });
+        out.push(Effect::JobBlobsChanged { job, blobs });
     }
 }

@@ -32,18 +32,18 @@ pub(super) struct ValueTable {
     by_task: BTreeMap<TaskId, LargeValue>,
     /// The number of references to each task, from unfinished tasks and from
     /// [`LargeValue::inputs`].
-    user_counts: BTreeMap<TaskId, u32>,
+    reference_counts: BTreeMap<TaskId, u32>,
     /// The tasks that outcomes refer to. Their values stay as long as their batch.
-    returned: BTreeSet<TaskId>,
+    returned_handles: BTreeSet<TaskId>,
 }
 
 /// An outcome whose bytes are not in its segment.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LargeValue {
-    pub bytes: u64,
-    pub place: ValueLocation,
+    pub size_bytes: u64,
+    pub location: ValueLocation,
     /// Whether the program has dropped its handles.
-    is_dropped: bool,
+    handles_dropped: bool,
     /// The tasks from whose values the program may have to recompute lost blobs, until it drops its
     /// handles.
     inputs: Vec<TaskId>,
@@ -105,24 +105,24 @@ fn task_id_range(batch: BatchId, tasks: TaskRange) -> Range<TaskId> {
 }
 
 impl ValueTable {
-    pub(super) fn add_user(&mut self, of: TaskId) {
-        *self.user_counts.entry(of).or_default() += 1;
+    pub(super) fn add_reference(&mut self, task: TaskId) {
+        *self.reference_counts.entry(task).or_default() += 1;
     }
 
-    pub(super) fn remove_user(&mut self, of: TaskId, out: &mut Vec<Effect>) {
-        let Some(users) = self.user_counts.get_mut(&of) else { return };
+    pub(super) fn remove_reference(&mut self, task: TaskId, out: &mut Vec<Effect>) {
+        let Some(users) = self.reference_counts.get_mut(&task) else { return };
         *users -= 1;
         if *users == 0 {
-            self.user_counts.remove(&of);
-            self.remove_if_unused(of, out);
+            self.reference_counts.remove(&task);
+            self.remove_if_unused(task, out);
         }
     }
 
     fn remove_if_unused(&mut self, task: TaskId, out: &mut Vec<Effect>) {
-        let is_dropped = self.by_task.get(&task).is_some_and(|value| value.is_dropped);
+        let is_dropped = self.by_task.get(&task).is_some_and(|value| value.handles_dropped);
         let is_used =
-            self.user_counts.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
-        if is_dropped && !is_used && !self.returned.contains(&task) {
+            self.reference_counts.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
+        if is_dropped && !is_used && !self.returned_handles.contains(&task) {
             self.remove(task, out);
         }
     }
@@ -130,13 +130,13 @@ impl ValueTable {
     /// Removes a value and releases its inputs. This recurses only once, because a dropped value
     /// has no inputs.
     fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
-        let Some(LargeValue { place, inputs, .. }) = self.by_task.remove(&task) else { return };
-        if let ValueLocation::Stored(_, segment) = place {
+        let Some(LargeValue { location, inputs, .. }) = self.by_task.remove(&task) else { return };
+        if let ValueLocation::Stored(_, segment) = location {
             out.push(Effect::DeleteSegment { segment });
         }
-        out.push(Effect::ValueRemoved { task, place });
+        out.push(Effect::ValueRemoved { task, place: location });
         for input in inputs {
-            self.remove_user(input, out);
+            self.remove_reference(input, out);
         }
     }
 
@@ -145,32 +145,32 @@ impl ValueTable {
     }
 
     /// Removes the values of a batch that leaves the state.
-    pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
+    pub(super) fn remove_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let all = TaskRange::new(0, u32::MAX);
         for task in self.tasks_with_values(batch, all) {
             self.remove(task, out);
         }
-        self.returned.extract_if(task_id_range(batch, all), |_| true).for_each(drop);
+        self.returned_handles.extract_if(task_id_range(batch, all), |_| true).for_each(drop);
     }
 }
 
 impl State {
     /// Whether outcomes may be resident.
-    pub const fn allows_residents(&self) -> bool {
-        self.values.is_some()
+    pub const fn supports_resident_values(&self) -> bool {
+        self.value_table.is_some()
     }
 
     fn has_large_values(&self) -> bool {
-        self.values.as_ref().is_some_and(|values| !values.by_task.is_empty())
+        self.value_table.as_ref().is_some_and(|values| !values.by_task.is_empty())
     }
 
     pub fn large_value(&self, task: TaskId) -> Option<&LargeValue> {
-        self.values.as_ref()?.by_task.get(&task)
+        self.value_table.as_ref()?.by_task.get(&task)
     }
 
     /// The locations of all large values.
     pub fn value_locations(&self) -> impl Iterator<Item = &ValueLocation> {
-        self.values.iter().flat_map(|values| values.by_task.values()).map(|value| &value.place)
+        self.value_table.iter().flat_map(|values| values.by_task.values()).map(|value| &value.location)
     }
 
     /// The large values that a task depends on, each with the task that produced it.
@@ -181,7 +181,7 @@ impl State {
     ) -> impl Iterator<Item = (TaskId, &'a LargeValue)> {
         let links = batch.links().filter(|_| self.has_large_values());
         let named = links.and_then(|links| links.dependencies.get(&index)).into_iter().flatten();
-        let inputs = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| self.follow(*on).0);
+        let inputs = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| self.follow_forwards(*on).0);
         inputs.filter_map(|task| Some((task, self.large_value(task)?)))
     }
 
@@ -190,7 +190,7 @@ impl State {
         batch: BatchId,
         tasks: TaskRange,
     ) -> impl Iterator<Item = &LargeValue> {
-        self.values
+        self.value_table
             .iter()
             .flat_map(move |values| values.by_task.range(task_id_range(batch, tasks)))
             .map(|(_, value)| value)
@@ -200,45 +200,45 @@ impl State {
     pub fn resident_bytes(&self, batch: BatchId, tasks: TaskRange) -> usize {
         let residents = self
             .large_values_of(batch, tasks)
-            .filter(|it| !matches!(it.place, ValueLocation::Blobs(_)));
-        residents.map(|value| value.bytes as usize).sum()
+            .filter(|it| !matches!(it.location, ValueLocation::Blobs(_)));
+        residents.map(|value| value.size_bytes as usize).sum()
     }
 
     /// The value of a task, while it is resident.
-    pub(crate) fn resident(&self, task: TaskId) -> Option<ResidentRef> {
-        self.large_value(task)?.place.resident()
+    pub(crate) fn resident_value(&self, task: TaskId) -> Option<ResidentRef> {
+        self.large_value(task)?.location.resident()
     }
 
     /// The resident values that readers of a batch get: its own, and those of the executions that
     /// it has returned.
-    pub(crate) fn residents_of(&self, batch: BatchId) -> impl Iterator<Item = ResidentRef> {
+    pub(crate) fn resident_values_of(&self, batch: BatchId) -> impl Iterator<Item = ResidentRef> {
         let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
         let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
         // A shrunk call has one task, and no links.
         let forwarding = links.flat_map(|links| links.forwards.keys().copied()).chain([0]);
         let returned = forwarding
-            .filter_map(move |index| self.resident(self.follow(TaskId { batch, index }).0));
-        own.filter_map(|value| value.place.resident()).chain(returned)
+            .filter_map(move |index| self.resident_value(self.follow_forwards(TaskId { batch, index }).0));
+        own.filter_map(|value| value.location.resident()).chain(returned)
     }
 
     /// Whether a replica's process has left the roster.
-    pub(crate) fn is_gone(&self, replica: Replica) -> bool {
+    pub(crate) fn is_replica_gone(&self, replica: Replica) -> bool {
         self.workers.get(&replica.worker).is_none_or(|worker| worker.boot != replica.boot)
     }
 
-    pub(crate) fn is_lost(&self, value: ResidentRef) -> bool {
-        value.replicas.into_iter().all(|replica| self.is_gone(replica))
+    pub(crate) fn is_value_lost(&self, value: ResidentRef) -> bool {
+        value.replicas.into_iter().all(|replica| self.is_replica_gone(replica))
     }
 
     /// Begins to track values, and counts the users that exist.
     pub(super) fn start_tracking_values(&mut self) {
-        let mut values = ValueTable { tracked_since: self.at, ..ValueTable::default() };
+        let mut values = ValueTable { tracked_since: self.applied_at, ..ValueTable::default() };
         let links = self.batches.values().filter_map(Batch::links);
         let named = links.flat_map(|links| links.dependencies.values()).flatten();
         for (on, _) in named {
-            values.add_user(*on);
+            values.add_reference(*on);
         }
-        self.values = Some(values);
+        self.value_table = Some(values);
     }
 
     /// Records the large values of the `accepted` tasks, and the executions that they have
@@ -251,35 +251,35 @@ impl State {
         named: &[Dependency],
         out: &mut Vec<Effect>,
     ) {
-        let Some(values) = &mut self.values else { return };
+        let Some(values) = &mut self.value_table else { return };
         let returned =
             named.iter().filter(|it| !it.kind.takes_value() && accepted.contains(it.dependent_index));
         let is_of_program =
             |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
-        values.returned.extend(returned.map(|it| it.target).filter(is_of_program));
-        let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.kept) else { return };
-        for (row, bytes, place) in large_values(outcomes) {
+        values.returned_handles.extend(returned.map(|it| it.target).filter(is_of_program));
+        let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.keeps_outcomes) else { return };
+        for (row, size_bytes, location) in large_values(outcomes) {
             let task = TaskId { index: first.index + row, ..first };
             let mut inputs = Vec::new();
-            match place {
+            match location {
                 _ if !accepted.contains(task.index) => continue,
                 ValueLocation::Resident(resident) if resident.id.task != task => continue,
-                ValueLocation::Resident(resident) => out.push(Effect::Resident(resident)),
+                ValueLocation::Resident(resident) => out.push(Effect::ResidentValueAdded(resident)),
                 ValueLocation::Blobs(_) | ValueLocation::Stored(..) => {
                     let named = batch.links().and_then(|links| links.dependencies.get(&task.index));
                     inputs.extend(named.into_iter().flatten().map(|(on, _)| *on));
                 }
             }
             for input in &inputs {
-                values.add_user(*input);
+                values.add_reference(*input);
             }
-            values.by_task.insert(task, LargeValue { bytes, place, is_dropped: false, inputs });
+            values.by_task.insert(task, LargeValue { size_bytes, location, handles_dropped: false, inputs });
         }
     }
 
     /// Notes that the program has no handle on these tasks any more.
     pub(super) fn drop_values(&mut self, id: BatchId, tasks: &[TaskRange], out: &mut Vec<Effect>) {
-        let (Some(values), Some(batch)) = (&mut self.values, self.batches.get(&id)) else { return };
+        let (Some(values), Some(batch)) = (&mut self.value_table, self.batches.get(&id)) else { return };
         // A later program, or a later equal call, may still ask for them.
         let is_detached = self.jobs.get(&batch.job).is_none_or(|job| job.detached.is_some());
         if is_detached
@@ -292,9 +292,9 @@ impl State {
             tasks.iter().flat_map(|tasks| values.tasks_with_values(id, *tasks)).collect::<Vec<_>>()
         {
             let Some(value) = values.by_task.get_mut(&task) else { continue };
-            value.is_dropped = true;
+            value.handles_dropped = true;
             for it in core::mem::take(&mut value.inputs) {
-                values.remove_user(it, out);
+                values.remove_reference(it, out);
             }
             values.remove_if_unused(task, out);
         }
@@ -304,12 +304,12 @@ impl State {
     pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
         let task = value.id.task;
         let segment = self.next_segment;
-        if let Some(large) = self.values.as_mut().and_then(|values| values.by_task.get_mut(&task))
-            && matches!(large.place, ValueLocation::Resident(resident) if resident.id == value.id)
+        if let Some(large) = self.value_table.as_mut().and_then(|values| values.by_task.get_mut(&task))
+            && matches!(large.location, ValueLocation::Resident(resident) if resident.id == value.id)
             && let Some(bytes) = value.bytes()
         {
             let place =
-                core::mem::replace(&mut large.place, ValueLocation::Stored(value.id, segment));
+                core::mem::replace(&mut large.location, ValueLocation::Stored(value.id, segment));
             self.next_segment.0 += 1;
             out.extend([
                 Effect::StoreSegment { segment, bytes },

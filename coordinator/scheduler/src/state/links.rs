@@ -59,7 +59,7 @@ pub struct Links {
     /// The tasks in `forwards` that were merged into an equal call.
     pub merged: LazyBox<BTreeSet<u32>>,
     /// The keys by which its tasks are compared, if the policy merges equal calls.
-    pub keys: LazyBox<BTreeMap<u32, CallKey>>,
+    pub call_keys: LazyBox<BTreeMap<u32, CallKey>>,
     /// For each unfinished task that others were merged into: which of those tasks, itself
     /// included, are not cancelled.
     pub wanted_by: LazyBox<BTreeMap<u32, BTreeSet<TaskId>>>,
@@ -134,7 +134,7 @@ impl TaskStatus<'_> {
 
 impl Links {
     /// Whether the batch has a parent and no other links except pins.
-    pub(super) fn is_plain(&self) -> bool {
+    pub(super) fn has_only_parent_and_pins(&self) -> bool {
         // No `..` here, so that a new field must be considered.
         let Self {
             parent,
@@ -147,18 +147,18 @@ impl Links {
             faults,
             forwards,
             merged,
-            keys,
+            call_keys,
             wanted_by,
         } = self;
-        let named = children.is_empty()
+        let has_no_references = children.is_empty()
             && dependencies.is_empty()
             && pinned_batches.is_empty()
             && arrays.is_empty();
-        let outcomes = outcome_positions.is_empty()
+        let has_no_outcome_index = outcome_positions.is_empty()
             && faults.is_empty()
             && forwards.is_empty()
             && merged.is_empty();
-        parent.is_some() && named && outcomes && keys.is_empty() && wanted_by.is_empty()
+        parent.is_some() && has_no_references && has_no_outcome_index && call_keys.is_empty() && wanted_by.is_empty()
     }
 
     fn fault(&self, index: u32) -> Option<&FaultKind> {
@@ -167,7 +167,7 @@ impl Links {
     }
 
     /// Records how `tasks` ended. Merges with the preceding run if that ended alike.
-    fn note_fault(&mut self, tasks: TaskRange, kind: FaultKind) {
+    fn record_fault(&mut self, tasks: TaskRange, kind: FaultKind) {
         if let Some((_, last)) = self.faults.range_mut(..tasks.start).next_back()
             && last.end == tasks.start
             && last.kind == kind
@@ -208,13 +208,13 @@ impl Batch {
         for (tag, rows) in outcomes.tag_ranges().filter(|(tag, _)| is_indexed(tag)) {
             let tasks = TaskRange::new(first + rows.start, first + rows.end).intersection(part);
             for task in tasks.start..tasks.end {
-                let one = TaskRange::new(task, task + 1);
+                let single_task = TaskRange::new(task, task + 1);
                 let text = outcomes.tag_and_value(task - first).map_or(&[][..], |(_, text)| text);
                 match tag {
                     ERROR => links
-                        .note_fault(one, failure_fault(text, outcomes.failure_description(task - first))),
+                        .record_fault(single_task, failure_fault(text, outcomes.failure_description(task - first))),
                     FAILED => links
-                        .note_fault(one, returned_error_fault(outcomes.failure_description(task - first))),
+                        .record_fault(single_task, returned_error_fault(outcomes.failure_description(task - first))),
                     FORWARDED | MERGED => {
                         if tag == MERGED {
                             links.merged.insert(task);
@@ -236,10 +236,10 @@ fn returned_error_fault(description: Option<&str>) -> FaultKind {
     else {
         return FaultKind::ReturnedErrWithoutText;
     };
-    FaultKind::ReturnedErr(truncated(format!("returned Err({error}). That execution ran {call}")))
+    FaultKind::ReturnedErr(truncate_message(format!("returned Err({error}). That execution ran {call}")))
 }
 
-fn truncated(mut message: String) -> String {
+fn truncate_message(mut message: String) -> String {
     message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
     message
 }
@@ -254,27 +254,27 @@ fn failure_fault(text: &[u8], description: Option<&str>) -> FaultKind {
         },
         Err(_) => (None, "this release cannot decode its error".into()),
     };
-    FaultKind::Failed { root, message: truncated(message) }
+    FaultKind::Failed { root, message: truncate_message(message) }
 }
 
 impl State {
     /// The status of a task, or of a numbered outcome segment of a batch.
     pub fn task_status(&self, task: TaskId) -> TaskStatus<'_> {
         let Some(batch) = self.batches.get(&task.batch) else {
-            let has_value = self.shrunk_job(task).is_some();
+            let has_value = self.job_of_shrunk_task(task).is_some();
             return if has_value { TaskStatus::Value } else { TaskStatus::Unknown };
         };
         if let Some(number) = task.segment_number() {
-            return match batch.stopped() {
-                _ if number < batch.outcome_segments() => TaskStatus::Value,
+            return match batch.stop_reason() {
+                _ if number < batch.outcome_segment_count() => TaskStatus::Value,
                 Some(stop) => TaskStatus::Stopped(&stop.failure),
                 None if batch.is_over() => TaskStatus::Unknown,
                 None => TaskStatus::Unfinished,
             };
         }
-        if task.index >= batch.tasks {
+        if task.index >= batch.task_count {
             // The task may still be appended.
-            return match batch.stopped() {
+            return match batch.stop_reason() {
                 _ if batch.sealed => TaskStatus::Unknown,
                 Some(stop) => TaskStatus::Stopped(&stop.failure),
                 None => TaskStatus::Unfinished,
@@ -282,10 +282,10 @@ impl State {
         }
         if !batch.has_ended(task.index) {
             return batch
-                .stopped()
+                .stop_reason()
                 .map_or(TaskStatus::Unfinished, |stop| TaskStatus::Stopped(&stop.failure));
         }
-        let Some(links) = batch.links().filter(|_| batch.kept) else { return TaskStatus::Unknown };
+        let Some(links) = batch.links().filter(|_| batch.keeps_outcomes) else { return TaskStatus::Unknown };
         if let Some(fault) = links.fault(task.index) {
             return TaskStatus::Fault(fault);
         }
@@ -293,7 +293,7 @@ impl State {
     }
 
     /// Follows forwards from `task`. Returns the last task, usually `task` itself, and its status.
-    pub fn follow(&self, task: TaskId) -> (TaskId, TaskStatus<'_>) {
+    pub fn follow_forwards(&self, task: TaskId) -> (TaskId, TaskStatus<'_>) {
         let mut end = task;
         for _ in 0..FORWARD_CHAIN_MAX {
             match self.task_status(end) {
@@ -319,8 +319,8 @@ impl State {
                 let named =
                     batch_state.links_mut().dependencies.entry(dependency.dependent_index).or_default();
                 named.push((dependency.target, dependency.kind));
-                for values in &mut self.values {
-                    values.add_user(dependency.target);
+                for values in &mut self.value_table {
+                    values.add_reference(dependency.target);
                 }
             }
         }
@@ -331,7 +331,7 @@ impl State {
         if let Some(batch_state) = self.batches.get_mut(&batch) {
             batch_state.links_mut().pins += 1;
         } else if !self.ended_calls.pin(&batch) {
-            *self.early_pins.entry(batch).or_insert(0) += 1;
+            *self.absent_batch_pins.entry(batch).or_insert(0) += 1;
         }
     }
 
@@ -339,22 +339,22 @@ impl State {
         if let Some(batch_state) = self.batches.get_mut(&batch) {
             let links = batch_state.links_mut();
             links.pins = links.pins.saturating_sub(1);
-            if links.pins == 0 || batch_state.is_done() {
+            if links.pins == 0 || batch_state.is_over_without_reader() {
                 self.removal_candidates.push(batch);
             }
         } else if !self.ended_calls.unpin(&batch)
-            && let Some(pins) = self.early_pins.get_mut(&batch)
+            && let Some(pins) = self.absent_batch_pins.get_mut(&batch)
         {
             *pins -= 1;
             if *pins == 0 {
-                self.early_pins.remove(&batch);
+                self.absent_batch_pins.remove(&batch);
             }
         }
     }
 
     /// Moves early pins to a batch that was just opened.
     pub(super) fn take_early_pins(&mut self, batch: BatchId) {
-        if let Some(pins) = self.early_pins.remove(&batch)
+        if let Some(pins) = self.absent_batch_pins.remove(&batch)
             && let Some(batch_state) = self.batches.get_mut(&batch)
         {
             batch_state.links_mut().pins += pins;
@@ -363,11 +363,11 @@ impl State {
 
     /// Drops the dependencies and children of ended tasks. `by` selects the children that go on
     /// running.
-    pub(super) fn unlink(
+    pub(super) fn unlink_ended_tasks(
         &mut self,
         batch: BatchId,
         ended: TaskRange,
-        by: SurvivingChildren,
+        survivors: SurvivingChildren,
         out: &mut Vec<Effect>,
     ) {
         let Some(batch_state) =
@@ -379,14 +379,14 @@ impl State {
         let dependencies = take_range(&mut links.dependencies, ended);
         take_range(&mut links.wanted_by, ended);
         for (on, _) in dependencies.into_iter().flatten() {
-            for values in &mut self.values {
-                values.remove_user(on, out);
+            for values in &mut self.value_table {
+                values.remove_reference(on, out);
             }
             if !crate::planted("dependency_pins_for_ever") {
                 self.unpin(on.batch);
             }
         }
-        self.release_children(batch, ended, by);
+        self.release_children(batch, ended, survivors);
     }
 
     /// Releases the children of tasks that have ended or finished a round. Those not selected by
@@ -394,15 +394,15 @@ impl State {
     pub(super) fn release_children(
         &mut self,
         batch: BatchId,
-        of: TaskRange,
-        by: SurvivingChildren,
+        parents: TaskRange,
+        survivors: SurvivingChildren,
     ) {
         let Some(batch_state) =
             self.batches.get_mut(&batch).filter(|batch_state| batch_state.links().is_some())
         else {
             return;
         };
-        let children = take_range(&mut batch_state.links_mut().children, of);
+        let children = take_range(&mut batch_state.links_mut().children, parents);
         for child in children.into_iter().flatten() {
             let batch_state = self.batches.get_mut(&child);
             let detached =
@@ -413,7 +413,7 @@ impl State {
                 parent.is_released = true;
                 *parent
             });
-            let stays = match by {
+            let stays = match survivors {
                 _ if detached => true,
                 SurvivingChildren::All => true,
                 SurvivingChildren::FromAttempt(attempt)
@@ -425,7 +425,7 @@ impl State {
                 SurvivingChildren::None => false,
             };
             if !stays {
-                self.orphaned.push(child);
+                self.orphaned_batches.push(child);
             }
             self.unpin(child);
         }
@@ -465,7 +465,7 @@ impl State {
             if let Some(batch_state) = self.batches.get_mut(&batch) {
                 let links = batch_state.links_mut();
                 links.forwards.update(|forwards| forwards.remove(&index));
-                links.note_fault(TaskRange::new(index, index + 1), FaultKind::Cycle);
+                links.record_fault(TaskRange::new(index, index + 1), FaultKind::Cycle);
             }
         }
         for index in forwarded {
@@ -477,14 +477,14 @@ impl State {
     /// a chain that ends back to front would be walked anew for each task. "Same as" links stay
     /// unchanged.
     fn compress_path(&mut self, from: TaskId) {
-        let (end, _) = self.follow(from);
+        let (end, _) = self.follow_forwards(from);
         let mut next = from;
         while next != end {
             let batch = self.batches.get_mut(&next.batch).filter(|batch| batch.links().is_some());
             let Some(links) = batch.map(Batch::links_mut) else { return };
-            let is_same = links.merged.contains(&next.index);
+            let is_merged = links.merged.contains(&next.index);
             let Some(to) = links.forwards.get_mut(&next.index) else { return };
-            next = if is_same { *to } else { core::mem::replace(to, end) };
+            next = if is_merged { *to } else { core::mem::replace(to, end) };
         }
     }
 

@@ -45,35 +45,35 @@ impl State {
     }
 
     /// Finds an awaited outcome. With `owner`, outcomes of other identities' jobs are refused.
-    pub fn locate(&self, of: Awaited, owner: Option<&str>) -> OutcomeLocation {
-        let (task, status) = match of.follow {
-            true => self.follow(of.task),
+    pub fn locate_outcome(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeLocation {
+        let (task, status) = match awaited.follow {
+            true => self.follow_forwards(awaited.task),
             false => {
-                let task = self.merged_into(of.task);
+                let task = self.merge_target(awaited.task);
                 (task, self.task_status(task))
             }
         };
-        let theirs = self.job_by_batch(&task.batch).map(|job| job.owner.as_str());
-        if owner.is_some() && theirs.is_some() && owner != theirs {
+        let job_owner = self.job_by_batch(&task.batch).map(|job| job.owner.as_str());
+        if owner.is_some() && job_owner.is_some() && owner != job_owner {
             let message = alloc::format!("execution {task} belongs to a job of another identity");
-            return failed(Cause::Expired { message });
+            return failed_location(Cause::Expired { message });
         }
-        if let Some(OutcomeSegment { segment, first, tasks, .. }) = self.outcome_segment_of(task) {
-            let rows = TaskRange::new(tasks.start - first, tasks.end - first);
+        if let Some(OutcomeSegment { segment, first_task, tasks, .. }) = self.outcome_segment_of(task) {
+            let rows = TaskRange::new(tasks.start - first_task, tasks.end - first_task);
             return OutcomeLocation::Rows { segment, rows, first: tasks.start };
         }
-        let at = self.outcome_of(task);
-        match (status, at) {
-            (TaskStatus::Stopped(rest), _) => OutcomeLocation::Failed(rest.clone()),
+        let outcome_segment = self.outcome_of(task);
+        match (status, outcome_segment) {
+            (TaskStatus::Stopped(failure), _) => OutcomeLocation::Failed(failure.clone()),
             (TaskStatus::Fault(FaultKind::Cycle), _) => {
                 let message =
                     alloc::format!("execution {task} returned a handle that leads back to itself");
-                failed(Cause::Cycle { message })
+                failed_location(Cause::Cycle { message })
             }
             (
                 TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_),
                 Some(outcome),
-            ) => OutcomeLocation::Row { segment: outcome.segment, row: task.index - outcome.first },
+            ) => OutcomeLocation::Row { segment: outcome.segment, row: task.index - outcome.first_task },
             (TaskStatus::Unfinished, _) => cycle_failure(task),
             (
                 TaskStatus::Unknown
@@ -81,7 +81,7 @@ impl State {
                 | TaskStatus::Fault(_)
                 | TaskStatus::Forwarded(_),
                 _,
-            ) => failed(Cause::Expired { message: unknown_execution(task) }),
+            ) => failed_location(Cause::Expired { message: unknown_execution_message(task) }),
         }
     }
 }
@@ -94,15 +94,15 @@ fn cycle_failure(task: TaskId) -> OutcomeLocation {
         None => alloc::format!("execution {task}"),
     };
     let message = alloc::format!("{what} is itself waiting for the caller");
-    failed(Cause::Cycle { message })
+    failed_location(Cause::Cycle { message })
 }
 
-const fn failed(cause: Cause) -> OutcomeLocation {
+const fn failed_location(cause: Cause) -> OutcomeLocation {
     OutcomeLocation::Failed(Failed { cause, worker: None, attempt: None, tries: 0 })
 }
 
 /// The error message for an execution that is not in the state.
-pub(crate) fn unknown_execution(task: TaskId) -> String {
+pub(crate) fn unknown_execution_message(task: TaskId) -> String {
     format!(
         "this cluster does not know execution {task} (any more): an execution is kept only while \
          its job exists and a handle or an unfinished task refers to it"

@@ -25,19 +25,19 @@ impl State {
         range: TaskRange,
         bytes: Bytes,
         dependencies: &[Dependency],
-        by: SurvivingChildren,
+        survivors: SurvivingChildren,
         out: &mut Vec<Effect>,
     ) {
         let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
-        if batch_state.stopped().is_some() || range.end > batch_state.tasks {
+        if batch_state.stop_reason().is_some() || range.end > batch_state.task_count {
             return;
         }
         let Ok(outcomes) = Segment::parse(bytes.clone()) else { return };
         if outcomes.task_count() != range.len() {
             return;
         }
-        let attempt = match by {
+        let attempt = match survivors {
             SurvivingChildren::FromAttempt(attempt) => attempt,
             SurvivingChildren::All | SurvivingChildren::None => AttemptId::default(),
         };
@@ -52,33 +52,33 @@ impl State {
         // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are
         // read on request.
         let is_detached = self.jobs.get(&batch_state.job).is_some_and(|job| job.detached.is_some());
-        let is_read = !is_detached && batch_state.depth() == 0;
-        batch_state.record_outcomes(segment, attempt, range, &accepted, &outcomes, is_read);
+        let must_be_read = !is_detached && batch_state.depth() == 0;
+        batch_state.record_outcomes(segment, attempt, range, &accepted, &outcomes, must_be_read);
         self.next_segment.0 += 1;
         out.push(Effect::StoreSegment { segment, bytes });
-        let kept = batch_state.kept;
-        self.count_outcomes(batch, range.start, &accepted, &outcomes);
+        let kept = batch_state.keeps_outcomes;
+        self.add_outcomes_to_summary(batch, range.start, &accepted, &outcomes);
         for part in accepted.iter() {
             if kept {
                 self.pin_referenced_batches(batch, part, dependencies);
                 self.break_cycles(batch, part);
-                self.forward_interest(batch, part);
+                self.transfer_interested_callers(batch, part);
             }
             let first = TaskId { batch, index: range.start };
             self.record_values(first, part, &outcomes, dependencies, out);
-            self.unlink(batch, part, by, out);
+            self.unlink_ended_tasks(batch, part, survivors, out);
         }
         if is_detached {
             self.retain_outcome_blobs(batch, range.start, &accepted, &outcomes, out);
         }
         self.note_ended_call(batch, &outcomes);
-        out.push(Effect::Ended { batch, range });
+        out.push(Effect::TasksEnded { batch, range });
         self.release_arguments(batch, &accepted, out);
         self.end_batch_if_over(batch, out);
     }
 
     /// Ends those tasks of `range` that have no outcome with `failed`.
-    pub(super) fn fail(
+    pub(super) fn fail_tasks(
         &mut self,
         batch: BatchId,
         range: TaskRange,
@@ -90,7 +90,7 @@ impl State {
             return;
         }
         let Some(batch_state) = self.batches.get(&batch) else { return };
-        let range = range.intersection(TaskRange::new(0, batch_state.tasks));
+        let range = range.intersection(TaskRange::new(0, batch_state.task_count));
         let parts: Vec<TaskRange> = batch_state.unfinished(range).iter().collect();
         for part in parts {
             let outcomes = SegmentBuilder::repeated(0, ERROR, &[&text], part.len());
@@ -117,7 +117,7 @@ impl State {
         out.push(Effect::ReportCommitted { worker, attempt, batch, range });
     }
 
-    pub(super) fn stop(&mut self, batch: BatchId, failure: Failed, out: &mut Vec<Effect>) {
+    pub(super) fn stop_batch(&mut self, batch: BatchId, failure: Failed, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if batch_state.is_over() {
             return;
@@ -129,9 +129,9 @@ impl State {
 
     /// Ends a command: cancels batches whose caller has ended, and removes finished batches that
     /// nothing pins.
-    pub(super) fn sweep(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn sweep_batches(&mut self, out: &mut Vec<Effect>) {
         loop {
-            if let Some(batch) = self.orphaned.pop() {
+            if let Some(batch) = self.orphaned_batches.pop() {
                 let cause =
                     Cause::Cancelled { reason: "the task that had called it has ended".into() };
                 let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
@@ -148,7 +148,7 @@ impl State {
     fn cancel_batch(&mut self, batch: BatchId, failed: Failed, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get(&batch) else { return };
         if batch_state.links().is_some_and(|links| !links.wanted_by.is_empty()) {
-            self.cancel_tasks(batch, TaskRange::new(0, batch_state.tasks), &failed, out);
+            self.cancel_tasks(batch, TaskRange::new(0, batch_state.task_count), &failed, out);
         } else {
             self.stop_with_forwards(batch, failed, out);
         }
@@ -162,21 +162,21 @@ impl State {
         failed: Failed,
         out: &mut Vec<Effect>,
     ) {
-        self.stop(batch, failed.clone(), out);
+        self.stop_batch(batch, failed.clone(), out);
         if let Some(batch_state) =
             self.batches.get(&batch).filter(|batch_state| batch_state.has_forwards())
         {
-            self.cancel_tasks(batch, TaskRange::new(0, batch_state.tasks), &failed, out);
+            self.cancel_tasks(batch, TaskRange::new(0, batch_state.task_count), &failed, out);
         }
     }
 
     /// Stops all batches of a job, including future ones.
-    pub(super) fn stop_job(&mut self, job: JobId, rest: &Failed, out: &mut Vec<Effect>) {
+    pub(super) fn stop_job(&mut self, job: JobId, failure: &Failed, out: &mut Vec<Effect>) {
         let Some(job_state) = self.jobs.get_mut(&job) else { return };
-        job_state.cancelled.get_or_insert_with(|| rest.clone());
+        job_state.cancelled.get_or_insert_with(|| failure.clone());
         let batches: Vec<BatchId> = self.batches_of(job).map(|(id, _)| *id).collect();
         for batch in batches {
-            self.stop(batch, rest.clone(), out);
+            self.stop_batch(batch, failure.clone(), out);
         }
     }
 
@@ -188,16 +188,16 @@ impl State {
         failed: &Failed,
         out: &mut Vec<Effect>,
     ) {
-        let theirs = self.batches_of(job).filter(|(_, batch)| {
+        let group_batches = self.batches_of(job).filter(|(_, batch)| {
             let may_go_on = !batch.is_over() || batch.has_forwards();
             batch.spec.policy.group.as_deref() == Some(group) && may_go_on
         });
-        let theirs: Vec<(BatchId, bool, u32)> =
-            theirs.map(|(id, batch)| (*id, batch.kept, batch.tasks)).collect();
-        for (batch, kept, tasks) in theirs {
+        let group_batches: Vec<(BatchId, bool, u32)> =
+            group_batches.map(|(id, batch)| (*id, batch.keeps_outcomes, batch.task_count)).collect();
+        for (batch, kept, tasks) in group_batches {
             match kept {
                 true => self.cancel_tasks(batch, TaskRange::new(0, tasks), failed, out),
-                false => self.stop(batch, failed.clone(), out),
+                false => self.stop_batch(batch, failed.clone(), out),
             }
         }
     }
@@ -240,14 +240,14 @@ impl State {
                 out.push(Effect::DeleteSegment { segment });
             }
             progress.try_counts = LazyBox::default();
-            progress.started = LazyBox::default();
+            progress.started_ranges = LazyBox::default();
             // The batch may stay in the state for a long time, so its spare capacity is freed.
             progress.outcomes.shrink_to_fit();
         }
-        let tasks = TaskRange::new(0, batch_state.tasks);
+        let tasks = TaskRange::new(0, batch_state.task_count);
         let done = batch_state.progress().is_some_and(|progress| progress.has_no_reader);
         let job = batch_state.job;
-        let at = self.at;
+        let at = self.applied_at;
         if let Some(job_state) = self.jobs.get_mut(&job) {
             job_state.adjust_open_batches(false);
             job_state.restart_retention(at);
@@ -255,10 +255,10 @@ impl State {
                 self.release_inputs_if_over(job, out);
             }
         }
-        self.count_stopped(batch);
+        self.add_stopped_to_summary(batch);
         self.release_arrays(batch, out);
         // If the batch was stopped, its unfinished tasks may still have children.
-        self.unlink(batch, tasks, SurvivingChildren::None, out);
+        self.unlink_ended_tasks(batch, tasks, SurvivingChildren::None, out);
         if done {
             self.removal_candidates.push(batch);
         }
@@ -295,12 +295,12 @@ impl Batch {
         dependencies: &[Dependency],
         attempt: AttemptId,
     ) -> TaskRange {
-        let is_there = |index: u32| match self.has_ended(index) {
+        let has_outcome_from_attempt = |index: u32| match self.has_ended(index) {
             true => self.outcome_of(index).is_some_and(|outcome| outcome.attempt == attempt),
             false => range.contains(index),
         };
         let taken = dependencies.iter().filter(|one| one.kind.takes_value() && one.target.batch == id);
-        let first_invalid = taken.filter(|one| !is_there(one.target.index)).map(|one| one.dependent_index).min();
+        let first_invalid = taken.filter(|one| !has_outcome_from_attempt(one.target.index)).map(|one| one.dependent_index).min();
         match first_invalid.filter(|_| !crate::planted("chain_without_its_first")) {
             Some(end) => range.intersection(TaskRange::new(0, end)),
             None => range,
@@ -315,7 +315,7 @@ impl Batch {
         range: TaskRange,
         accepted: &RangeSet,
         outcomes: &Segment,
-        is_read: bool,
+        must_be_read: bool,
     ) {
         let errors_count = self.spec.policy.err_is_failure;
         let bytes = u64::try_from(Stub::real_bytes(outcomes.bytes())).unwrap_or(u64::MAX);
@@ -324,7 +324,7 @@ impl Batch {
             let tasks = TaskRange::new(range.start + rows.start, range.start + rows.end);
             let count: u32 = accepted.intersection(tasks).map(TaskRange::len).sum();
             if !is_value(tag) {
-                progress.failed += count;
+                progress.failed_count += count;
             }
             if tag == ERROR || tag == FAILED && errors_count {
                 progress.counted_failures += count;
@@ -332,26 +332,26 @@ impl Batch {
         }
         let parts: Vec<TaskRange> = accepted.iter().collect();
         for (number, part) in parts.iter().enumerate() {
-            if self.kept {
+            if self.keeps_outcomes {
                 self.index_outcomes(range.start, *part, outcomes);
             }
             let progress = self.progress_mut();
             let share = bytes * u64::from(part.len()) / u64::from(range.len());
             progress.outcomes.push(OutcomeSegment {
                 segment,
-                first: range.start,
+                first_task: range.start,
                 tasks: *part,
                 attempt,
-                bytes: u32::try_from(share).unwrap_or(u32::MAX),
-                last: number + 1 == parts.len(),
+                size_bytes: u32::try_from(share).unwrap_or(u32::MAX),
+                is_last_reference: number + 1 == parts.len(),
             });
-            progress.unread_bytes += if is_read { share.min(u64::from(u32::MAX)) } else { 0 };
+            progress.unread_bytes += if must_be_read { share.min(u64::from(u32::MAX)) } else { 0 };
             progress.ended.insert(*part);
             take_range(&mut progress.try_counts, *part);
         }
         let progress = self.progress_mut();
         let ended = &progress.ended;
-        progress.started.update(|started| started.retain(|start| !ended.covers(start.range)));
+        progress.started_ranges.update(|started| started.retain(|start| !ended.covers(start.range)));
     }
 }
 

@@ -14,10 +14,10 @@ use crate::Effect;
 
 /// The run that produced outcomes, as `Command::Finish` describes it.
 #[derive(Clone, Copy)]
-pub(super) struct RunInfo {
+pub(super) struct FinishedAttempt {
     pub(super) attempt: AttemptId,
     pub(super) task_us: u32,
-    pub(super) at_ms: u64,
+    pub(super) finished_at_ms: u64,
 }
 
 impl State {
@@ -30,17 +30,17 @@ impl State {
         range: TaskRange,
         outcomes: &Bytes,
         dependencies: &[Dependency],
-        run: RunInfo,
+        finished: FinishedAttempt,
         out: &mut Vec<Effect>,
     ) {
-        let RunInfo { attempt, task_us, at_ms } = run;
+        let FinishedAttempt { attempt, task_us, finished_at_ms } = finished;
         let Some(batch_state) = self.batches.get(&batch) else { return };
-        if batch_state.spec.policy.caching.is_none() || batch_state.stopped().is_some() {
+        if batch_state.spec.policy.caching.is_none() || batch_state.stop_reason().is_some() {
             return;
         }
         let stale = batch_state.progress().map_or(0, |progress| progress.uncached_below);
         let counts = batch_state.valid_prefix(batch, range, dependencies, attempt);
-        let fresh = counts.intersection(TaskRange::new(stale, batch_state.tasks));
+        let fresh = counts.intersection(TaskRange::new(stale, batch_state.task_count));
         let mut results = batch_state.unfinished(fresh);
         // Results with handles on executions are not cached: a handle is only valid while its
         // execution exists.
@@ -55,7 +55,7 @@ impl State {
                     arguments: (argument.segment, argument.tasks.start),
                     outcomes: (outcomes.clone(), range.start),
                     task_us,
-                    at_ms,
+                    at_ms: finished_at_ms,
                 });
             }
         }
@@ -64,21 +64,21 @@ impl State {
     /// Keeps the results of tasks already submitted out of a cache that is being cleared, since
     /// they may be stale too. Forgetting a single call affects no batch here: the cache handles
     /// that by its key.
-    pub(super) fn exclude_from_cache(&mut self, owner: Option<&str>, which: &CacheSelection) {
-        if matches!(which, CacheSelection::Call { .. }) {
+    pub(super) fn exclude_from_cache(&mut self, owner: Option<&str>, selection: &CacheSelection) {
+        if matches!(selection, CacheSelection::Call { .. }) {
             return;
         }
         let Self { batches, jobs, .. } = self;
         for batch in batches.values_mut() {
-            let theirs = || {
+            let owner_matches = || {
                 owner.is_none_or(|owner| jobs.get(&batch.job).is_some_and(|job| job.owner == owner))
             };
             let caching = batch.spec.policy.caching.as_ref();
-            if caching.is_some_and(|caching| which.includes(&caching.namespace, &caching.function))
-                && theirs()
+            if caching.is_some_and(|caching| selection.includes(&caching.namespace, &caching.function))
+                && owner_matches()
                 && !batch.is_over()
             {
-                batch.progress_mut().uncached_below = batch.tasks;
+                batch.progress_mut().uncached_below = batch.task_count;
             }
         }
     }

@@ -17,23 +17,23 @@ use crate::Effect;
 const CYCLE_BATCHES_MAX: usize = 64;
 
 impl State {
-    pub(super) fn acknowledge(&mut self, batch: BatchId, segments: u32, out: &mut Vec<Effect>) {
+    pub(super) fn acknowledge_outcomes(&mut self, batch: BatchId, segments: u32, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if let Some(progress) = batch_state.progress.as_deref_mut() {
-            let from = progress.acknowledged - progress.dropped;
-            let count = segments.saturating_sub(progress.acknowledged) as usize;
+            let from = progress.acknowledged_segments - progress.dropped_segments;
+            let count = segments.saturating_sub(progress.acknowledged_segments) as usize;
             let count = count.min(progress.outcomes.len() - from as usize);
             let read = progress.outcomes.iter().skip(from as usize).take(count);
-            let bytes: u64 = read.map(|outcome| u64::from(outcome.bytes)).sum();
+            let bytes: u64 = read.map(|outcome| u64::from(outcome.size_bytes)).sum();
             progress.unread_bytes -= bytes.min(progress.unread_bytes);
-            progress.acknowledged += count as u32;
-            if !batch_state.kept {
-                for outcome in progress.outcomes.drain(..count).filter(|outcome| outcome.last) {
+            progress.acknowledged_segments += count as u32;
+            if !batch_state.keeps_outcomes {
+                for outcome in progress.outcomes.drain(..count).filter(|outcome| outcome.is_last_reference) {
                     out.push(Effect::DeleteSegment { segment: outcome.segment });
                 }
-                progress.dropped = progress.acknowledged;
+                progress.dropped_segments = progress.acknowledged_segments;
             }
-            out.push(Effect::Acknowledged { batch });
+            out.push(Effect::OutcomesAcknowledged { batch });
         }
         if segments == DONE_WITH_BATCH && batch_state.is_over() {
             let job = self.jobs.get(&batch_state.job);
@@ -47,15 +47,15 @@ impl State {
 
     /// Forgets a batch that is over, has no reader, and is pinned by nothing but a cycle.
     pub(super) fn forget_if_done(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        if !self.batches.get(&batch).is_some_and(Batch::is_done) {
+        if !self.batches.get(&batch).is_some_and(Batch::is_over_without_reader) {
             return;
         }
         let pins = if crate::planted("pinned_batch_goes") { 0 } else { self.pin_count(batch) };
         match pins {
-            0 => self.forget(batch, out),
+            0 => self.forget_batch(batch, out),
             _ => {
                 for batch in self.unreachable_cycle(batch) {
-                    self.forget(batch, out);
+                    self.forget_batch(batch, out);
                 }
             }
         }
@@ -71,7 +71,7 @@ impl State {
         let holds = |id: &BatchId| {
             let links = self.batches.get(id).and_then(Batch::links).into_iter();
             let held = links.flat_map(|links| links.pinned_batches.iter().copied());
-            held.filter(|held| self.batches.get(held).is_some_and(Batch::is_done))
+            held.filter(|held| self.batches.get(held).is_some_and(Batch::is_over_without_reader))
         };
         // For each batch, the number of pins that come from within the set.
         let mut pins = BTreeMap::from([(batch, 0u32)]);
@@ -87,11 +87,11 @@ impl State {
                 return Vec::new();
             }
         }
-        while let Some(named) =
+        while let Some(externally_pinned) =
             pins.iter().find(|(id, pins)| self.pin_count(**id) > **pins).map(|(id, _)| *id)
         {
-            pins.remove(&named);
-            for held in holds(&named) {
+            pins.remove(&externally_pinned);
+            for held in holds(&externally_pinned) {
                 pins.entry(held).and_modify(|pins| *pins -= 1);
             }
         }
@@ -99,16 +99,16 @@ impl State {
     }
 
     /// Takes a batch out of the state.
-    pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
-        self.unlink(batch, TaskRange::new(0, tasks), SurvivingChildren::None, out);
-        for values in &mut self.values {
-            values.forget(batch, out);
+    pub(super) fn forget_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
+        let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.task_count);
+        self.unlink_ended_tasks(batch, TaskRange::new(0, tasks), SurvivingChildren::None, out);
+        for values in &mut self.value_table {
+            values.remove_batch(batch, out);
         }
         self.release_arrays(batch, out);
-        let Some(gone) = self.batches.remove(&batch) else { return };
-        for (index, key) in gone.links().into_iter().flat_map(|links| links.keys.iter()) {
-            if let Some(job) = self.jobs.get_mut(&gone.job)
+        let Some(removed) = self.batches.remove(&batch) else { return };
+        for (index, key) in removed.links().into_iter().flat_map(|links| links.call_keys.iter()) {
+            if let Some(job) = self.jobs.get_mut(&removed.job)
                 && job.equal_calls.get(key) == Some(&TaskId { batch, index: *index })
             {
                 job.equal_calls.remove(key);
@@ -116,27 +116,27 @@ impl State {
         }
         // Pins may remain: from another client, or from this client's other batches, which are
         // being removed too.
-        let pins = gone.links().map_or(0, |links| links.pins);
+        let pins = removed.links().map_or(0, |links| links.pins);
         if pins > 0 {
-            self.early_pins.insert(batch, pins);
+            self.absent_batch_pins.insert(batch, pins);
         }
-        for held in gone.links().into_iter().flat_map(|links| links.pinned_batches.iter()) {
+        for held in removed.links().into_iter().flat_map(|links| links.pinned_batches.iter()) {
             self.unpin(*held);
         }
-        for argument in &gone.arguments {
+        for argument in &removed.arguments {
             out.push(Effect::DeleteSegment { segment: argument.segment });
         }
-        if let Some(progress) = gone.progress() {
-            let outcomes = progress.outcomes.iter().filter(|outcome| outcome.last);
+        if let Some(progress) = removed.progress() {
+            let outcomes = progress.outcomes.iter().filter(|outcome| outcome.is_last_reference);
             for segment in outcomes.map(|outcome| outcome.segment).chain(progress.context) {
                 out.push(Effect::DeleteSegment { segment });
             }
         }
-        let Batch { job, sequence, call, kept, .. } = gone;
-        if kept {
+        let Batch { job, sequence, call_number, keeps_outcomes, .. } = removed;
+        if keeps_outcomes {
             self.release_outcome_blobs(job, &batch, out);
         }
-        out.push(Effect::BatchForgotten { batch, job, sequence, call });
+        out.push(Effect::BatchForgotten { batch, job, sequence, call_number });
     }
 
     /// Closes a session, and removes its jobs except the detached ones.
@@ -148,18 +148,18 @@ impl State {
         self.leave_detached_jobs(session, out);
         let is_detached =
             |job: &Job| job.detached.is_some() && !crate::planted("detached_ends_with_its_client");
-        let mine = |job: &JobId| {
+        let ends_with_session = |job: &JobId| {
             let job = self.jobs.get(job);
             job.is_some_and(|job| job.session == session && !is_detached(job))
         };
-        let batches = self.batches.iter().filter(|(_, batch)| mine(&batch.job));
+        let batches = self.batches.iter().filter(|(_, batch)| ends_with_session(&batch.job));
         let batches: Vec<BatchId> = batches.map(|(id, _)| *id).collect();
-        let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
+        let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(ends_with_session).collect();
         for job in &gone {
             self.close_summary(*job, out);
         }
         for batch in batches {
-            self.forget(batch, out);
+            self.forget_batch(batch, out);
         }
         self.forget_shrunk_of_jobs(|job| gone.contains(job), out);
         self.jobs.retain(|_, job| job.session != session || is_detached(job));

@@ -14,7 +14,7 @@ const VERSION_WITHOUT_VALUES: u8 = 13;
 /// protocol, the clock and the summaries.
 const FIRST_VERSION: u8 = 10;
 /// The missing fields: each encodes as one zero byte when empty.
-const MISSING_FIELDS: [u8; 7] = [0; 7];
+const FIRST_VERSION_PADDING: [u8; 7] = [0; 7];
 const DIGEST_BYTES: usize = 32;
 
 /// Why a snapshot cannot be loaded.
@@ -43,11 +43,11 @@ impl State {
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut bytes = alloc::vec![0; 1 + DIGEST_BYTES];
         codec::encode(self, &mut bytes).expect("the state is plain data");
-        if let Some(values) = &self.values {
+        if let Some(values) = &self.value_table {
             codec::encode(values, &mut bytes).expect("the state is plain data");
         }
         let digest = blake3::hash(&bytes[1 + DIGEST_BYTES..]);
-        bytes[0] = if self.values.is_some() { VERSION } else { VERSION_WITHOUT_VALUES };
+        bytes[0] = if self.value_table.is_some() { VERSION } else { VERSION_WITHOUT_VALUES };
         bytes[1..1 + DIGEST_BYTES].copy_from_slice(digest.as_bytes());
         bytes
     }
@@ -67,10 +67,10 @@ impl State {
             return Err(SnapshotError::Damaged);
         }
         let decoded = match head[0] {
-            FIRST_VERSION => codec::decode_snapshot(&[body, &MISSING_FIELDS].concat()),
+            FIRST_VERSION => codec::decode_snapshot(&[body, &FIRST_VERSION_PADDING].concat()),
             VERSION_WITHOUT_VALUES => codec::decode_snapshot(body),
             _ => codec::decode_snapshot(body)
-                .map(|(state, values)| Self { values: Some(values), ..state }),
+                .map(|(state, values)| Self { value_table: Some(values), ..state }),
         };
         let mut state: Self = decoded.map_err(SnapshotError::Decode)?;
         state.intern_specs();
@@ -80,7 +80,7 @@ impl State {
     /// Shares equal specifications again, after decoding has given each batch its own copy.
     fn intern_specs(&mut self) {
         for batch in self.batches.values_mut() {
-            let shared = self.jobs.get(&batch.job).into_iter().flat_map(|job| job.specs.iter());
+            let shared = self.jobs.get(&batch.job).into_iter().flat_map(|job| job.interned_specs.iter());
             if let Some(spec) = shared.into_iter().find(|spec| **spec == batch.spec) {
                 batch.spec = spec.clone();
             }

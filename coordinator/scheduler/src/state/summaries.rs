@@ -23,7 +23,7 @@ use super::{Batch, State};
 use crate::Effect;
 
 /// Functions of a job that are counted separately.
-const FUNCTIONS_MAX: usize = 64;
+const COUNTED_FUNCTIONS_MAX: usize = 64;
 
 /// The summaries of the jobs of the state.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -67,10 +67,10 @@ impl State {
             self.open_summary(job);
         }
         let batches = self.batches.iter().map(|(id, batch)| {
-            let failed = batch.progress().map_or(0, |progress| progress.failed);
+            let failed = batch.progress().map_or(0, |progress| progress.failed_count);
             (
                 *id,
-                [batch.tasks, batch.ended_count() - failed, failed, cancelled_count(batch)]
+                [batch.task_count, batch.ended_count() - failed, failed, cancelled_count(batch)]
                     .map(u64::from),
             )
         });
@@ -109,7 +109,7 @@ impl State {
     }
 
     /// Counts the tasks `accepted` of `outcomes`, whose first row is that of task `first`.
-    pub(super) fn count_outcomes(
+    pub(super) fn add_outcomes_to_summary(
         &mut self,
         batch: BatchId,
         first: u32,
@@ -117,15 +117,15 @@ impl State {
         outcomes: &Segment,
     ) {
         let Some((summary, function)) = self.summary_mut(batch) else { return };
-        let (function, of_function) = &mut summary.functions[function];
+        let (function, function_counts) = &mut summary.functions[function];
         for (tag, rows) in outcomes.tag_ranges() {
             for part in accepted.intersection(TaskRange::new(first + rows.start, first + rows.end))
             {
                 let task = TaskId { batch, index: part.start };
                 let row = part.start - first;
                 let is_cancelled =
-                    tag == ERROR && matches!(cause(outcomes, row), Some(Cause::Cancelled { .. }));
-                for counts in [&mut summary.counts, &mut *of_function] {
+                    tag == ERROR && matches!(decode_cause(outcomes, row), Some(Cause::Cancelled { .. }));
+                for counts in [&mut summary.counts, &mut *function_counts] {
                     let count = match is_value(tag) {
                         true => &mut counts.done,
                         false if is_cancelled => &mut counts.cancelled,
@@ -143,12 +143,12 @@ impl State {
     }
 
     /// Counts the tasks of a batch that was stopped before they ended.
-    pub(super) fn count_stopped(&mut self, batch: BatchId) {
+    pub(super) fn add_stopped_to_summary(&mut self, batch: BatchId) {
         let Some(batch_state) = self.now_ms().and_then(|_| self.batches.get(&batch)) else {
             return;
         };
-        let first = || batch_state.unfinished(TaskRange::new(0, batch_state.tasks)).iter().next();
-        let Some((stop, first)) = batch_state.stopped().and_then(|stop| Some((stop, first()?)))
+        let first = || batch_state.unfinished(TaskRange::new(0, batch_state.task_count)).iter().next();
+        let Some((stop, first)) = batch_state.stop_reason().and_then(|stop| Some((stop, first()?)))
         else {
             return;
         };
@@ -169,10 +169,10 @@ impl State {
 
     /// Runs `end`, which ends tasks of a batch with cached results, and counts their values as
     /// hits.
-    pub(super) fn count_cache_hits(&mut self, batch: BatchId, end: impl FnOnce(&mut Self)) {
+    pub(super) fn record_as_cache_hits(&mut self, batch: BatchId, end_tasks: impl FnOnce(&mut Self)) {
         let done = |state: &mut Self| state.summary_mut(batch).map_or(0, |(of, _)| of.counts.done);
         let before = done(self);
-        end(self);
+        end_tasks(self);
         let hits = done(self).saturating_sub(before);
         self.update_counts(batch, |counts| counts.cached += hits);
     }
@@ -187,8 +187,8 @@ impl State {
         let functions = &mut summary.functions;
         let label = batch.spec.label();
         let place = functions.iter().position(|(other, _)| other == label).unwrap_or_else(|| {
-            if functions.len() <= FUNCTIONS_MAX {
-                let name = if functions.len() < FUNCTIONS_MAX { label } else { "other functions" };
+            if functions.len() <= COUNTED_FUNCTIONS_MAX {
+                let name = if functions.len() < COUNTED_FUNCTIONS_MAX { label } else { "other functions" };
                 functions.push((name.into(), Counts::default()));
             }
             functions.len() - 1
@@ -197,16 +197,16 @@ impl State {
     }
 
     fn now_ms(&self) -> Option<u64> {
-        Some(self.at.0.saturating_add(self.summaries.clock_offset_ms?))
+        Some(self.applied_at.0.saturating_add(self.summaries.clock_offset_ms?))
     }
 }
 
 /// Tasks of a batch that will never end, because it was stopped.
 fn cancelled_count(batch: &Batch) -> u32 {
-    batch.stopped().map_or(0, |_| batch.tasks - batch.ended_count())
+    batch.stop_reason().map_or(0, |_| batch.task_count - batch.ended_count())
 }
 
-fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
+fn decode_cause(outcomes: &Segment, row: u32) -> Option<Cause> {
     let (_, bytes) = outcomes.tag_and_value(row).filter(|(tag, _)| *tag == ERROR)?;
     Some(codec::decode::<Failed>(bytes).ok()?.cause)
 }
@@ -215,7 +215,7 @@ fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
 pub(crate) fn describe_error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
     let description = outcomes.failure_description(row).unwrap_or(function);
     let (call, returned) = description.split_once('\n').unwrap_or((description, ""));
-    let cause: String = match cause(outcomes, row) {
+    let cause: String = match decode_cause(outcomes, row) {
         Some(cause) => cause.to_string(),
         None if returned.is_empty() => "returned an error, whose text was not kept".into(),
         // Languages with exceptions send a text that already says what happened.

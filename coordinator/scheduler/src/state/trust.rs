@@ -96,8 +96,8 @@ impl Trust {
                 if let Some(token) = self.tokens.get_mut(id).filter(|_| is_new) {
                     token.uses -= 1;
                 }
-                if let Some(good) = self.revoked.get_mut(name) {
-                    *good = Some(issued.serial.clone());
+                if let Some(valid_serial) = self.revoked.get_mut(name) {
+                    *valid_serial = Some(issued.serial.clone());
                 }
             }
             TrustChange::Revoke { name } => {
@@ -110,7 +110,7 @@ impl Trust {
 
     /// All revoked names.
     pub fn revoked(&self) -> impl Iterator<Item = RevokedName> + '_ {
-        self.revoked.iter().map(|(name, good)| (name.clone(), good.clone()))
+        self.revoked.iter().map(|(name, valid_serial)| (name.clone(), valid_serial.clone()))
     }
 
     /// The revocation entry that a change affects, which connected peers must learn.
@@ -126,12 +126,12 @@ impl State {
     pub(super) fn change_trust(&mut self, change: TrustChange, out: &mut Vec<Effect>) {
         let refused = self.trust.apply(&change).err();
         if let (TrustChange::Revoke { name }, None) = (&change, &refused) {
-            let theirs = self.sessions.iter().filter(|(_, session)| session.owner == *name);
-            let theirs: Vec<SessionId> = theirs.map(|(id, _)| *id).collect();
-            for session in theirs {
+            let owned_sessions = self.sessions.iter().filter(|(_, session)| session.owner == *name);
+            let owned_sessions: Vec<SessionId> = owned_sessions.map(|(id, _)| *id).collect();
+            for session in owned_sessions {
                 self.close_session(session, out);
             }
         }
-        out.push(Effect::Trust { change, refused });
+        out.push(Effect::TrustChangeDecided { change, refused });
     }
 }

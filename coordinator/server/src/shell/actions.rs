@@ -54,14 +54,14 @@ impl Shell {
                 self.links.send_jobs([worker], self.state.jobs.keys());
                 self.enable_worker_features(worker);
             }
-            Action::Order { worker, number, mut orders } => {
+            Action::Order { worker, message_number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
                 for order in &mut orders {
                     self.fill_order(order);
                 }
-                self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
+                self.links.send_to_worker(worker, ToWorker::Orders { term, number: message_number, orders });
             }
-            Action::Holders { worker, blob, holders } => {
+            Action::SendHolders { worker, blob, holders } => {
                 self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
             }
             Action::SourceChanged { worker, blob, path } => {
@@ -88,22 +88,22 @@ impl Shell {
             }
             Action::SendValue { to, id, segment } => self.send_stored_value(to, id, segment),
             Action::MayLeave { worker } => {
-                if self.state.allows_residents() {
+                if self.state.supports_resident_values() {
                     self.links.send_to_worker(worker, ToWorker::MayLeave);
                 }
             }
             Action::WantInventory { worker } => {
                 self.links.send_to_worker(worker, ToWorker::WantInventory);
             }
-            Action::LookUp { batch, range } => self.look_up(batch, range),
+            Action::LookUpInCache { batch, range } => self.look_up(batch, range),
             Action::ShareOutcome { source, recipients } => self.share_outcome(source, recipients),
-            Action::Echo { task, is_cached } => self.finish_with_argument(task, is_cached),
-            Action::Deliver { session, batch, sequence, outcome, last } => {
+            Action::FinishWithArgument { task, is_cached } => self.finish_with_argument(task, is_cached),
+            Action::DeliverOutcomes { session, batch, sequence, outcome, is_last } => {
                 let message = match self.outcome_bytes(outcome) {
                     Ok(segment) => {
                         let range = outcome.tasks;
                         let segment = segment.into();
-                        ToClient::Outcomes { batch, sequence, range, segment, is_last: last }
+                        ToClient::Outcomes { batch, sequence, range, segment, is_last }
                     }
                     Err(reason) => {
                         let segment = outcome.segment;
@@ -117,7 +117,7 @@ impl Shell {
 
     fn urgency(&mut self, command: &Command) -> Urgency {
         let expected_hits = &mut self.cache.expected_hits;
-        let is_kept = |batch| self.state.batches.get(batch).map(|batch| batch.kept);
+        let is_kept = |batch| self.state.batches.get(batch).map(|batch| batch.keeps_outcomes);
         let is_running = |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_running(batch));
         let is_backed_up =
             |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_backed_up(batch));
@@ -201,7 +201,7 @@ impl Shell {
                 };
                 // Tells the client that the batch exists, so that it can cancel it.
                 let appended =
-                    CommittedTasks { batch, tasks: batch_state.tasks, sealed: batch_state.sealed };
+                    CommittedTasks { batch, tasks: batch_state.task_count, sealed: batch_state.sealed };
                 self.links.send_to_session(job.session, ToClient::Appended(vec![appended]));
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
                 self.links.send_to_session(job.session, message);
@@ -286,7 +286,7 @@ impl Shell {
 
     /// The awaited outcomes, or an error outcome if they are not available.
     fn read_awaited(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeReply {
-        let read = match self.state.locate(awaited, owner) {
+        let read = match self.state.locate_outcome(awaited, owner) {
             OutcomeLocation::Row { segment, row } => self
                 .read_outcomes(segment, TaskRange::new(row, row + 1))
                 .map(|read| (awaited.task.index, read)),
@@ -327,8 +327,8 @@ impl Shell {
     }
 
     fn outcome_bytes(&self, outcome: OutcomeSegment) -> Result<Bytes, String> {
-        let OutcomeSegment { segment, first, tasks, .. } = outcome;
-        self.read_segment_slice(segment, TaskRange::new(tasks.start - first, tasks.end - first))
+        let OutcomeSegment { segment, first_task, tasks, .. } = outcome;
+        self.read_segment_slice(segment, TaskRange::new(tasks.start - first_task, tasks.end - first_task))
     }
 
     /// The rows `rows` of a stored segment, as a segment.

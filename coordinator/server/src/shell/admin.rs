@@ -37,8 +37,8 @@ impl Shell {
                 }
                 AdminResponse::Status(status)
             }
-            AdminRequest::Jobs => AdminResponse::Jobs(dispatcher.jobs(state, None)),
-            AdminRequest::Job(id) => match dispatcher.job(state, *id) {
+            AdminRequest::Jobs => AdminResponse::Jobs(dispatcher.job_summaries(state, None)),
+            AdminRequest::Job(id) => match dispatcher.job_view(state, *id) {
                 Some(job) => AdminResponse::Job(job),
                 None => self.unknown_job(*id),
             },
@@ -71,7 +71,7 @@ impl Shell {
                     *job,
                     self.recording.clock_offset_ms,
                 );
-                let used = dispatcher.used_by(*job);
+                let used = dispatcher.function_usage(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
                 live.summary.report.function_usage = used;
@@ -101,7 +101,7 @@ impl Shell {
                 )
             }
             AdminRequest::Drain { worker, immediately } => self.drain(&name, *worker, *immediately),
-            AdminRequest::PathModes => AdminResponse::PathModes(dispatcher.paths()),
+            AdminRequest::PathModes => AdminResponse::PathModes(dispatcher.worker_path_modes()),
             AdminRequest::Blobs => AdminResponse::Blobs(dispatcher.blobs()),
             AdminRequest::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -154,16 +154,16 @@ impl Shell {
             }
             AdminRequest::CancelTask(task) => {
                 let Some(batch) = state.batches.get(&task.batch) else {
-                    return match state.shrunk_job(*task) {
+                    return match state.job_of_shrunk_task(*task) {
                         Some(_) => nothing_to_cancel(*task),
                         None => unknown_batch(task.batch),
                     };
                 };
                 let one = TaskRange::new(task.index, task.index.saturating_add(1));
-                if task.index >= batch.tasks {
+                if task.index >= batch.task_count {
                     let text = format!(
                         "task {task} was not submitted: its batch has {} task(s) so far",
-                        batch.tasks
+                        batch.task_count
                     );
                     return AdminResponse::NotFound(text);
                 }
@@ -176,10 +176,10 @@ impl Shell {
             }
             AdminRequest::CancelTasks(id, range) => {
                 let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
-                if range.is_empty() || range.end > batch.tasks {
+                if range.is_empty() || range.end > batch.task_count {
                     return AdminResponse::NotFound(format!(
                         "the range is empty or out of bounds: batch {id} has {} task(s) so far",
-                        batch.tasks
+                        batch.task_count
                     ));
                 }
                 let tasks = format!("tasks {id}:{}..{}", range.start, range.end);
@@ -197,7 +197,7 @@ impl Shell {
                     return unknown_batch(*id);
                 }
                 if batch.is_none_or(Batch::is_over) {
-                    let how = match batch.and_then(Batch::stopped) {
+                    let how = match batch.and_then(Batch::stop_reason) {
                         Some(stop) => stop.failure.cause.to_string(),
                         None => "all its tasks have ended".into(),
                     };
@@ -220,7 +220,7 @@ impl Shell {
         let Some(dispatcher) = &self.dispatcher else { return self.not_leader() };
         let state = &self.state;
         let (job, subject) = match &request {
-            AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.jobs(state, Some(&owner))),
+            AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.job_summaries(state, Some(&owner))),
             AdminRequest::RunningJobs => return self.running_jobs(Some(&owner)),
             AdminRequest::Batches(prefix) => {
                 // The caller may search the history next.
@@ -417,27 +417,27 @@ fn format_explanation(
                 format!("task {task} was not submitted: its batch has {tasks} task(s) so far");
             return AdminResponse::NotFound(text);
         }
-        Explanation::Ended { ending, attempts, name } => {
-            describe_end(ending, *attempts, name.as_deref())
+        Explanation::Ended { ending, attempts, worker_name } => {
+            describe_end(ending, *attempts, worker_name.as_deref())
         }
         Explanation::Stopped { reason } => vec![format!("the task's batch was stopped ({reason})")],
-        Explanation::Assigned { name, attempt, running, since_ms, .. } => {
+        Explanation::Assigned { worker_name, attempt, running, elapsed_ms, .. } => {
             let how = if *running { "the task runs" } else { "the task is queued" };
             vec![format!(
-                "{how} on worker {name} (for {} so far); this run's attempt id is {attempt}",
-                format_duration(*since_ms)
+                "{how} on worker {worker_name} (for {} so far); this run's attempt id is {attempt}",
+                format_duration(*elapsed_ms)
             )]
         }
-        Explanation::Blocked { name, on } if on.is_empty() => vec![format!(
-            "the task has started on worker {name} and has freed its slot while it waits for \
+        Explanation::Blocked { worker_name, awaited } if awaited.is_empty() => vec![format!(
+            "the task has started on worker {worker_name} and has freed its slot while it waits for \
              tasks that it submitted"
         )],
-        Explanation::Blocked { name, on } => vec![format!(
-            "the task has started on worker {name} and has freed its slot while it waits for {}",
-            format_executions(on)
+        Explanation::Blocked { worker_name, awaited } => vec![format!(
+            "the task has started on worker {worker_name} and has freed its slot while it waits for {}",
+            format_executions(awaited)
         )],
-        Explanation::AwaitsDependencies { on } => {
-            vec![format!("the task has not started: it waits for {} to end", format_executions(on))]
+        Explanation::AwaitsDependencies { unfinished } => {
+            vec![format!("the task has not started: it waits for {} to end", format_executions(unfinished))]
         }
         Explanation::Merged { target } => {
             vec![format!(
@@ -464,10 +464,10 @@ fn format_explanation(
         Explanation::AwaitsCache => {
             vec!["the task's result is being looked up in the cache".into()]
         }
-        Explanation::SharesComputation { with } => {
+        Explanation::SharesComputation { computing_task } => {
             vec![format!(
-                "the task shares the result of the identical call {with}: see `allhands explain \
-                 {with}`"
+                "the task shares the result of the identical call {computing_task}: see `allhands explain \
+                 {computing_task}`"
             )]
         }
         Explanation::Resuming { workers } => {
@@ -479,7 +479,7 @@ fn format_explanation(
             "the task waits because its program has {:.1} MiB of unread results: make the program read them",
             *bytes as f64 / f64::from(1 << 20)
         )],
-        Explanation::AtCap { cap } => {
+        Explanation::AtConcurrencyLimit { cap } => {
             vec![format!(
                 "the task waits because its `Parallel` call already runs as many tasks at once as n_jobs allows ({cap})"
             )]
@@ -496,9 +496,9 @@ fn format_explanation(
                 workers.iter().map(|(worker, why)| format!("not on worker {worker}: {why}"));
             std::iter::once("the task waits for a slot".into()).chain(lines).collect()
         }
-        Explanation::Queued { before, holders } => {
-            let own = format!("the task waits for a slot, behind {before} task(s) of its batch");
-            let held = holders
+        Explanation::Queued { tasks_ahead, slot_holders } => {
+            let own = format!("the task waits for a slot, behind {tasks_ahead} task(s) of its batch");
+            let held = slot_holders
                 .iter()
                 .map(|(job, owner)| format!("slots are occupied by job {job} of {owner}"));
             std::iter::once(own).chain(held).collect()

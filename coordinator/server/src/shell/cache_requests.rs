@@ -58,7 +58,7 @@ impl Shell {
         all_hits: Arc<AtomicBool>,
     ) {
         let kept_batch =
-            |batch: &BatchId| self.state.batches.get(batch).filter(|batch_state| batch_state.kept);
+            |batch: &BatchId| self.state.batches.get(batch).filter(|batch_state| batch_state.keeps_outcomes);
         let (batch, first, segment, spec) = match message {
             FromClient::OpenBatch { batch, segment, spec, keeps_outcomes: true, .. } => {
                 (batch, 0, segment, Some(spec))
@@ -244,7 +244,7 @@ impl Shell {
         let (outcome, timeout_ms) = match self.shareable_outcome(original) {
             Ok(outcome) => outcome,
             Err(is_task_specific) => {
-                return self.events.push(Event::NotShared { tasks: duplicates, is_task_specific });
+                return self.events.push(Event::OutcomeSharingFailed { tasks: duplicates, is_task_specific });
             }
         };
         let needs = self.cache.hold_blobs(&outcome);
@@ -272,7 +272,7 @@ impl Shell {
         let most = (PENDING_HIT_BYTES_MAX / bytes.max(1)).max(1);
         others.extend(duplicates.drain(most.min(duplicates.len())..));
         if !others.is_empty() {
-            self.events.push(Event::NotShared { tasks: others, is_task_specific: true });
+            self.events.push(Event::OutcomeSharingFailed { tasks: others, is_task_specific: true });
         }
         for tasks in duplicates.chunk_by(|a, b| a.batch == b.batch && a.index + 1 == b.index) {
             let (Some(first), Some(last)) = (tasks.first(), tasks.last()) else { continue };
@@ -303,7 +303,7 @@ impl Shell {
             // Workers then report the unreadable arguments.
             return self
                 .events
-                .push(Event::NotShared { tasks: vec![task], is_task_specific: false });
+                .push(Event::OutcomeSharingFailed { tasks: vec![task], is_task_specific: false });
         };
         self.propose_for_cache(match is_cached {
             false => Command::CacheHit { batch, range, segment },
@@ -317,7 +317,7 @@ impl Shell {
                 dependencies: Vec::new(),
                 task_us: 0,
                 at_ms: wall_clock_ms(),
-                is_held: true,
+                is_known_attempt: true,
             },
         });
     }
@@ -344,7 +344,7 @@ impl Shell {
             let outcome = outcomes.and_then(|all| all.iter().rev().find(has_it)).copied();
             let outcome = outcome.or_else(|| self.state.outcome_of(task))?;
             let segment = Segment::parse(self.segments.read(outcome.segment).ok()?).ok()?;
-            Some((segment, task.index - outcome.first))
+            Some((segment, task.index - outcome.first_task))
         };
         let (segment, row) = outcome().ok_or(true)?;
         let mut strings = [&[][..]; ARITY_MAX];

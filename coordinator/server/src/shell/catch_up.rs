@@ -64,7 +64,7 @@ impl Shell {
     /// Starts to copy the results that the cache lacks. If entries were `missed`, they may have
     /// removed results, so the whole table is discarded first.
     pub(crate) fn catch_up(&mut self, missed: bool) {
-        let applied = self.state.applied;
+        let applied = self.state.last_applied;
         if let Some(catch_up) =
             self.catch_up.as_mut().filter(|progress| !progress.others.ids.is_empty())
         {

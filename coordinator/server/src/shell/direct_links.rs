@@ -23,7 +23,7 @@ impl Shell {
         if self.allows_direct() {
             self.links.send_to_client(link, ToClient::AllowDirect);
         }
-        if self.state.allows_residents() {
+        if self.state.supports_resident_values() {
             self.links.send_to_client(link, ToClient::Reader(ToReader::Allow));
         }
     }
@@ -33,7 +33,7 @@ impl Shell {
         if self.allows_direct() {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
         }
-        if self.state.allows_residents() {
+        if self.state.supports_resident_values() {
             self.links.send_to_worker(worker, ToWorker::Reader(ToReader::Allow));
         }
     }

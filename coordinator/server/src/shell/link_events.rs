@@ -91,7 +91,7 @@ impl Shell {
                 let _ = response.send(reply);
             }
             LinkEvent::ExportCache { to } => {
-                self.cache.send(Request::Export { applied: self.state.applied, to });
+                self.cache.send(Request::Export { applied: self.state.last_applied, to });
             }
         }
     }
@@ -254,7 +254,7 @@ impl Shell {
         let Some(link) = self.links.workers.get_mut(&id) else { return };
         let (Some(worker), Some(message)) = (link.worker, link.register.take()) else { return };
         let is_replaced =
-            |boot| self.dispatcher.as_ref().is_some_and(|d| d.is_replaced(worker, boot));
+            |boot| self.dispatcher.as_ref().is_some_and(|d| d.is_stale_boot(worker, boot));
         if let FromWorker::Register(registration) = &message
             && is_replaced(registration.boot)
         {

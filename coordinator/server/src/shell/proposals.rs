@@ -345,7 +345,7 @@ mod tests {
                 dependencies: Vec::new(),
                 task_us,
                 at_ms: 0,
-                is_held: true,
+                is_known_attempt: true,
             };
             let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
             proposals.push(Instant(now_us), finish, Urgency::Awaited).unwrap();
@@ -408,7 +408,7 @@ mod tests {
             session: SessionId([1; 16]),
             batch: BatchId([1; 16]),
             sequence: 0,
-            call: 0,
+            call_number: 0,
             job: JobId(1),
             spec: BatchSpec {
                 name: "call".into(),

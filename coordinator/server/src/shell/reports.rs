@@ -97,13 +97,13 @@ impl Shell {
 
     /// A report with only what a job's functions have used.
     fn usage_report(&self, job: JobId) -> Report {
-        let used = self.dispatcher.iter().flat_map(|dispatcher| dispatcher.used_by(job));
+        let used = self.dispatcher.iter().flat_map(|dispatcher| dispatcher.function_usage(job));
         Report { function_usage: used.collect(), ..Report::default() }
     }
 
     /// Fills in the report of each summary whose job is still in the state.
     pub(super) fn add_reports(&mut self, summaries: &mut [Summary]) {
-        let stragglers = self.dispatcher.as_ref().map(|it| it.stragglers(self.now(), &self.state));
+        let stragglers = self.dispatcher.as_ref().map(|it| it.oldest_straggler_ages(self.now(), &self.state));
         let Reports { by_session, with_nested_calls, .. } = &mut self.recording.reports;
         let called = self.state.batches.values().filter(|batch| batch.depth() > 0);
         with_nested_calls.extend(called.map(|batch| batch.job));

@@ -81,7 +81,7 @@ mod tests {
         runtime.block_on(async {
             let mut from = rig();
             let mut to = rig();
-            from.shell.state.applied = LogIndex(7);
+            from.shell.state.last_applied = LogIndex(7);
             let before = from.shell.state.clone();
             let image = beside_raft(from.shell.snapshot()).await.continue_value().unwrap();
             assert!(beside_raft(to.shell.install(image)).await.is_continue());

@@ -109,7 +109,7 @@ impl Oracle {
         effect: &Effect,
         state: &State,
     ) -> Result<(), Violation> {
-        let quiet = (state.at, now);
+        let quiet = (state.applied_at, now);
         match effect {
             Effect::JobOpened { session, job, .. } if self.jobs.openers.contains_key(session) => {
                 let opener = *session;
@@ -124,7 +124,7 @@ impl Oracle {
                     forgotten: false,
                 });
             }
-            Effect::BatchOpened { batch, .. } | Effect::Called { batch, new: true, .. } => {
+            Effect::BatchOpened { batch, .. } | Effect::ChildCallCommitted { batch, is_new: true, .. } => {
                 if let Some(job) = self.job_of(*batch).and_then(|job| self.jobs.of.get_mut(&job)) {
                     job.open += 1;
                 }
@@ -241,7 +241,7 @@ impl Oracle {
         if job.open > 0 || job.attached.is_some() {
             return wrong(format!("job {id}: {job:?}"));
         }
-        let kept = state.at.0 - job.quiet.0.0;
+        let kept = state.applied_at.0 - job.quiet.0.0;
         let since = job.quiet.1;
         if kept < *retention_ms {
             return wrong(format!("job {id}: forgotten after {kept} ms of {retention_ms}"));

@@ -97,7 +97,7 @@ fn offer_of(id: BlobId) -> Offer {
 /// Who is told of whom.
 fn named(actions: &[Action]) -> Vec<(u64, Vec<(Holder, bool)>)> {
     let named = actions.iter().filter_map(|action| match action {
-        Action::Holders { worker, blob, holders } => {
+        Action::SendHolders { worker, blob, holders } => {
             assert_eq!(*blob, BLOB);
             Some((worker.0, holders.clone()))
         }

@@ -34,7 +34,7 @@ fn key(number: u8) -> Option<CacheKey> {
 /// What the shell is asked to look for.
 fn looked_for(actions: &[Action]) -> Vec<(TaskId, TaskRange)> {
     let asked = actions.iter().filter_map(|action| match action {
-        Action::LookUp { batch, range } => Some((TaskId { batch: *batch, index: 0 }, *range)),
+        Action::LookUpInCache { batch, range } => Some((TaskId { batch: *batch, index: 0 }, *range)),
         _ => None,
     });
     asked.collect()
@@ -115,7 +115,7 @@ fn equal_cached_calls_share_one_computation() {
     leader.submit(1, 1, cached());
     assert_eq!(runs(&leader.respond(1, vec![key(7)], None)), []);
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(1, 0));
-    assert_eq!(explained, Explanation::SharesComputation { with: task(0, 0) });
+    assert_eq!(explained, Explanation::SharesComputation { computing_task: task(0, 0) });
     let first = runs(&given)[0];
     assert_eq!(first.2, range(0, 1));
     let ended = leader.finish(1, first.1, 0, range(0, 1));
@@ -168,7 +168,7 @@ fn time_waiting_for_an_identical_cached_call_does_not_count_toward_queue_timeout
     leader.live(&[1], 2000);
     let tasks = vec![task(3, 0), task(4, 0)];
     assert_eq!(shared(&leader.finish(1, last, 2, range(0, 1))), [(task(2, 0), tasks.clone())]);
-    let actions = leader.step(Event::NotShared { tasks, is_task_specific: false });
+    let actions = leader.step(Event::OutcomeSharingFailed { tasks, is_task_specific: false });
     assert_eq!((runs(&actions).len(), delivered(&actions)), (2, vec![]));
 }
 
@@ -183,7 +183,7 @@ fn cached_call_repeats_its_lookup_if_the_equal_call_it_waited_for_is_cancelled()
     let tasks = TaskRange::new(0, 1);
     let cancelled = leader.client(FromClient::CancelTasks { batch: batch(0), range: tasks });
     assert_eq!(shared(&cancelled), [(task(0, 0), vec![task(1, 0)])]);
-    let again = leader.step(Event::NotShared { tasks: vec![task(1, 0)], is_task_specific: true });
+    let again = leader.step(Event::OutcomeSharingFailed { tasks: vec![task(1, 0)], is_task_specific: true });
     assert_eq!(looked_for(&again), [(task(1, 0), tasks)]);
 }
 
@@ -236,7 +236,7 @@ fn published_with(
         dependencies,
         task_us: 5,
         at_ms: 7,
-        is_held: true,
+        is_known_attempt: true,
     };
     let effects = leader.apply(vec![finish]);
     let published = effects.iter().filter_map(|effect| match effect {
@@ -276,7 +276,7 @@ fn result_is_cached_only_if_it_comes_from_the_worker_assigned_to_the_task() {
         let effects = leader.apply(proposed);
         let is_published =
             effects.iter().any(|effect| matches!(effect, Effect::PublishToCache { .. }));
-        let counts = effects.iter().any(|effect| matches!(effect, Effect::Ended { .. }));
+        let counts = effects.iter().any(|effect| matches!(effect, Effect::TasksEnded { .. }));
         told.push((is_published, counts));
     }
     assert_eq!(told, [(true, true), (false, true), (false, true)]);
@@ -354,7 +354,7 @@ fn results_of_a_cancelled_batch_are_not_cached() {
     leader.submit(0, 2, cached());
     leader.cancel(0);
     assert!(matches!(
-        leader.state.batches[&batch(0)].stopped().unwrap().failure.cause,
+        leader.state.batches[&batch(0)].stop_reason().unwrap().failure.cause,
         Cause::Cancelled { .. }
     ));
     assert_eq!(published(&mut leader, range(0, 2)), []);
@@ -380,7 +380,7 @@ fn urgent_call_does_not_wait_for_a_low_priority_duplicate() {
     leader.submit(2, 1, cached());
     leader.respond(2, vec![key(8)], None);
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(1, 1));
-    assert_eq!(explained, Explanation::SharesComputation { with: task(2, 0) });
+    assert_eq!(explained, Explanation::SharesComputation { computing_task: task(2, 0) });
     let given: Vec<_> = full_runs(&leader.finish(1, attempt(0), 0, range(0, 1)));
     let next = given.iter().map(|(_, run)| run).next().expect("the slot is free");
     assert_eq!(next.batch, batch(2), "{next:?}");
@@ -399,11 +399,11 @@ fn cached_call_does_not_wait_for_an_identical_call_queued_far_back_in_a_batch() 
         leader.respond(sequence, keys.iter().copied().map(key).collect(), None);
         leader.dispatcher.explain(leader.now, &leader.state, of)
     };
-    assert_eq!(explained(2, &[5], task(1, 4)), Explanation::SharesComputation { with: task(2, 0) });
+    assert_eq!(explained(2, &[5], task(1, 4)), Explanation::SharesComputation { computing_task: task(2, 0) });
     // Of two that are as near the first goes on.
     assert_eq!(
         explained(3, &[9, 2], task(3, 1)),
-        Explanation::SharesComputation { with: task(1, 1) }
+        Explanation::SharesComputation { computing_task: task(1, 1) }
     );
 }
 

@@ -95,7 +95,7 @@ fn batch_submitted_to_a_cancelled_job_is_cancelled() {
     for task in [parent, task(1, 0), task(1, 1)] {
         assert_eq!(leader.cause(task), Some(Cause::Cancelled { reason: reason.clone() }));
     }
-    assert!(leader.state.batches[&batch(2)].stopped().is_some());
+    assert!(leader.state.batches[&batch(2)].stop_reason().is_some());
     // The next leader knows it too; and another job is another.
     let mut leader = leader.succeed();
     leader.register(1, Resources::cpus(1), Vec::new());
@@ -122,7 +122,7 @@ fn cancelled_non_idempotent_task_is_not_dispatched() {
         let actions = leader.commit();
         assert_eq!(delivered(&actions), [(0, range(0, 1))]);
         assert_eq!(orders(&actions), []);
-        assert!(leader.state.batches[&batch(0)].progress().unwrap().started.is_empty());
+        assert!(leader.state.batches[&batch(0)].progress().unwrap().started_ranges.is_empty());
     }
 }
 
@@ -149,7 +149,7 @@ fn returns_its_call(leader: &mut Leader, sequence: u32, policy: Policy) -> (Task
     let called = child(task(sequence, 0), 0);
     leader.call(worker, vec![call(parent, run.attempt, 0)]);
     leader.tell(worker, run.attempt, parent, forwarded(0, called));
-    assert_eq!(leader.state.follow(parent), (called, TaskStatus::Unfinished));
+    assert_eq!(leader.state.follow_forwards(parent), (called, TaskStatus::Unfinished));
     (parent, called)
 }
 
@@ -238,7 +238,7 @@ fn memoized_child_of_two_parent_tasks_is_cancelled_only_when_both_parents_are() 
             forwarded(index, [one, other][index as usize]),
         );
     }
-    assert_eq!(leader.state.follow(task(0, 1)).0, one, "they are equal");
+    assert_eq!(leader.state.follow_forwards(task(0, 1)).0, one, "they are equal");
     cancel(&mut leader, task(0, 1));
     assert_eq!(leader.state.task_status(one), TaskStatus::Unfinished);
     cancel(&mut leader, task(0, 0));

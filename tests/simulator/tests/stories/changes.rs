@@ -27,7 +27,7 @@ fn tasks_of_a_lost_worker_are_reassigned() {
     leader.heartbeat(2, 1, 1, vec![held(attempt(1), batch(0), &[range(1, 2)], &[])]);
     let actions = leader.wait(600);
     assert_eq!(runs(&actions), [(2, attempt(2), range(0, 1))]);
-    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).losses, 1);
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).worker_losses, 1);
     assert_eq!(leader.state.workers.len(), 1);
 }
 
@@ -114,7 +114,7 @@ fn leader_notices_that_its_last_message_to_a_worker_was_lost() {
     leader.heartbeat(1, 1, 0, Vec::new());
     let actions = leader.heartbeat(1, 2, 0, Vec::new());
     let empty =
-        |a: &Action| matches!(a, Action::Order { number: 2, orders, .. } if orders.is_empty());
+        |a: &Action| matches!(a, Action::Order { message_number: 2, orders, .. } if orders.is_empty());
     assert!(actions.iter().any(empty), "{actions:?}");
     assert_eq!(runs(&leader.heartbeat(1, 3, 2, Vec::new())), [(1, attempt(1), range(0, 1))]);
 }
@@ -233,7 +233,7 @@ fn batch_id_of_another_client_is_rejected() {
     assert_eq!(leader.state.batches, before);
     assert_eq!(leader.state.batches_of(JobId(1)).count(), 0);
     // Its own number is still free for a batch of its own.
-    assert!(leader.state.sessions[&other].opened.is_empty());
+    assert!(leader.state.sessions[&other].opened_sequences.is_empty());
 }
 
 #[test]
@@ -454,9 +454,9 @@ fn resubmitting_a_batch_with_more_tasks_adds_them_without_duplicates() {
         dependencies: Vec::new(),
     };
     leader.client(again(2, false));
-    assert_eq!(leader.state.batches[&batch(0)].tasks, 2);
+    assert_eq!(leader.state.batches[&batch(0)].task_count, 2);
     leader.client(again(2, true));
-    assert_eq!(leader.state.batches[&batch(0)].tasks, 2);
+    assert_eq!(leader.state.batches[&batch(0)].task_count, 2);
     assert!(leader.state.batches[&batch(0)].sealed);
     // Nor does it matter how often.
     let before = leader.state.clone();
@@ -495,7 +495,7 @@ fn task_status_names_the_worker_and_adds_its_id_if_the_name_is_ambiguous() {
     let task = TaskId { batch: batch(0), index: 0 };
     let holder = |leader: &Leader| match leader.dispatcher.explain(leader.now, &leader.state, task)
     {
-        Explanation::Assigned { worker, name, .. } => (worker.0, name),
+        Explanation::Assigned { worker, worker_name, .. } => (worker.0, worker_name),
         other => panic!("{other:?}"),
     };
     assert_eq!(holder(&leader), (1, "host1".into()));

@@ -36,7 +36,7 @@ fn is_cancelled(leader: &Leader, task: TaskId) -> bool {
 }
 
 fn ends_as(leader: &Leader, task: TaskId) -> TaskId {
-    leader.state.follow(task).0
+    leader.state.follow_forwards(task).0
 }
 
 #[test]
@@ -52,8 +52,8 @@ fn equal_memoized_calls_run_once() {
     leader.client(FromClient::Await(vec![Awaited { task: task(1, 0), follow }]));
     let actions = leader.done(1, attempt(0), task(0, 0));
     assert_eq!(given_to_client(&actions), [task(1, 0), task(1, 0)], "whoever waits has that");
-    let here = leader.state.locate(Awaited { task: task(1, 0), follow }, None);
-    assert_eq!(here, leader.state.locate(of(task(0, 0)), None), "and no handle on it");
+    let here = leader.state.locate_outcome(Awaited { task: task(1, 0), follow }, None);
+    assert_eq!(here, leader.state.locate_outcome(of(task(0, 0)), None), "and no handle on it");
     assert_eq!(runs(&leader.keep(2, 1, true, &[], memo())), [], "also when it is there");
     leader.kept(3, 1, &[value(0, task(2, 0))]);
     assert!(matches!(leader.state.task_status(task(3, 0)), TaskStatus::Unfinished));
@@ -250,7 +250,7 @@ fn memoization_applies_only_to_individually_submitted_tasks() {
     leader.submit(1, 1, memo());
     let ran = leader.done(1, attempt(0), task(0, 0));
     assert_eq!(delivered(&ran), [(0, range(0, 1))]);
-    assert!(!matches!(leader.state.locate(of(task(1, 0)), None), OutcomeLocation::Row { .. }));
+    assert!(!matches!(leader.state.locate_outcome(of(task(1, 0)), None), OutcomeLocation::Row { .. }));
 }
 
 #[test]

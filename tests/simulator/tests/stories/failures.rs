@@ -109,7 +109,7 @@ fn task_that_crashes_three_processes_fails_without_failing_its_neighbours() {
     let actions = leader.end(1, attempt(2), 0, range(1, 2), killed());
     assert_eq!(delivered(&actions), [(2, range(1, 2))]);
     let progress = leader.state.batches[&batch(0)].progress().unwrap();
-    assert_eq!((progress.failed, progress.outcomes.len()), (1, 3));
+    assert_eq!((progress.failed_count, progress.outcomes.len()), (1, 3));
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn tasks_suspected_of_crashing_a_process_are_rerun_one_at_a_time() {
     let given = full_runs(&actions);
     assert!(given.iter().all(|(_, run)| run.is_isolated && run.range.len() == 1), "{given:?}");
     assert_eq!(given.len(), 2);
-    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).deaths, 0, "nobody is charged");
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).executor_deaths, 0, "nobody is charged");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn start_of_a_non_idempotent_task_is_committed_before_dispatch() {
     let actions = leader.commit();
     assert_eq!(runs(&actions), [(1, attempt(0), range(0, 1))]);
     let progress = leader.state.batches[&batch(0)].progress().unwrap();
-    assert_eq!(progress.started.len(), 1);
+    assert_eq!(progress.started_ranges.len(), 1);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn failure_limit_stops_the_remaining_tasks() {
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
     let actions = leader.end(1, attempt(0), 0, range(0, 1), how);
     assert_eq!(delivered(&actions), [(0, range(0, 1))]);
-    let rest = leader.state.batches[&batch(0)].stopped().unwrap().failure.clone();
+    let rest = leader.state.batches[&batch(0)].stop_reason().unwrap().failure.clone();
     assert!(matches!(rest.cause, Cause::Cancelled { reason } if reason.contains("1 tasks")));
     let task = TaskId { batch: batch(0), index: 3 };
     let why = leader.dispatcher.explain(leader.now, &leader.state, task);
@@ -194,9 +194,9 @@ fn report_from_before_a_worker_restart_is_ignored() {
     let boots = [1, 2, 3].map(|boot| BootId([boot; 16]));
     let mut leader = Leader::new();
     for boot in boots {
-        assert!(!leader.dispatcher.is_replaced(worker, boot));
+        assert!(!leader.dispatcher.is_stale_boot(worker, boot));
         let new = registration(1, Resources::cpus(1), Vec::new());
         leader.worker(1, FromWorker::Register(Registration { boot, ..new }));
     }
-    assert_eq!(boots.map(|boot| leader.dispatcher.is_replaced(worker, boot)), [true, true, false]);
+    assert_eq!(boots.map(|boot| leader.dispatcher.is_stale_boot(worker, boot)), [true, true, false]);
 }

@@ -86,7 +86,7 @@ fn blocked_parent_is_rerun_when_its_worker_is_lost() {
     leader.call(1, (0..2).map(|number| call(parent, attempt(0), number)).collect());
     leader.tell(1, attempt(0), parent, blocked(&[kept]));
     let rerun = leader.live(&[2], 2100);
-    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).losses, 0, "it did not run");
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).worker_losses, 0, "it did not run");
     let theirs = given_out(&rerun).into_iter().find(|(id, ..)| *id == batch(0));
     let (.., again) = theirs.expect("the parent is run again");
     let opened = leader.state.batches.len();
@@ -98,7 +98,7 @@ fn blocked_parent_is_rerun_when_its_worker_is_lost() {
             .state
             .batches
             .get(&task.batch)
-            .is_none_or(|batch_state| batch_state.stopped().is_some())
+            .is_none_or(|batch_state| batch_state.stop_reason().is_some())
     };
     assert!(!stopped(&leader, kept), "the attempt that has ended has called it too");
     assert!(stopped(&leader, dropped), "only the lost one has");
@@ -126,7 +126,7 @@ fn child_task_keeps_running_if_its_parent_finishes_on_a_worker_presumed_lost() {
     assert!(rerun.iter().any(|(id, ..)| *id == batch(0)));
     leader.done(1, attempt(0), parent);
     let batch_state = leader.state.batches.get(&child(parent, 0).batch);
-    assert!(batch_state.is_some_and(|batch_state| batch_state.stopped().is_none()));
+    assert!(batch_state.is_some_and(|batch_state| batch_state.stop_reason().is_none()));
 }
 
 #[test]
@@ -329,7 +329,7 @@ fn task_cannot_read_the_results_of_another_user() {
     assert_eq!(responses(&leader.worker(1, poll.clone())), refused);
     assert_eq!(responses(&leader.done(1, attempt(0), anns)), [], "she does not wait for it");
     assert_eq!(responses(&leader.worker(1, poll)), refused);
-    let OutcomeLocation::Failed(failed) = leader.state.locate(of(anns), Some("eve")) else {
+    let OutcomeLocation::Failed(failed) = leader.state.locate_outcome(of(anns), Some("eve")) else {
         panic!()
     };
     assert!(failed.cause.to_string().contains("another identity"), "{}", failed.cause);

@@ -48,7 +48,7 @@ fn sequence_of_dependent_tasks_is_dispatched_and_reported_as_one_unit() {
     let next = leader.end(1, first, 1, range(0, 4), made(values(range(0, 4)), range(0, 4)));
     assert_eq!(runs(&next), []);
     let batch = &leader.state.batches[&batch(1)];
-    assert_eq!((batch.is_over(), batch.outcome_segments()), (true, 1));
+    assert_eq!((batch.is_over(), batch.outcome_segment_count()), (true, 1));
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn two_tasks_that_wait_for_each_other_cause_a_cycle_error() {
     assert_eq!(gives(&leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1)]))), []);
     let actions = leader.tell(1, attempt(1), task(0, 1), blocked(&[task(0, 0)]));
     assert_eq!(gives(&actions), [(1, task(0, 0))]);
-    let located = leader.state.locate(of(task(0, 0)), None);
+    let located = leader.state.locate_outcome(of(task(0, 0)), None);
     let OutcomeLocation::Failed(failed) = located else { panic!("{located:?}") };
     assert!(matches!(failed.cause, Cause::Cycle { .. }));
     // That opens the circle: the first gets what the second makes of it.
@@ -109,7 +109,7 @@ fn task_that_returns_the_handle_of_a_task_waiting_for_it_causes_a_cycle_error() 
     leader.tell(1, attempt(0), task(0, 0), blocked(&[task(0, 1)]));
     let actions = leader.tell(1, attempt(1), task(0, 1), forwarded(1, task(0, 0)));
     assert_eq!(gives(&actions), [(1, task(0, 1))]);
-    let located = leader.state.locate(of(task(0, 1)), None);
+    let located = leader.state.locate_outcome(of(task(0, 1)), None);
     assert!(matches!(located, OutcomeLocation::Failed(_)), "{located:?}");
 }
 

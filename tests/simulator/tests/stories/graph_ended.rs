@@ -31,7 +31,7 @@ fn is_whole(leader: &Leader, task: TaskId) -> bool {
 
 fn segment_of(leader: &Leader, task: TaskId) -> SegmentId {
     let of = Awaited { task, follow: true };
-    match leader.state.locate(of, None) {
+    match leader.state.locate_outcome(of, None) {
         OutcomeLocation::Row { segment, row: 0 } => segment,
         other => panic!("{other:?}"),
     }
@@ -47,14 +47,14 @@ fn leader_compacts_the_records_of_finished_child_calls_but_keeps_their_results()
         let ended = leader.dispatcher.explain(leader.now, &leader.state, on);
         assert!(matches!(ended, Explanation::Ended { ending: TaskEnd::Value, .. }), "{ended:?}");
     }
-    let located = leader.state.locate(Awaited::segment(calls[0].batch, 0), None);
+    let located = leader.state.locate_outcome(Awaited::segment(calls[0].batch, 0), None);
     let segment = segment_of(&leader, calls[0]);
     assert_eq!(located, OutcomeLocation::Rows { segment, rows: range(0, 1), first: 0 });
     assert_eq!(
         leader.state.task_status(Awaited::segment(calls[0].batch, 1).task),
         TaskStatus::Unknown
     );
-    let job = leader.dispatcher.job(&leader.state, JobId(0)).unwrap();
+    let job = leader.dispatcher.job_view(&leader.state, JobId(0)).unwrap();
     assert_eq!((job.summary.tasks, job.summary.ended, job.omitted), (4, 3, 2));
     assert_eq!(gives(&leader.tell(1, attempt(0), parent, blocked(&[calls[0]]))), [(1, calls[0])]);
 }

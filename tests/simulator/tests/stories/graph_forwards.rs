@@ -53,12 +53,12 @@ fn chain_of_ten_thousand_returned_task_handles_resolves_in_linear_time() {
             dependencies,
             task_us: 1,
             at_ms: 0,
-            is_held: true,
+            is_known_attempt: true,
         };
         let entry = Entry { at: ClusterTime(0), commands: vec![finish] };
         let mut effects = Vec::new();
         let mut out = Vec::new();
-        leader.state.apply(LogIndex(leader.state.applied.0 + 1), entry, &mut effects);
+        leader.state.apply(LogIndex(leader.state.last_applied.0 + 1), entry, &mut effects);
         let applied = [Event::Applied(effects)];
         leader.dispatcher.handle(leader.now, &leader.state, applied, &mut out);
         out

@@ -40,7 +40,7 @@ fn segment_id(parent: TaskId, number: u32) -> TaskId {
 
 /// Which tasks are in a segment.
 fn located(leader: &Leader, of: TaskId) -> TaskRange {
-    match leader.state.locate(Awaited { task: of, follow: false }, None) {
+    match leader.state.locate_outcome(Awaited { task: of, follow: false }, None) {
         OutcomeLocation::Rows { rows, first, .. } => TaskRange::new(first, first + rows.len()),
         other => panic!("{other:?}"),
     }

@@ -227,7 +227,7 @@ fn deadline_stops_remaining_tasks_exactly_on_time() {
         Policy { deadline_ms: Some(1000), batch_size: Some(1), ..Policy::default() },
     );
     leader.wait(1000);
-    assert!(leader.state.batches[&batch(0)].stopped().is_none());
+    assert!(leader.state.batches[&batch(0)].stop_reason().is_none());
     let actions = leader.wait(1);
     let cancels = orders(&actions).into_iter().filter(|(_, o)| matches!(o, Order::Cancel { .. }));
     assert_eq!(cancels.count(), 2);

@@ -52,7 +52,7 @@ fn command() -> impl Strategy<Value = Command> {
                 session: SESSION,
                 batch: id,
                 sequence,
-                call: sequence,
+                call_number: sequence,
                 job: JobId(u64::from(detail % 2)),
                 spec: spec(policy).into(),
                 context: if detail < 99 { arguments(range).into() } else { Default::default() },
@@ -81,7 +81,7 @@ fn command() -> impl Strategy<Value = Command> {
                 dependencies: named(first + 1),
                 task_us: first,
                 at_ms: 0,
-                is_held: detail % 2 == 0,
+                is_known_attempt: detail % 2 == 0,
             },
             12 => {
                 let parent = task(sequence, first);
@@ -106,7 +106,7 @@ fn command() -> impl Strategy<Value = Command> {
                     dependencies,
                     task_us: 0,
                     at_ms: 0,
-                    is_held: true,
+                    is_known_attempt: true,
                 }
             }
             10 => Command::CountTry {
@@ -141,14 +141,14 @@ fn apply(log: &[Command]) -> State {
         assert_eq!(state.segments().collect::<std::collections::BTreeSet<_>>(), kept);
         for batch in state.batches.values() {
             let Some(progress) = batch.progress() else { continue };
-            assert!(progress.ended.iter().all(|range| range.end <= batch.tasks));
+            assert!(progress.ended.iter().all(|range| range.end <= batch.task_count));
             let waiting: u32 = progress.outcomes.iter().map(|outcome| outcome.tasks.len()).sum();
             assert!(waiting <= progress.ended.len(), "a task has one outcome");
-            assert!(progress.failed <= progress.ended.len());
-            let bytes: u64 = progress.outcomes.iter().map(|outcome| u64::from(outcome.bytes)).sum();
+            assert!(progress.failed_count <= progress.ended.len());
+            let bytes: u64 = progress.outcomes.iter().map(|outcome| u64::from(outcome.size_bytes)).sum();
             // Of kept outcomes those that were read stay, and those of calls nobody reads.
             assert!(
-                progress.unread_bytes <= bytes && (batch.kept || progress.unread_bytes == bytes)
+                progress.unread_bytes <= bytes && (batch.keeps_outcomes || progress.unread_bytes == bytes)
             );
         }
     }
@@ -191,9 +191,9 @@ proptest! {
                 prop_assert!(false, "{id} is gone");
                 continue;
             };
-            prop_assert_eq!(batch.tasks, other.tasks);
+            prop_assert_eq!(batch.task_count, other.task_count);
             prop_assert_eq!(batch.ended_count(), other.ended_count());
-            prop_assert_eq!(batch.stopped(), other.stopped());
+            prop_assert_eq!(batch.stop_reason(), other.stop_reason());
         }
     }
 }

@@ -143,7 +143,7 @@ fn whole_child_batch_fails_on_a_resource_deadlock() {
     leader.tell(1, parent.1, parent.0, waits);
     assert_eq!(begun(&leader.live(&[1], LONG_MS)), []);
     let progress = leader.state.batches[&awaited.task.batch].progress().unwrap();
-    assert_eq!(progress.failed, 5000);
+    assert_eq!(progress.failed_count, 5000);
 }
 
 #[test]

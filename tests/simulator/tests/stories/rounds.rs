@@ -100,7 +100,7 @@ fn duplicate_report_of_a_recurrent_task_does_not_count_as_another_run() {
     leader.tell(1, attempt(0), task(0, 0), again());
     leader.tell(1, attempt(0), task(0, 0), again());
     leader.commit();
-    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).rounds, 1);
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).tries_in_past_rounds, 1);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn next_run_of_a_recurrent_task_does_not_cancel_children_of_the_previous_run() {
     leader.live(&[1], 110);
     leader.call(1, vec![call(parent, attempt(2), 1)]);
     leader.done(1, attempt(2), parent);
-    let stopped = |id| leader.state.batches[&id].stopped().is_some();
+    let stopped = |id| leader.state.batches[&id].stop_reason().is_some();
     assert!(!stopped(early.batch) && !stopped(late.batch));
 }
 
@@ -189,8 +189,8 @@ fn only_the_retryable_tasks_of_an_assignment_are_retried() {
     let actions = leader.end(1, attempt(0), 0, range(0, 4), how);
     assert_eq!(delivered(&actions), [(0, range(0, 1)), (1, range(3, 4))]);
     let exception = |index| leader.state.batches[&batch(0)].try_counts(index);
-    assert_eq!((exception(1).rounds, exception(1).failures), (1, 0));
-    assert_eq!((exception(2).rounds, exception(2).failures), (0, 1));
+    assert_eq!((exception(1).tries_in_past_rounds, exception(1).failures), (1, 0));
+    assert_eq!((exception(2).tries_in_past_rounds, exception(2).failures), (0, 1));
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn batch_runs_to_completion_and_leaves_no_state_on_leader_or_worker() {
     let ends: Vec<bool> = actions
         .iter()
         .filter_map(|action| match action {
-            Action::Deliver { last, .. } => Some(*last),
+            Action::DeliverOutcomes { is_last, .. } => Some(*is_last),
             _ => None,
         })
         .collect();
@@ -144,7 +144,7 @@ fn messages(actions: &[Action]) -> Vec<(u64, u32)> {
         runs.sum()
     };
     let orders = actions.iter().filter_map(|action| match action {
-        Action::Order { number, orders, .. } => Some((*number, tasks(orders))),
+        Action::Order { message_number, orders, .. } => Some((*message_number, tasks(orders))),
         _ => None,
     });
     orders.filter(|(_, tasks)| *tasks > 0).collect()
@@ -264,10 +264,10 @@ fn batches_with_large_shared_data_fit_the_message_limit() {
     let actions = leader.register(1, Resources::cpus(BATCHES), Vec::new());
     let mut sent = 0;
     for action in &actions {
-        if let Action::Order { number, orders, .. } = action {
+        if let Action::Order { message_number, orders, .. } = action {
             sent += 1;
-            assert_eq!(*number, sent);
-            fits(&leader, *number, orders.clone());
+            assert_eq!(*message_number, sent);
+            fits(&leader, *message_number, orders.clone());
         }
     }
     let mut given: Vec<BatchId> = full_runs(&actions).iter().map(|(_, run)| run.batch).collect();

@@ -56,9 +56,9 @@ fn user_without_running_tasks_gets_the_next_free_slot() {
     leader.submit_in(JobId(1), 1, 50, singly());
     assert_eq!((given.len(), batches(&bob_submits(&mut leader, JobId(2)))), (4, vec![]));
     let task = TaskId { batch: OF_BOB, index: 0 };
-    let holders = vec![(JobId(0), "ann".into())];
+    let slot_holders = vec![(JobId(0), "ann".into())];
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task);
-    assert_eq!(explained, Explanation::Queued { before: 0, holders });
+    assert_eq!(explained, Explanation::Queued { tasks_ahead: 0, slot_holders });
 
     let asked = orders(&leader.wait(200));
     for (_, attempt, range) in &given[2..] {

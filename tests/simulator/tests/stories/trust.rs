@@ -16,7 +16,7 @@ struct Log(State);
 
 impl Log {
     fn commit(&mut self, command: Command) -> Vec<Effect> {
-        let index = LogIndex(self.0.applied.0 + 1);
+        let index = LogIndex(self.0.last_applied.0 + 1);
         let mut effects = Vec::new();
         self.0.apply(index, Entry { at: ClusterTime(0), commands: vec![command] }, &mut effects);
         self.0.check().unwrap();
@@ -26,7 +26,7 @@ impl Log {
 
     fn change(&mut self, change: TrustChange) -> Result<(), TrustError> {
         match self.commit(Command::Trust(change.clone())).pop() {
-            Some(Effect::Trust { change: made, refused }) if made == change => {
+            Some(Effect::TrustChangeDecided { change: made, refused }) if made == change => {
                 refused.map_or(Ok(()), Err)
             }
             other => panic!("{other:?}"),
@@ -122,6 +122,6 @@ fn revoking_a_user_ends_their_sessions() {
     log.change(TrustChange::Revoke { name: "bob".into() }).unwrap();
     assert!(log.0.sessions.contains_key(&SESSION));
     let effects = log.commit(Command::Trust(TrustChange::Revoke { name: "ann".into() }));
-    assert!(matches!(effects[..], [Effect::SessionClosed { .. }, Effect::Trust { .. }]));
+    assert!(matches!(effects[..], [Effect::SessionClosed { .. }, Effect::TrustChangeDecided { .. }]));
     assert!(log.0.sessions.is_empty());
 }

@@ -44,7 +44,7 @@ fn running_task_is_listed_and_flagged_as_a_straggler() {
     let [task] = &tasks(&leader)[..] else { panic!() };
     assert_eq!((task.sample.load.cpu_percent, task.sample.load.memory_bytes), (50, 100 << 20));
     assert_eq!((task.sample.age_ms / 1000, task.peer_run_us), (4, None));
-    let [(_, used)] = leader.dispatcher.used_by(JobId(0))[..] else { panic!() };
+    let [(_, used)] = leader.dispatcher.function_usage(JobId(0))[..] else { panic!() };
     assert_eq!((used.cpu_percent(), used.peak_bytes), (Some(50), 100 << 20));
     leader.finish(1, attempt(1), 0, range(1, 2));
     assert!(tasks(&leader)[0].peer_run_us.is_some());

@@ -29,7 +29,7 @@ fn open(session: SessionId, job: u64, sequence: u32, tasks: u32) -> Command {
         session,
         batch: BatchId(id),
         sequence,
-        call: sequence,
+        call_number: sequence,
         job: JobId(job),
         spec: BatchSpec { name: long(), ..spec(Policy::default()) }.into(),
         context: empty(),
@@ -73,7 +73,7 @@ fn view_of_a_job_lists_a_limited_number_of_batches_but_counts_all_in_its_totals(
     let tasks = |sequence: u32| u32::from(sequence >= over) * 2;
     leader.apply((0..OPENED).map(|sequence| open(session, 0, sequence, tasks(sequence))).collect());
 
-    let view = leader.dispatcher.job(&leader.state, JobId(0)).unwrap();
+    let view = leader.dispatcher.job_view(&leader.state, JobId(0)).unwrap();
     assert_eq!(view.summary.batches, u64::from(OPENED));
     assert_eq!(view.summary.tasks, u64::from(OPENED - over) * 2);
     assert_eq!((view.batches.len(), view.omitted), (BATCHES_SHOWN_MAX, u64::from(OPENED) - 1000));
@@ -82,7 +82,7 @@ fn view_of_a_job_lists_a_limited_number_of_batches_but_counts_all_in_its_totals(
     assert_eq!((sequence(0), sequence(BATCHES_SHOWN_MAX - 1)), (over, over + 999));
     fits(&AdminResponse::Job(view));
 
-    let jobs = leader.dispatcher.jobs(&leader.state, None);
+    let jobs = leader.dispatcher.job_summaries(&leader.state, None);
     assert_eq!((jobs.jobs.len(), jobs.omitted), (1, 0));
     assert_eq!(jobs.jobs[0].batches, u64::from(OPENED));
     fits(&AdminResponse::Jobs(jobs));
@@ -97,7 +97,7 @@ fn job_list_shows_the_latest_jobs() {
         leader.apply(begin.into());
         leader.apply(vec![open(session, number, 0, 3)]);
     }
-    let jobs = leader.dispatcher.jobs(&leader.state, None);
+    let jobs = leader.dispatcher.job_summaries(&leader.state, None);
     assert_eq!((jobs.jobs.len(), jobs.omitted), (JOBS_SHOWN_MAX, 500));
     let ids: Vec<u64> = jobs.jobs.iter().map(|job| job.job.0).collect();
     assert_eq!(ids, (500..all).collect::<Vec<_>>());

@@ -15,7 +15,7 @@ use allhands_common::wire::worker::{Order, Run, WorkerBatch};
 use bytes::Bytes;
 
 use super::report::ReportOrigin;
-use super::{Attempt, ResourceHold, UNSENT};
+use super::{Attempt, ResourceHold, NOT_YET_SENT};
 use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::graph::{outcome_bytes, outcome_placeholder};
 use crate::dispatch::handlers::AttemptHandler;
@@ -23,7 +23,7 @@ use crate::dispatch::place::limits::time_until_deadlines;
 use crate::dispatch::place::size::Cost;
 use crate::dispatch::place::spread;
 use crate::dispatch::place::threads::Assignment;
-use crate::dispatch::view::history::queued_for;
+use crate::dispatch::view::history::queue_reason;
 use crate::dispatch::view::history_buffer::SpanPlacement;
 use crate::dispatch::workers::Worker;
 use crate::state::{Batch, TaskStatus};
@@ -37,7 +37,7 @@ const RANGE_BYTES_MAX: u64 = 1 << 20;
 const FIXED_RANGE_BYTES_MAX: u64 = BUNDLE_BYTES_MAX as u64;
 
 /// Weighted size of an `Order::Run` without its arguments. Its header takes about 120 bytes.
-const RUN_BYTES: usize = 4 * 120;
+const RUN_ORDER_OVERHEAD_BYTES: usize = 4 * 120;
 
 /// Weighted overhead of an outcome that is sent with a range.
 const INPUT_OVERHEAD_BYTES: usize = 4 * 30;
@@ -64,51 +64,51 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Assignment { class, batch: id, worker, threads, idle_threads } = assignment;
-        let slots = self.workers.slots();
+        let cluster_slots = self.workers.slots();
         let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
-        let Some(total) = self.workers.get(&worker).map(|worker| worker.total.clone()) else {
+        let Some(total) = self.workers.get(&worker).map(|worker| worker.capacity.clone()) else {
             return;
         };
         let learned_cost = self.backlog.learned_cost(self.state, batch);
-        let cost = self.backlog.cost(self.state, id, batch);
-        let wanted = slots / self.config.ranges_max;
-        let width =
-            self.workers.get(&worker).map_or(1, |it| spread::width(batch, cost, it, wanted));
-        let maps_blobs = self.blobs.needs.contains(id);
+        let cost = self.backlog.estimated_cost(self.state, id, batch);
+        let wanted = cluster_slots / self.config.ranges_max;
+        let spread_slots =
+            self.workers.get(&worker).map_or(1, |it| spread::slot_count(batch, cost, it, wanted));
+        let maps_blobs = self.blobs.chunk_needs.contains(id);
         let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-        let sizing = SizingInputs { learned_cost, slots, threads, idle_threads, maps_blobs, width };
+        let sizing = SizingInputs { learned_cost, cluster_slots, threads, idle_threads, maps_blobs, spread_slots };
         let cut = cut_next_range(self.state, id, batch, active, sizing, within);
-        let Some(NextRange { range, chained }) = cut else {
+        let Some(NextRange { range, is_chain }) = cut else {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
         // A task that runs again is told which calls to make anew, so it waits until that is known.
-        let is_in_doubt = |value| self.values.is_in_doubt(self.state, value);
+        let is_in_doubt = |value| self.values.is_on_last_replica(self.state, value);
         if earlier_calls(batch, range)
-            .any(|(_, call)| self.state.residents_of(call).any(is_in_doubt))
+            .any(|(_, call)| self.state.resident_values_of(call).any(is_in_doubt))
         {
             let until = ClusterTime(self.records.now.0 / 1000).plus_ms(VALUE_RECHECK_MS);
             return self.task_handler().postpone(id, range, until);
         }
         active.pending.remove(range);
-        for index in active.consumers.intersection(range).flat_map(|it| it.start..it.end) {
+        for index in active.large_value_consumers.intersection(range).flat_map(|it| it.start..it.end) {
             for (task, value) in self.state.large_inputs(batch, index) {
                 self.values.note_use(worker, task, value);
             }
         }
-        active.consumers.remove(range);
+        active.large_value_consumers.remove(range);
         let mut is_short = short;
-        if chained {
+        if is_chain {
             active.forget_dependencies(range);
             // `short` was estimated for the one pending task only.
             is_short &= active.cost.or(learned_cost).is_short(range.len());
         }
         active.assigned.insert(range);
         self.blobs.note_chunks_assigned(worker, id, range);
-        let width = if chained { 1 } else { width.min(range.len()) };
+        let spread_slots = if is_chain { 1 } else { spread_slots.min(range.len()) };
         let mut need = occupied_resources(policy, &total);
-        need.cpus *= width;
+        need.cpus *= spread_slots;
         let attempt = self.attempts.new_id();
         if let Some(active) = self.backlog.get_mut(&id) {
             active.attempts.insert(attempt);
@@ -122,33 +122,33 @@ impl AttemptHandler<'_> {
                 worker,
                 open: RangeSet::from_range(range),
                 blocked: RangeSet::new(),
-                copied: RangeSet::new(),
-                hold: ResourceHold::All,
+                superseded: RangeSet::new(),
+                resource_hold: ResourceHold::All,
                 unreported: RangeSet::new(),
                 committing: RangeSet::new(),
-                sent_in_message: UNSENT,
-                running: false,
+                sent_in_message: NOT_YET_SENT,
+                is_running: false,
                 retract_sent_at: None,
                 move_deferred_since: None,
                 has_cancelled_tasks: false,
                 assigned_at: self.now,
                 is_short,
-                chained,
+                is_chain,
                 threads,
-                width,
-                need: need.clone(),
+                spread_slots,
+                required_resources: need.clone(),
             }),
         );
         let placement =
-            SpanPlacement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };
+            SpanPlacement { queued_for: queue_reason(policy, &total, cluster_slots), slots: need.cpus };
         let origin = ReportOrigin { batch: id, attempt, worker };
         self.records.note_assigned(origin, batch, range, placement, 0);
-        self.workers.assign(worker, attempt, &need, if is_short { 0 } else { width });
-        self.task_handler().adjust_range_count(batch.job, id, width, true);
+        self.workers.assign(worker, attempt, &need, if is_short { 0 } else { spread_slots });
+        self.task_handler().adjust_range_count(batch.job, id, spread_slots, true);
         if policy.idempotent || crate::planted("run_before_commit") {
-            self.send_run(attempt, range);
-            if width > 1 {
-                self.workers.order(worker, Order::Spread { attempt, slots: width });
+            self.send_run_order(attempt, range);
+            if spread_slots > 1 {
+                self.workers.queue_order(worker, Order::Spread { attempt, slots: spread_slots });
             }
         } else {
             out.push(Action::Propose(Command::Start { batch: id, attempt, worker, range }));
@@ -156,18 +156,18 @@ impl AttemptHandler<'_> {
     }
 
     /// Sends the range of an attempt, preceded by the batch's shared part if the worker lacks it.
-    fn send_run(&mut self, attempt: AttemptId, range: TaskRange) {
+    fn send_run_order(&mut self, attempt: AttemptId, range: TaskRange) {
         let Some(attempt_state) = self.attempts.get(&attempt) else { return };
         let id = attempt_state.batch;
         let to = attempt_state.worker;
         let threads = attempt_state.threads;
-        let chained = attempt_state.chained;
-        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        let chained = attempt_state.is_chain;
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stop_reason().is_none())
         else {
             return;
         };
         let Some(job) = self.state.job_of(batch) else { return };
-        let estimated_task_ns = self.backlog.cost(self.state, id, batch).task_ns;
+        let estimated_task_ns = self.backlog.estimated_cost(self.state, id, batch).task_ns;
         if !self.workers.is_present(to) {
             return;
         }
@@ -179,23 +179,23 @@ impl AttemptHandler<'_> {
                 program: job.program.clone(),
                 spec: batch.spec.clone(),
                 context: Bytes::new().into(),
-                keeps_outcomes: batch.kept,
+                keeps_outcomes: batch.keeps_outcomes,
             };
             let context = batch.progress().is_some_and(|progress| progress.context.is_some());
             let bytes = 4 * spec_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
-            self.workers.order_sized(to, Order::Batch(Box::new(shared)), bytes);
+            self.workers.queue_sized_order(to, Order::Batch(Box::new(shared)), bytes);
         }
         // Tasks of one segment may differ in length, so whole segments are the upper bound.
-        let arguments = batch.arguments_of(range).map(|segment| segment.bytes as usize);
-        let mut bytes = arguments.sum::<usize>() + RUN_BYTES;
+        let arguments = batch.arguments_of(range).map(|segment| segment.size_bytes as usize);
+        let mut bytes = arguments.sum::<usize>() + RUN_ORDER_OVERHEAD_BYTES;
         // Values passed within a chain are already on the worker.
         let is_there = |task: &TaskId| chained && task.batch == id && range.contains(task.index);
-        let given = input_outcomes(self.state, batch, range).filter(|of| !is_there(&of.task));
+        let inputs = input_outcomes(self.state, batch, range).filter(|input| !is_there(&input.task));
         // An outcome that several tasks take is sent once.
-        let given: SortedSet<Awaited> = given.collect();
-        bytes += given
+        let inputs: SortedSet<Awaited> = inputs.collect();
+        bytes += inputs
             .iter()
-            .map(|of| INPUT_OVERHEAD_BYTES + outcome_bytes(self.state, of.task))
+            .map(|input| INPUT_OVERHEAD_BYTES + outcome_bytes(self.state, input.task))
             .sum::<usize>();
         let previous_tries = earlier_tries(self.state, batch, range);
         bytes += 4 * previous_tries.iter().map(|task| 16 * (1 + task.failed_calls.len())).sum::<usize>();
@@ -206,14 +206,14 @@ impl AttemptHandler<'_> {
             // The shell fills in the segments.
             segments: Vec::new(),
             threads,
-            is_isolated: batch.try_counts(range.start).suspect,
+            is_isolated: batch.try_counts(range.start).is_crash_suspect,
             chained,
             estimated_task_ns,
-            input_outcomes: given.into_iter().map(outcome_placeholder).collect(),
+            input_outcomes: inputs.into_iter().map(outcome_placeholder).collect(),
             previous_tries,
             deadlines: time_until_deadlines(batch, range, ClusterTime(self.records.now.0 / 1000)),
         };
-        self.workers.order_sized(to, Order::Run(run), bytes);
+        self.workers.queue_sized_order(to, Order::Run(run), bytes);
         let number = self.workers.get(&to).map(Worker::current_message_number);
         if let (Some(attempt), Some(number)) = (self.attempts.by_id.get_mut(&attempt), number) {
             attempt.sent_in_message = number;
@@ -231,7 +231,7 @@ impl AttemptHandler<'_> {
         let Some(attempt_state) = self
             .attempts
             .get(&attempt)
-            .filter(|attempt_state| attempt_state.sent_in_message == UNSENT)
+            .filter(|attempt_state| attempt_state.sent_in_message == NOT_YET_SENT)
         else {
             return;
         };
@@ -241,10 +241,10 @@ impl AttemptHandler<'_> {
         let whole = !attempt_state.has_cancelled_tasks
             && batch.is_none_or(|batch| batch.unfinished(range).iter().eq([range]));
         if whole && self.workers.is_present(worker) {
-            self.send_run(attempt, range);
+            self.send_run_order(attempt, range);
         } else {
-            self.withdraw(attempt, range, false);
-            self.put_back_unstarted(origin, range, out);
+            self.remove_from_attempt(attempt, range, false);
+            self.requeue_unstarted(origin, range, out);
         }
     }
 }
@@ -267,12 +267,12 @@ fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierT
         let tried = progress
             .try_counts
             .range(range.start..range.end)
-            .filter(|(_, exception)| exception.rounds > 0);
-        earlier.extend(tried.map(|(index, exception)| (*index, (exception.rounds, Vec::new()))));
+            .filter(|(_, counts)| counts.tries_in_past_rounds > 0);
+        earlier.extend(tried.map(|(index, counts)| (*index, (counts.tries_in_past_rounds, Vec::new()))));
     }
     let must_be_repeated = |(_, id): &(u32, BatchId)| {
         state.batches.get(id).is_some_and(Batch::is_repeated_on_retry)
-            || state.residents_of(*id).any(|it| state.is_lost(it))
+            || state.resident_values_of(*id).any(|it| state.is_value_lost(it))
     };
     for (index, id) in earlier_calls(batch, range).filter(must_be_repeated).take(FAILED_CALLS_MAX) {
         earlier.entry(index).or_default().1.push(id);
@@ -292,10 +292,10 @@ fn input_outcomes<'a>(
     range: TaskRange,
 ) -> impl Iterator<Item = Awaited> + 'a {
     let links = batch.links().into_iter();
-    let named = links.flat_map(move |links| links.dependencies.range(range.start..range.end));
-    named.flat_map(move |(_, named)| {
+    let dependencies = links.flat_map(move |links| links.dependencies.range(range.start..range.end));
+    dependencies.flat_map(move |(_, dependencies)| {
         let mut bytes = 0;
-        named.iter().filter_map(move |&(task, need)| {
+        dependencies.iter().filter_map(move |&(task, need)| {
             let is_prefetched =
                 need == DependencyKind::Completion && state.task_status(task) == TaskStatus::Value && {
                     bytes += INPUT_OVERHEAD_BYTES + outcome_bytes(state, task);
@@ -312,10 +312,10 @@ fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32
     let mut bytes = 0;
     let mut large = SortedSet::new();
     for index in range.start..range.end {
-        for of in input_outcomes(state, batch, TaskRange::new(index, index + 1)) {
+        for input in input_outcomes(state, batch, TaskRange::new(index, index + 1)) {
             // Only large outcomes are worth deduplicating.
-            let more = outcome_bytes(state, of.task);
-            bytes += if more < DIRECT_BYTES_MIN || large.insert(of) {
+            let more = outcome_bytes(state, input.task);
+            bytes += if more < DIRECT_BYTES_MIN || large.insert(input) {
                 INPUT_OVERHEAD_BYTES + more
             } else {
                 0
@@ -349,7 +349,7 @@ pub(super) fn occupied_resources(policy: &Policy, total: &Resources) -> Resource
 struct NextRange {
     range: TaskRange,
     /// Whether it is a chain (`chains`).
-    chained: bool,
+    is_chain: bool,
 }
 
 /// The inputs to a range's length that are not part of its batch.
@@ -357,13 +357,13 @@ struct SizingInputs {
     /// The run time of the function in other batches.
     learned_cost: Cost,
     /// Slots of the cluster.
-    slots: u32,
+    cluster_slots: u32,
     threads: u16,
     idle_threads: u32,
     /// Whether the tasks map blobs.
     maps_blobs: bool,
     /// Slots that share the range.
-    width: u32,
+    spread_slots: u32,
 }
 
 /// Cuts the next range of a batch.
@@ -375,21 +375,21 @@ fn cut_next_range(
     sizing: SizingInputs,
     within: TaskRange,
 ) -> Option<NextRange> {
-    let SizingInputs { learned_cost, slots, threads, idle_threads, maps_blobs, width } = sizing;
+    let SizingInputs { learned_cost, cluster_slots, threads, idle_threads, maps_blobs, spread_slots } = sizing;
     let policy = &batch.spec.policy;
     let pending = &active.pending;
     let first = pending.intersection(within).next()?;
     // Threads share a range, so its length is multiplied by their number.
     let lanes = u32::from(threads);
     let one = TaskRange::new(first.start, first.start + 1);
-    if batch.try_counts(first.start).suspect {
-        return Some(NextRange { range: one, chained: false });
+    if batch.try_counts(first.start).is_crash_suspect {
+        return Some(NextRange { range: one, is_chain: false });
     }
     let unfinished = || pending.len().saturating_add(active.assigned.len());
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
         // There is a thread for each task, so none must queue behind others, which may wait for it.
-        None if idle_threads > 0 && unfinished() <= policy.concurrency_limit(slots) => idle_threads,
+        None if idle_threads > 0 && unfinished() <= policy.concurrency_limit(cluster_slots) => idle_threads,
         // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
         // Workers do not split such ranges, and each task may take seconds.
@@ -397,12 +397,12 @@ fn cut_next_range(
             lanes
         }
         None => {
-            let slots = slots.max(lanes);
-            let tasks = match batch.sealed || batch.kept || active.cost.task_ns.is_none() {
-                true => active.cost.range_tasks(pending.len(), slots, learned_cost),
-                false => active.cost.streamed_range_tasks(unfinished(), slots, learned_cost),
+            let slots = cluster_slots.max(lanes);
+            let tasks = match batch.sealed || batch.keeps_outcomes || active.cost.task_ns.is_none() {
+                true => active.cost.range_len(pending.len(), slots, learned_cost),
+                false => active.cost.streamed_range_len(unfinished(), slots, learned_cost),
             };
-            tasks.saturating_mul(lanes * width)
+            tasks.saturating_mul(lanes * spread_slots)
         }
     };
     let mut range = TaskRange::new(first.start, first.end.min(first.start.saturating_add(tasks)));
@@ -411,27 +411,27 @@ fn cut_next_range(
     }
     if let Some(progress) = batch.progress() {
         let mut suspects = progress.try_counts.range(range.start..range.end);
-        if let Some((index, _)) = suspects.find(|(_, exception)| exception.suspect) {
+        if let Some((index, _)) = suspects.find(|(_, counts)| counts.is_crash_suspect) {
             range.end = *index;
         }
     }
     let bytes_max =
         if policy.batch_size.is_some() { FIXED_RANGE_BYTES_MAX } else { RANGE_BYTES_MAX };
-    range.end = range.end.min(end_within_bytes(batch, range, bytes_max));
+    range.end = range.end.min(end_within_argument_limit(batch, range, bytes_max));
     if batch.links().is_some_and(|links| !links.dependencies.is_empty()) {
         range.end = end_within_input_limit(state, batch, range);
     }
-    let chained = range.end > first.end;
-    Some(NextRange { range, chained })
+    let is_chain = range.end > first.end;
+    Some(NextRange { range, is_chain })
 }
 
 /// The index at which `range` must end so that its arguments stay within `bytes_max`. The tasks of
 /// one segment are assumed to be of equal size.
-fn end_within_bytes(batch: &Batch, range: TaskRange, bytes_max: u64) -> u32 {
+fn end_within_argument_limit(batch: &Batch, range: TaskRange, bytes_max: u64) -> u32 {
     let mut bytes = 0u64;
     for argument in batch.arguments_of(range) {
         let part = argument.tasks.intersection(range);
-        let each = u64::from(argument.bytes).div_ceil(u64::from(argument.tasks.len().max(1)));
+        let each = u64::from(argument.size_bytes).div_ceil(u64::from(argument.tasks.len().max(1)));
         let fit = (bytes_max - bytes) / each.max(1);
         if u64::from(part.len()) > fit {
             let end = part.start + u32::try_from(fit).unwrap_or(u32::MAX);

@@ -12,9 +12,9 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{ALL_TASKS, Order};
 
-use super::{Attempts, UNSENT};
+use super::{Attempts, NOT_YET_SENT};
 use crate::dispatch::backlog::Backlog;
-use crate::dispatch::cancelled;
+use crate::dispatch::cancellation_error;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::workers::Workers;
 use crate::{Action, Command, State};
@@ -37,14 +37,14 @@ impl Attempts {
                 continue;
             }
             let should_retract =
-                attempt_state.sent_in_message != UNSENT && attempt_state.may_retract(now);
+                attempt_state.sent_in_message != NOT_YET_SENT && attempt_state.may_retract(now);
             if should_retract {
                 attempt_state.retract_sent_at = Some(now);
             }
             let worker = attempt_state.worker;
             retry_at = retry_at.max(Some(attempt_state.next_retract_at(now)));
             if should_retract && !crate::planted("late_not_asked_back") {
-                workers.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
+                workers.queue_order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
             }
         }
         retry_at
@@ -68,7 +68,7 @@ impl AttemptHandler<'_> {
             if parts.is_empty() {
                 continue;
             }
-            if attempt_state.sent_in_message != UNSENT {
+            if attempt_state.sent_in_message != NOT_YET_SENT {
                 attempt_state.has_cancelled_tasks = true;
                 attempt_state.retract_sent_at = None;
                 self.stop_cancelled(attempt);
@@ -79,7 +79,7 @@ impl AttemptHandler<'_> {
             attempt_state.has_cancelled_tasks = true;
             if parts.iter().map(|part| part.len()).sum::<u32>() == attempt_state.open.len() {
                 for part in parts {
-                    self.withdraw(attempt, part, false);
+                    self.remove_from_attempt(attempt, part, false);
                     self.task_handler().return_to_pending(id, part);
                 }
             }
@@ -102,14 +102,14 @@ impl AttemptHandler<'_> {
     /// unstarted tasks.
     pub(super) fn stop_cancelled(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id).filter(|attempt_state| {
-            attempt_state.has_cancelled_tasks && attempt_state.sent_in_message != UNSENT
+            attempt_state.has_cancelled_tasks && attempt_state.sent_in_message != NOT_YET_SENT
         }) else {
             return;
         };
         let Some(batch) = self.state.batches.get(&attempt.batch) else { return };
         let wanted: u32 =
             attempt.tasks_on_worker().map(|range| batch.unfinished(range).len()).sum();
-        let order = if wanted == attempt.open.len() + attempt.copied.len() {
+        let order = if wanted == attempt.open.len() + attempt.superseded.len() {
             attempt.has_cancelled_tasks = false;
             return;
         } else if wanted == 0 {
@@ -121,7 +121,7 @@ impl AttemptHandler<'_> {
             return;
         };
         let worker = attempt.worker;
-        self.workers.order(worker, order);
+        self.workers.queue_order(worker, order);
     }
 
     /// Cancels all attempts of a batch.
@@ -131,12 +131,12 @@ impl AttemptHandler<'_> {
             let Some(attempt_state) = self.attempts.get(&attempt) else { continue };
             let worker = attempt_state.worker;
             let open = attempt_state.open.clone();
-            if attempt_state.sent_in_message == UNSENT {
+            if attempt_state.sent_in_message == NOT_YET_SENT {
                 for range in open.iter() {
-                    self.withdraw(attempt, range, false);
+                    self.remove_from_attempt(attempt, range, false);
                 }
             } else if attempt_state.tasks_on_worker().next().is_some() {
-                self.workers.order(worker, Order::Cancel { attempt });
+                self.workers.queue_order(worker, Order::Cancel { attempt });
             }
         }
     }
@@ -153,7 +153,7 @@ pub(in crate::dispatch) fn cancel_tasks(
     let job = state.batches.get(&batch).and_then(|batch| state.job_of(batch));
     if job.is_some_and(|job| job.owner == owner) {
         let failed =
-            cancelled("another task cancelled this one, and no longer needs the result".into());
+            cancellation_error("another task cancelled this one, and no longer needs the result".into());
         out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
     }
 }

@@ -28,7 +28,7 @@ use crate::{Action, RerunReason};
 struct Retry {
     index: u32,
     /// Whether this very failure was counted before.
-    is_already_charged: bool,
+    is_already_counted: bool,
     reason: RetryReason,
 }
 
@@ -72,11 +72,11 @@ impl AttemptHandler<'_> {
                  same release, this is a bug in allhands"
                     .into();
             self.discard_outcomes(origin, range);
-            return self.fail(origin, range, Cause::Program { message }, out);
+            return self.propose_failure(origin, range, Cause::Program { message }, out);
         };
         // Results of kept batches are fetched only on demand, so they are not counted.
-        if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !batch_state.kept) {
-            active.unfetched.add(range, &segment);
+        if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !batch_state.keeps_outcomes) {
+            active.unfetched_results.add(range, &segment);
         }
         let (segment, non_retryable) = strip_non_retryable_tags(range, segment);
         let segment = with_corrected_tries(batch_state, range, &segment).unwrap_or(segment);
@@ -104,7 +104,7 @@ impl AttemptHandler<'_> {
         let has_exclusions =
             self.health.get(batch_state).is_some_and(FunctionHealth::has_exclusions);
         let excluded_tries =
-            has_exclusions.then_some(|index| self.excluded_tries(batch_state, origin, index));
+            has_exclusions.then_some(|index| self.tries_on_excluded_workers(batch_state, origin, index));
         let to_retry = tasks_to_retry(
             batch_state,
             origin,
@@ -128,10 +128,10 @@ impl AttemptHandler<'_> {
             }
             start = index + 1;
         }
-        for Retry { index, is_already_charged, reason } in to_retry {
+        for Retry { index, is_already_counted, reason } in to_retry {
             let one = TaskRange::new(index, index + 1);
             self.discard_outcomes(origin, one);
-            if is_already_charged {
+            if is_already_counted {
                 self.task_handler().return_to_pending(batch, one);
                 continue;
             }
@@ -147,29 +147,29 @@ impl AttemptHandler<'_> {
                     )
                 }
                 RetryReason::BlobLost(blob) => {
-                    self.blobs.note_missed(blob);
+                    self.blobs.queue_recomputation(blob);
                     (RerunReason::ReturnedUnstarted, BLOB_LOST_DELAY_MS)
                 }
                 RetryReason::NextRound => {
                     (RerunReason::NextRound, batch_state.spec.policy.round_wait_ms())
                 }
             };
-            self.charge(origin, index, charge, wait, out);
+            self.propose_retry(origin, index, charge, wait, out);
         }
     }
 
     /// Counts the excluded workers on which a task has failed, including this failure. These tries
     /// do not count against its retries. Returns 0 if no other worker could run the task.
-    pub(super) fn excluded_tries(&self, batch: &Batch, origin: ReportOrigin, index: u32) -> u32 {
+    pub(super) fn tries_on_excluded_workers(&self, batch: &Batch, origin: ReportOrigin, index: u32) -> u32 {
         let Some(function) = self.health.get(batch) else { return 0 };
-        let tried = self.backlog.get(&origin.batch).and_then(|active| active.tries.get(index));
+        let tried = self.backlog.get(&origin.batch).and_then(|active| active.tried_tasks.get(index));
         let earlier =
             tried.into_iter().flat_map(TryHistory::workers).filter(|it| *it != origin.worker);
         let excluded_tries =
             earlier.chain([origin.worker]).filter(|it| function.is_excluded(*it)).count();
         let has_other = || {
             let job = self.state.job_of(batch)?;
-            let class = self.workers.known_class(&job.program, &batch.spec.policy.resources)?;
+            let class = self.workers.find_class(&job.program, &batch.spec.policy.resources)?;
             self.workers
                 .class(class)?
                 .workers_below_load(u32::MAX)
@@ -186,7 +186,7 @@ impl AttemptHandler<'_> {
             attempt_state.committing.remove(range);
         }
         self.remove_if_finished(attempt);
-        self.workers.order(worker, Order::Committed { attempt, range });
+        self.workers.queue_order(worker, Order::Committed { attempt, range });
     }
 
     /// Handles the commit of an attempt's outcomes. Its worker may drop them.
@@ -205,9 +205,9 @@ impl AttemptHandler<'_> {
             for part in decided {
                 self.task_handler().return_to_pending(batch, part);
             }
-            self.backlog.deactivate(self.state, batch);
+            self.backlog.deactivate_if_finished(self.state, batch);
         }
-        self.workers.order(worker, Order::Committed { attempt, range });
+        self.workers.queue_order(worker, Order::Committed { attempt, range });
     }
 }
 
@@ -233,7 +233,7 @@ fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> O
         let failed = (tag == ERROR).then(|| codec::decode::<Failed>(strings[0]).ok()).flatten();
         let mut text = Vec::new();
         if let Some(failed) = failed {
-            let failed = Failed { tries: batch.next_try(range.start + row), ..failed };
+            let failed = Failed { tries: batch.next_try_number(range.start + row), ..failed };
             codec::encode(&failed, &mut text).ok()?;
             strings[0] = &text;
         }
@@ -320,10 +320,10 @@ fn tasks_to_retry(
             let excluded_tries = excluded_tries.as_ref().filter(|_| !non_retryable.contains(index));
             let retries = retries
                 .saturating_add(excluded_tries.map_or(0, |excluded_tries| excluded_tries(index)));
-            let exception = batch.try_counts(index);
-            let is_already_charged = retries > 0 && exception.last_charged >= origin.attempt;
-            if !batch.has_ended(index) && (is_already_charged || exception.failures < retries) {
-                to_retry.push(Retry { index, is_already_charged, reason });
+            let counts = batch.try_counts(index);
+            let is_already_counted = retries > 0 && counts.last_counted_attempt >= origin.attempt;
+            if !batch.has_ended(index) && (is_already_counted || counts.failures < retries) {
+                to_retry.push(Retry { index, is_already_counted, reason });
             }
         }
     }

@@ -31,7 +31,7 @@ impl AttemptHandler<'_> {
         inventory: &[InventoryEntry],
         out: &mut Vec<Action>,
     ) {
-        self.reconcile_originals(id, inventory);
+        self.reconcile_original_runs(id, inventory);
         let Some(worker) = self.workers.get(&id) else { return };
         let listed: HashMap<AttemptId, RangeSet> = tasks_by_attempt(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
@@ -57,12 +57,12 @@ impl AttemptHandler<'_> {
         }
         for held in inventory {
             let batch = self.state.batches.get(&held.batch);
-            let unwanted = batch.is_none_or(|batch| batch.stopped().is_some());
+            let unwanted = batch.is_none_or(|batch| batch.stop_reason().is_some());
             match self.attempts.by_id.get_mut(&held.attempt).filter(|attempt| attempt.worker == id)
             {
                 Some(attempt) if !unwanted => {
-                    if held.running && !attempt.running {
-                        attempt.running = true;
+                    if held.running && !attempt.is_running {
+                        attempt.is_running = true;
                         self.records.note_running(held.attempt);
                     }
                     self.sync_blocked_tasks(id, held);
@@ -76,12 +76,12 @@ impl AttemptHandler<'_> {
     pub(in crate::dispatch) fn on_heartbeat(&mut self, worker: WorkerId, id: AttemptId) {
         match self.attempts.by_id.get_mut(&id).filter(|attempt| attempt.worker == worker) {
             Some(attempt) => {
-                if !core::mem::replace(&mut attempt.running, true) {
+                if !core::mem::replace(&mut attempt.is_running, true) {
                     self.records.note_running(id);
                 }
                 self.stop_cancelled(id);
             }
-            None => self.workers.order(worker, Order::Cancel { attempt: id }),
+            None => self.workers.queue_order(worker, Order::Cancel { attempt: id }),
         }
     }
 
@@ -108,7 +108,7 @@ impl AttemptHandler<'_> {
                 self.attempts.get(&held.attempt).is_some_and(|a| a.blocked.contains(*index));
             if there && !crate::planted("give_not_repeated") {
                 let task = TaskId { batch: held.batch, index: *index };
-                self.task_handler().block(worker, task, awaited.clone());
+                self.task_handler().record_blocked_task(worker, task, awaited.clone());
             }
         }
     }
@@ -122,7 +122,7 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
-        self.withdraw(attempt, range, false);
+        self.remove_from_attempt(attempt, range, false);
         self.workers.forget_batch_sent(worker, batch);
         if self
             .state
@@ -131,7 +131,7 @@ impl AttemptHandler<'_> {
             .is_some_and(|batch_state| !batch_state.spec.policy.idempotent)
         {
             // It may have been started, and there is no way to tell.
-            self.fail(ReportOrigin { batch, attempt, worker }, range, Cause::Abandoned, out);
+            self.propose_failure(ReportOrigin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
             self.task_handler().return_to_pending(batch, range);
         }
@@ -147,24 +147,24 @@ impl AttemptHandler<'_> {
         just_registered: bool,
     ) {
         if !held.unfinished.is_empty() {
-            self.workers.order(worker, Order::Cancel { attempt: held.attempt });
+            self.workers.queue_order(worker, Order::Cancel { attempt: held.attempt });
         }
         for range in &held.unacknowledged {
             let batch = self.state.batches.get(&held.batch).filter(|_| just_registered);
             let wanted = batch.is_some_and(|batch| {
-                batch.stopped().is_none() && !batch.unfinished(*range).is_empty()
+                batch.stop_reason().is_none() && !batch.unfinished(*range).is_empty()
             });
             if !wanted {
                 let order = Order::Committed { attempt: held.attempt, range: *range };
-                self.workers.order(worker, order);
+                self.workers.queue_order(worker, order);
             }
         }
     }
 
     /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given
     /// up.
-    pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
-        let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.total.clone())
+    pub(in crate::dispatch) fn adopt_reported_attempts(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
+        let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.capacity.clone())
         else {
             return;
         };
@@ -181,18 +181,18 @@ impl AttemptHandler<'_> {
             if self.attempts.all().contains_key(&held.attempt) {
                 continue;
             }
-            let Some(batch) = self.state.batches.get(&held.batch).filter(|b| b.stopped().is_none())
+            let Some(batch) = self.state.batches.get(&held.batch).filter(|b| b.stop_reason().is_none())
             else {
                 continue;
             };
             let Some(job) = self.state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
-            let need = occupied_resources(policy, &total);
-            let class = self.workers.class_of(job, policy);
+            let required_resources = occupied_resources(policy, &total);
+            let class = self.workers.intern_class(job, policy);
             let has_room = self
                 .workers
                 .get(&worker)
-                .is_some_and(|worker_state| worker_state.has_custom_resources(&need));
+                .is_some_and(|worker_state| worker_state.has_custom_resources(&required_resources));
             if !held.unfinished.is_empty() && !has_room {
                 continue;
             }
@@ -201,7 +201,7 @@ impl AttemptHandler<'_> {
             };
             // A task that must not run twice belongs to the attempt that the log names. Any other
             // attempt that lists it is from an earlier round.
-            let started = batch.progress().into_iter().flat_map(|progress| &progress.started);
+            let started = batch.progress().into_iter().flat_map(|progress| &progress.started_ranges);
             let others = started.filter(|started| started.attempt != held.attempt);
             let others: Vec<TaskRange> = others.map(|started| started.range).collect();
             let mut take = |ranges: &[TaskRange]| -> RangeSet {
@@ -243,25 +243,25 @@ impl AttemptHandler<'_> {
                 worker,
                 open,
                 blocked,
-                copied: RangeSet::new(),
-                hold: ResourceHold::Nothing,
+                superseded: RangeSet::new(),
+                resource_hold: ResourceHold::Nothing,
                 unreported,
                 committing: RangeSet::new(),
                 sent_in_message: 0,
-                running: held.running,
+                is_running: held.running,
                 retract_sent_at: must_retract.then_some(self.now),
                 move_deferred_since: None,
                 has_cancelled_tasks: false,
                 assigned_at: self.now,
                 is_short: false,
                 // The worker knows whether it is a chain, and returns a chain only as a whole.
-                chained: false,
+                is_chain: false,
                 threads: estimate_threads(policy, roster),
-                width: 1,
-                need,
+                spread_slots: 1,
+                required_resources,
             };
             let placement =
-                SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.need.cpus };
+                SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.required_resources.cpus };
             let parts = attempt.open.iter().chain(attempt.unreported.iter());
             for range in parts {
                 let origin = ReportOrigin { batch: held.batch, attempt: held.attempt, worker };
@@ -277,7 +277,7 @@ impl AttemptHandler<'_> {
                 // cancelled by `reconcile`.
                 let attempt = held.attempt;
                 let tasks = ALL_TASKS;
-                self.workers.order(worker, Order::Retract { attempt, tasks });
+                self.workers.queue_order(worker, Order::Retract { attempt, tasks });
             }
             self.update_hold(held.attempt);
             self.task_handler().requeue(held.batch);
@@ -289,7 +289,7 @@ impl AttemptHandler<'_> {
     pub(in crate::dispatch) fn fail_abandoned(&mut self, out: &mut Vec<Action>) {
         for (id, batch) in &self.state.batches {
             let Some(progress) = batch.progress() else { continue };
-            for started in &progress.started {
+            for started in &progress.started_ranges {
                 let held =
                     self.backlog.get(id).map(|active| active.assigned.clone()).unwrap_or_default();
                 let unfinished = batch.unfinished(started.range);
@@ -303,7 +303,7 @@ impl AttemptHandler<'_> {
                         attempt: started.attempt,
                         worker: started.worker,
                     };
-                    self.fail(origin, part, Cause::Abandoned, out);
+                    self.propose_failure(origin, part, Cause::Abandoned, out);
                 }
             }
         }

@@ -31,7 +31,7 @@ use crate::{Action, Command, RerunReason};
 
 /// The maximum number of deaths on excluded workers that are not held against a task. The log
 /// stores a task's death count in one byte.
-const EXCUSED_DEATHS_MAX: u32 = 100;
+const UNCOUNTED_CRASHES_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
 #[derive(Debug, Clone, Copy)]
@@ -45,8 +45,8 @@ pub(in crate::dispatch) struct ReportOrigin {
 #[derive(Clone, Copy)]
 struct LateReport<'a> {
     range: TaskRange,
-    bytes: &'a Bulk,
-    info: RunInfo<'a>,
+    outcome_bytes: &'a Bulk,
+    run_info: RunInfo<'a>,
 }
 
 impl AttemptHandler<'_> {
@@ -60,7 +60,7 @@ impl AttemptHandler<'_> {
         let RangeReport { attempt, batch, range, end } = ended;
         let origin = ReportOrigin { batch, attempt, worker };
         if self.attempts.get(&attempt).is_some_and(|it| it.worker == worker) {
-            self.forget_originals(attempt, range);
+            self.forget_original_runs(attempt, range);
         }
         match end {
             RangeEnd::Blocked { awaited, run_us } => {
@@ -79,41 +79,41 @@ impl AttemptHandler<'_> {
         let is_mine = |attempt_state: &&Attempt| {
             attempt_state.worker == worker && attempt_state.batch == batch
         };
-        let mine = self.attempts.get(&attempt).filter(is_mine);
-        let is_known_attempt = mine.is_some();
+        let known_attempt = self.attempts.get(&attempt).filter(is_mine);
+        let is_known_attempt = known_attempt.is_some();
         let mut newly_ended = RangeSet::new();
         let mut duplicates = RangeSet::new();
-        if let Some(mine) = mine {
-            let here = mine.open.intersection(range).chain(mine.unreported.intersection(range));
+        if let Some(known_attempt) = known_attempt {
+            let here = known_attempt.open.intersection(range).chain(known_attempt.unreported.intersection(range));
             for part in here {
                 newly_ended.insert(part);
             }
-            let known_here = newly_ended.iter().chain(mine.committing.intersection(range));
+            let known_here = newly_ended.iter().chain(known_attempt.committing.intersection(range));
             for part in known_here {
                 duplicates.insert(part);
             }
         }
         if let RangeEnd::Ran { segment, dependencies, run_us } = &end {
-            let info = RunInfo { is_known_attempt, ..RunInfo::new(dependencies, *run_us, range) };
+            let run_info = RunInfo { is_known_attempt, ..RunInfo::new(dependencies, *run_us, range) };
             let late: Vec<TaskRange> = duplicates.gaps(range).collect();
-            let report = LateReport { range, bytes: segment, info };
+            let report = LateReport { range, outcome_bytes: segment, run_info };
             for part in late {
                 self.handle_late_outcomes(origin, report, part, out);
             }
             // The order is repeated, because a worker keeps only a limited list of the batches that
             // it was told to forget.
             if !self.state.batches.contains_key(&batch) {
-                self.workers.order(worker, Order::Forget { batch });
+                self.workers.queue_order(worker, Order::Forget { batch });
             }
         }
         for part in newly_ended.iter() {
-            self.handle_end(origin, part, restrict_report(&end, range, part), out);
+            self.handle_range_end(origin, part, restrict_report(&end, range, part), out);
         }
         self.stop_cancelled(attempt);
     }
 
     /// Handles the end of tasks that the attempt still has.
-    fn handle_end(
+    fn handle_range_end(
         &mut self,
         origin: ReportOrigin,
         range: TaskRange,
@@ -124,27 +124,27 @@ impl AttemptHandler<'_> {
         // Tasks that come back unasked were held up by an earlier task, or the worker does not know
         // their batch.
         let unasked = |attempt_state: &Attempt| {
-            attempt_state.retract_sent_at.is_none() && !attempt_state.chained
+            attempt_state.retract_sent_at.is_none() && !attempt_state.is_chain
         };
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, RangeEnd::Ran { .. });
         let Some(batch_state) =
-            self.state.batches.get(&batch).filter(|batch_state| batch_state.stopped().is_none())
+            self.state.batches.get(&batch).filter(|batch_state| batch_state.stop_reason().is_none())
         else {
-            self.withdraw(attempt, range, false);
+            self.remove_from_attempt(attempt, range, false);
             if ran {
-                self.workers.order(worker, Order::Committed { attempt, range });
+                self.workers.queue_order(worker, Order::Committed { attempt, range });
             }
             return;
         };
         self.record_end(attempt, range, &how);
-        self.withdraw(attempt, range, ran);
+        self.remove_from_attempt(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, dependencies } => {
                 // Consumers are scheduled only between ranges, so the large values of executions
                 // count toward a range's size too.
                 let kept =
-                    batch_state.kept.then(|| Segment::parse(segment.bytes.clone()).ok()).flatten();
+                    batch_state.keeps_outcomes.then(|| Segment::parse(segment.bytes.clone()).ok()).flatten();
                 let large = kept.iter().flat_map(large_values).map(|(_, bytes, _)| bytes as usize);
                 let bytes = large.fold(Stub::real_bytes(&segment.bytes), usize::saturating_add);
                 self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
@@ -164,19 +164,19 @@ impl AttemptHandler<'_> {
                 {
                     self.workers.forget_batch_sent(worker, batch);
                 }
-                self.put_back_unstarted(origin, range, out);
+                self.requeue_unstarted(origin, range, out);
                 self.supersede_returned(batch, range, out);
             }
             RangeEnd::Cancelled | RangeEnd::Bystander | RangeEnd::Interrupted
                 if !batch_state.spec.policy.idempotent =>
             {
-                self.fail(origin, range, Cause::Abandoned, out);
+                self.propose_failure(origin, range, Cause::Abandoned, out);
             }
             // Go through the log, so that the task's calls and cancels are committed before its
             // retry.
             RangeEnd::Interrupted if batch_state.has_children(range) => {
                 for index in range.start..range.end {
-                    self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
+                    self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
                 }
             }
             RangeEnd::Cancelled | RangeEnd::Interrupted => {
@@ -184,7 +184,7 @@ impl AttemptHandler<'_> {
             }
             RangeEnd::Bystander => {
                 for index in range.start..range.end {
-                    self.charge(origin, index, RerunReason::SuspectedOfCrash, 0, out);
+                    self.propose_retry(origin, index, RerunReason::SuspectedOfCrash, 0, out);
                 }
             }
             RangeEnd::Killed { cause } => {
@@ -206,7 +206,7 @@ impl AttemptHandler<'_> {
             }
             // The program cannot send the files of these tasks to any worker.
             RangeEnd::Refused { cause: cause @ Cause::Unlent { .. } } => {
-                self.fail(origin, range, cause, out);
+                self.propose_failure(origin, range, cause, out);
             }
             RangeEnd::Refused { cause } => self.on_refused(batch_state, origin, range, cause, out),
         }
@@ -214,7 +214,7 @@ impl AttemptHandler<'_> {
 
     /// Removes `range` from an attempt's open and unreported tasks. If `has_outcomes` is set, they
     /// move to `committing`.
-    pub(in crate::dispatch) fn withdraw(
+    pub(in crate::dispatch) fn remove_from_attempt(
         &mut self,
         id: AttemptId,
         range: TaskRange,
@@ -226,16 +226,16 @@ impl AttemptHandler<'_> {
         attempt.blocked.remove(range);
         attempt.unreported.remove(range);
         attempt.retract_sent_at = None;
-        self.messages.forget_progress(attempt.job, batch, range);
+        self.task_messages.forget_progress(attempt.job, batch, range);
         if has_outcomes {
             attempt.committing.insert(range);
         } else {
-            self.records.note_given_up(id, range);
+            self.records.note_abandoned(id, range);
         }
         self.graph.unblock(batch, range);
         self.update_hold(id);
         self.remove_if_finished(id);
-        self.backlog.deactivate(self.state, batch);
+        self.backlog.deactivate_if_finished(self.state, batch);
     }
 
     /// Adds the end of tasks to the record.
@@ -250,7 +250,7 @@ impl AttemptHandler<'_> {
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => return,
         };
         let lanes =
-            self.attempts.get(&id).map_or(1, |attempt| attempt.width.max(attempt.threads.into()));
+            self.attempts.get(&id).map_or(1, |attempt| attempt.spread_slots.max(attempt.threads.into()));
         let lanes = lanes.min(range.len()).into();
         self.records.note_ended(id, range, end, run_us, lanes);
     }
@@ -264,12 +264,12 @@ impl AttemptHandler<'_> {
         run_us: Option<u64>,
     ) {
         let ReportOrigin { batch, attempt, worker } = origin;
-        let mine = self
+        let known_attempt = self
             .attempts
             .by_id
             .get_mut(&attempt)
             .filter(|attempt_state| attempt_state.worker == worker);
-        let Some(attempt_state) = mine.filter(|attempt_state| attempt_state.open.contains(index))
+        let Some(attempt_state) = known_attempt.filter(|attempt_state| attempt_state.open.contains(index))
         else {
             return;
         };
@@ -279,22 +279,22 @@ impl AttemptHandler<'_> {
         }
         self.records.note_blocked(attempt, index, &on, 0, run_us);
         self.update_hold(attempt);
-        self.task_handler().block(worker, TaskId { batch, index }, on);
+        self.task_handler().record_blocked_task(worker, TaskId { batch, index }, on);
     }
 
     /// Handles a blocked task that has resumed, even if the worker's slots are all taken.
     fn on_resumed(&mut self, origin: ReportOrigin, index: u32) {
         let ReportOrigin { batch, attempt, worker } = origin;
-        let one = TaskRange::new(index, index + 1);
-        let mine = self
+        let task_range = TaskRange::new(index, index + 1);
+        let known_attempt = self
             .attempts
             .by_id
             .get_mut(&attempt)
             .filter(|attempt_state| attempt_state.worker == worker);
-        let Some(attempt_state) = mine else { return };
-        attempt_state.blocked.remove(one);
+        let Some(attempt_state) = known_attempt else { return };
+        attempt_state.blocked.remove(task_range);
         self.records.note_resumed(attempt, index);
-        self.graph.unblock(batch, one);
+        self.graph.unblock(batch, task_range);
         self.update_hold(attempt);
     }
 
@@ -302,12 +302,12 @@ impl AttemptHandler<'_> {
     /// their slot.
     fn on_delivering(&mut self, origin: ReportOrigin, range: TaskRange) {
         let ReportOrigin { batch, attempt, worker } = origin;
-        let mine = self
+        let known_attempt = self
             .attempts
             .by_id
             .get_mut(&attempt)
             .filter(|attempt_state| attempt_state.worker == worker);
-        let Some(attempt_state) = mine else { return };
+        let Some(attempt_state) = known_attempt else { return };
         for part in attempt_state.open.intersection(range).collect::<Vec<_>>() {
             attempt_state.open.remove(part);
             attempt_state.blocked.remove(part);
@@ -324,7 +324,7 @@ impl AttemptHandler<'_> {
             return;
         }
         let Some(attempt) = self.attempts.by_id.remove(&id) else { return };
-        self.records.close(id);
+        self.records.close_attempt(id);
         self.workers.remove_attempt(attempt.worker, id);
         if let Some(active) = self.backlog.get_mut(&attempt.batch) {
             active.attempts.remove(&id);
@@ -339,13 +339,13 @@ impl AttemptHandler<'_> {
         part: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let LateReport { range, bytes, info } = report;
+        let LateReport { range, outcome_bytes, run_info } = report;
         let ReportOrigin { batch, attempt, worker } = origin;
         let live_batch =
-            self.state.batches.get(&batch).filter(|batch_state| batch_state.stopped().is_none());
+            self.state.batches.get(&batch).filter(|batch_state| batch_state.stop_reason().is_none());
         let wanted = live_batch.map(|batch_state| batch_state.unfinished(part)).unwrap_or_default();
         let mut kept = RangeSet::new();
-        if let Ok(segment) = Segment::parse(bytes.bytes.clone())
+        if let Ok(segment) = Segment::parse(outcome_bytes.bytes.clone())
             && segment.task_count() == range.len()
         {
             for values in ranges_with_values(&segment, range)
@@ -354,12 +354,12 @@ impl AttemptHandler<'_> {
                 let rows = TaskRange::new(values.start - range.start, values.end - range.start);
                 if let Ok(slice) = segment.slice(rows) {
                     kept.insert(values);
-                    propose_finish(origin, values, slice, info, out);
+                    propose_finish(origin, values, slice, run_info, out);
                 }
             }
         }
         for range in kept.gaps(part) {
-            self.workers.order(worker, Order::Committed { attempt, range });
+            self.workers.queue_order(worker, Order::Committed { attempt, range });
         }
     }
 
@@ -373,32 +373,32 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let policy = &batch.spec.policy;
-        let exception = batch.try_counts(index);
-        let one = TaskRange::new(index, index + 1);
-        let excluded_tries = self.excluded_tries(batch, origin, index);
+        let counts = batch.try_counts(index);
+        let task_range = TaskRange::new(index, index + 1);
+        let excluded_tries = self.tries_on_excluded_workers(batch, origin, index);
         let retries = policy.retries.saturating_add(excluded_tries);
-        if cause.is_users() && policy.idempotent && exception.failures < retries {
+        if cause.is_users() && policy.idempotent && counts.failures < retries {
             let task = TaskId { batch: origin.batch, index };
-            let wait = policy.backoff.spread(exception.failures + 1, task);
-            return self.charge(origin, index, RerunReason::Failure, wait, out);
+            let wait = policy.backoff.spread(counts.failures + 1, task);
+            return self.propose_retry(origin, index, RerunReason::Failure, wait, out);
         }
-        let deaths = exception.deaths.saturating_add(1);
+        let deaths = counts.executor_deaths.saturating_add(1);
         let cause = match cause {
             Cause::ExecutorDied { signal, exit, stderr_tail, .. } => {
                 if policy.idempotent
                     && u32::from(deaths)
-                        < u32::from(EXECUTOR_DEATHS_MAX) + excluded_tries.min(EXCUSED_DEATHS_MAX)
+                        < u32::from(EXECUTOR_DEATHS_MAX) + excluded_tries.min(UNCOUNTED_CRASHES_MAX)
                 {
-                    return self.charge(origin, index, RerunReason::KilledExecutor, 0, out);
+                    return self.propose_retry(origin, index, RerunReason::KilledExecutor, 0, out);
                 }
                 Cause::ExecutorDied { signal, exit, stderr_tail, deaths }
             }
             Cause::Unplaceable { .. } if self.try_larger_worker(origin, index) => {
-                return self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
+                return self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
             }
             cause => cause,
         };
-        self.fail(origin, one, cause, out);
+        self.propose_failure(origin, task_range, cause, out);
     }
 
     /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits
@@ -418,13 +418,13 @@ impl AttemptHandler<'_> {
         if self.workers.any_can_run(need, program) {
             self.task_handler().return_to_pending(origin.batch, range);
         } else {
-            self.fail(origin, range, cause, out);
+            self.propose_failure(origin, range, cause, out);
         }
     }
 
     /// Makes unstarted tasks pending again. For a non-idempotent batch, the log must first record
     /// their return.
-    pub(in crate::dispatch) fn put_back_unstarted(
+    pub(in crate::dispatch) fn requeue_unstarted(
         &mut self,
         origin: ReportOrigin,
         range: TaskRange,
@@ -433,7 +433,7 @@ impl AttemptHandler<'_> {
         let batch_state = self.state.batches.get(&origin.batch);
         if batch_state.is_some_and(|batch| !batch.spec.policy.idempotent) {
             for index in range.start..range.end {
-                self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
+                self.propose_retry(origin, index, RerunReason::ReturnedUnstarted, 0, out);
             }
         } else {
             self.task_handler().return_to_pending(origin.batch, range);
@@ -442,7 +442,7 @@ impl AttemptHandler<'_> {
 
     /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from
     /// now.
-    pub(in crate::dispatch) fn charge(
+    pub(in crate::dispatch) fn propose_retry(
         &mut self,
         origin: ReportOrigin,
         index: u32,
@@ -451,22 +451,22 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let ReportOrigin { batch, attempt, worker } = origin;
-        let one = TaskRange::new(index, index + 1);
+        let task_range = TaskRange::new(index, index + 1);
         let Some(active) = self.backlog.get_mut(&batch) else { return };
-        active.assigned.remove(one);
+        active.assigned.remove(task_range);
         let unfinished = self.state.batches.get(&batch).filter(|it| !it.has_ended(index));
         let Some(batch_state) = unfinished else { return };
-        active.awaiting_commit.insert(one);
+        active.awaiting_commit.insert(task_range);
         match reason {
             RerunReason::Failure | RerunReason::KilledExecutor => {
                 let streak = self.health.track(batch_state).and_then(|it| it.streak_number(worker));
-                active.tries.mark_tried(index).record_try(
+                active.tried_tasks.mark_tried(index).record_try(
                     worker,
                     streak,
                     self.now + PROVEN_WORKER_TIMEOUT,
                 );
             }
-            RerunReason::NextRound => active.tries.remove(one),
+            RerunReason::NextRound => active.tried_tasks.remove(task_range),
             RerunReason::WorkerLost
             | RerunReason::SuspectedOfCrash
             | RerunReason::ReturnedUnstarted => {}
@@ -477,7 +477,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Proposes to fail tasks.
-    pub(in crate::dispatch) fn fail(
+    pub(in crate::dispatch) fn propose_failure(
         &mut self,
         origin: ReportOrigin,
         range: TaskRange,
@@ -492,33 +492,33 @@ impl AttemptHandler<'_> {
                 active.awaiting_commit.insert(part);
             }
         }
-        let tries = batch_state.next_try(range.start);
+        let tries = batch_state.next_try_number(range.start);
         let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries };
         out.push(Action::Propose(Command::Fail { batch, range, failed }));
     }
 
     /// Makes a task pending or delayed after its charge was applied.
-    pub(in crate::dispatch) fn on_charge_applied(&mut self, batch: BatchId, index: u32) {
+    pub(in crate::dispatch) fn on_retry_applied(&mut self, batch: BatchId, index: u32) {
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
         let not_before = batch_state.try_counts(index).not_before;
-        let one = TaskRange::new(index, index + 1);
+        let task_range = TaskRange::new(index, index + 1);
         let time = self.timers.cluster_time(self.now);
         let at = self.timers.instant_of(not_before);
         let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
         if !active.awaiting_commit.contains(index) || batch_state.has_ended(index) {
             return;
         }
-        active.awaiting_commit.remove(one);
+        active.awaiting_commit.remove(task_range);
         if not_before <= time {
-            active.pending.insert(one);
-            self.task_handler().register_dependencies(batch, one);
-            self.timers.check_queue_timeout(batch_state, batch);
+            active.pending.insert(task_range);
+            self.task_handler().register_dependencies(batch, task_range);
+            self.timers.schedule_queue_timeout_check(batch_state, batch);
         } else {
             active.delayed.insert(index, not_before);
-            self.timers.set(at, Timer::Batch(batch));
+            self.timers.set(at, Timer::BatchTimeLimit(batch));
         }
-        let ready = self.records.now.max(self.timers.moment(at));
-        self.records.note_ready(batch, one, ready);
+        let ready = self.records.now.max(self.timers.cluster_time_us(at));
+        self.records.note_ready(batch, task_range, ready);
         self.task_handler().requeue(batch);
     }
 }
@@ -528,7 +528,7 @@ impl AttemptHandler<'_> {
 pub(in crate::dispatch) struct RunInfo<'a> {
     dependencies: &'a [Dependency],
     /// Mean run time of a task, in microseconds.
-    task_us: u32,
+    mean_task_us: u32,
     /// Whether the leader knows the attempt, on that worker.
     is_known_attempt: bool,
 }
@@ -537,8 +537,8 @@ impl<'a> RunInfo<'a> {
     /// Metadata for tasks that ran for `run_us` together.
     fn new(dependencies: &'a [Dependency], run_us: u64, range: TaskRange) -> Self {
         let task_us = run_us / u64::from(range.len().max(1));
-        let task_us = u32::try_from(task_us).unwrap_or(u32::MAX);
-        Self { dependencies, task_us, is_known_attempt: true }
+        let mean_task_us = u32::try_from(task_us).unwrap_or(u32::MAX);
+        Self { dependencies, mean_task_us, is_known_attempt: true }
     }
 }
 
@@ -546,7 +546,7 @@ pub(in crate::dispatch) fn propose_finish(
     origin: ReportOrigin,
     range: TaskRange,
     segment: Bytes,
-    RunInfo { dependencies, task_us, is_known_attempt }: RunInfo<'_>,
+    RunInfo { dependencies, mean_task_us, is_known_attempt }: RunInfo<'_>,
     out: &mut Vec<Action>,
 ) {
     let ReportOrigin { batch, attempt, worker } = origin;
@@ -561,9 +561,9 @@ pub(in crate::dispatch) fn propose_finish(
         range,
         segment,
         dependencies,
-        task_us,
+        task_us: mean_task_us,
         at_ms,
-        is_held: is_known_attempt,
+        is_known_attempt: is_known_attempt,
     }));
 }
 

@@ -52,7 +52,7 @@ impl Dispatcher {
             }
             // Balancing would miss the tasks that are queued behind the straggler if another range
             // has taken their slots.
-            self.retract_from(now, state, worker, Some(job));
+            self.retract_movable_tasks(now, state, worker, Some(job));
             let speculates = batch.spec.options.speculates || self.workers.disk_hangs(worker);
             if !speculates || !batch.spec.policy.idempotent {
                 self.suggest_speculation(now, state, worker, &straggler);
@@ -66,7 +66,7 @@ impl Dispatcher {
     }
 
     /// Asks a worker for its unstarted tasks that can move: those of one `job`, or all.
-    pub(in crate::dispatch) fn retract_from(
+    pub(in crate::dispatch) fn retract_movable_tasks(
         &mut self,
         now: Instant,
         state: &State,
@@ -89,7 +89,7 @@ impl Dispatcher {
     /// Whether there is an idle worker that has not run the task yet.
     fn has_idle_worker_for(&self, attempt: AttemptId, task: TaskId) -> bool {
         let Some(attempt) = self.attempts.get(&attempt) else { return false };
-        let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
+        let tried = self.backlog.get(&task.batch).and_then(|active| active.tried_tasks.get(task.index));
         let had_it =
             |id| id == attempt.worker || tried.is_some_and(|it| it.workers().any(|on| on == id));
         self.workers.idle_workers(attempt.class).any(|id| !had_it(id))
@@ -103,26 +103,26 @@ impl Dispatcher {
         worker: WorkerId,
         straggler: &Straggler,
     ) {
-        let Straggler { job, task, attempt, ref call, age_ms, peers_us } = *straggler;
+        let Straggler { job, task, attempt, ref call_text, age_ms, peer_mean_us } = *straggler;
         if self.usages.was_warned(job) || !self.has_only_stragglers(now, state, job) {
             return;
         }
         self.usages.mark_warned(job);
         let name = state.worker_name(worker);
-        let call = truncate_name(call);
+        let call = truncate_name(call_text);
         let age_s = age_ms / 1000;
-        let peers_s = peers_us as f64 / 1e6;
+        let peers_s = peer_mean_us as f64 / 1e6;
         let text = format!(
             "the job waits only for slow calls: {call} has run for {age_s} s on worker {name}, where \
              others took {peers_s:.1} s. `allhands stack {job}` shows what it does. If the machine is \
              the cause, the option `speculate` starts such calls again on another"
         );
-        self.messages.queue_notice(job, task, attempt, &text);
+        self.task_messages.queue_notice(job, task, attempt, &text);
     }
 
     fn has_only_stragglers(&self, now: Instant, state: &State, job: JobId) -> bool {
         let ranges = self.backlog.queues().running_ranges().get(&job).copied().unwrap_or(0);
-        self.straggling_ranges(now, state, job).is_some_and(|slow| slow >= ranges as usize)
+        self.straggling_attempt_count(now, state, job).is_some_and(|slow| slow >= ranges as usize)
     }
 }
 
@@ -139,7 +139,7 @@ impl AttemptHandler<'_> {
         let one = TaskRange::new(task.index, task.index + 1);
         let attempts = self.backlog.get(&task.batch).into_iter().flat_map(|it| &it.attempts);
         let others = attempts.filter_map(|id| self.attempts.get(id));
-        let originals = others.filter(|other| other.copied.contains(task.index));
+        let originals = others.filter(|other| other.superseded.contains(task.index));
         if age_ms < originals.fold(STRAGGLER_MS_MIN, |ms, _| ms.saturating_mul(COPY_BACKOFF_FACTOR))
         {
             return false;
@@ -150,13 +150,13 @@ impl AttemptHandler<'_> {
         self.note_failures(batch, origin, (task, "it ran far longer than its peers".into()), 1);
         let streak = self.health.get(batch).and_then(|function| function.streak_number(worker));
         if let Some(active) = self.backlog.get_mut(&task.batch) {
-            active.has_copies = true;
-            active.tries.mark_tried(task.index).record_try(worker, streak, self.now);
+            active.has_speculative_copies = true;
+            active.tried_tasks.mark_tried(task.index).record_try(worker, streak, self.now);
         }
         if let Some(attempt) = self.attempts.by_id.get_mut(&attempt) {
-            attempt.copied.insert(one);
+            attempt.superseded.insert(one);
         }
-        self.withdraw(attempt, one, false);
+        self.remove_from_attempt(attempt, one, false);
         self.task_handler().return_to_pending(task.batch, one);
         true
     }
@@ -164,26 +164,26 @@ impl AttemptHandler<'_> {
     /// Forgets the original runs of the copied tasks in `range`, which have ended or are blocked. A
     /// blocked one gets no responses, and is cancelled like any attempt that the leader does not
     /// know.
-    pub(in crate::dispatch) fn forget_originals(&mut self, id: AttemptId, range: TaskRange) {
+    pub(in crate::dispatch) fn forget_original_runs(&mut self, id: AttemptId, range: TaskRange) {
         let attempt = self.attempts.by_id.get_mut(&id);
-        let Some(attempt) = attempt.filter(|it| it.copied.intersection(range).next().is_some())
+        let Some(attempt) = attempt.filter(|it| it.superseded.intersection(range).next().is_some())
         else {
             return;
         };
-        attempt.copied.remove(range);
+        attempt.superseded.remove(range);
         let batch = attempt.batch;
         self.update_hold(id);
         self.remove_if_finished(id);
-        self.backlog.deactivate(self.state, batch);
+        self.backlog.deactivate_if_finished(self.state, batch);
     }
 
     /// Forgets the original runs of copied tasks that a worker's inventory does not show as
     /// running.
-    pub(super) fn reconcile_originals(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
+    pub(super) fn reconcile_original_runs(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let attempts = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let originals =
             attempts.filter_map(|id| Some((*id, self.attempts.get(id)?))).flat_map(|(id, it)| {
-                it.copied
+                it.superseded
                     .iter()
                     .flat_map(|range| range.start..range.end)
                     .map(move |index| (id, index))
@@ -195,7 +195,7 @@ impl AttemptHandler<'_> {
             })
         };
         for (id, index) in originals.filter(|original| !runs(original)).collect::<Vec<_>>() {
-            self.forget_originals(id, TaskRange::new(index, index + 1));
+            self.forget_original_runs(id, TaskRange::new(index, index + 1));
         }
     }
 }

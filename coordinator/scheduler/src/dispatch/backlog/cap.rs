@@ -20,22 +20,22 @@ pub(in crate::dispatch) type CallId = (JobId, u32);
 pub(in crate::dispatch) struct CappedCall {
     batches: SortedSet<BatchId>,
     /// The batches that prefer threads.
-    threaded: SortedSet<BatchId>,
+    threaded_batches: SortedSet<BatchId>,
     /// Number of assigned ranges of the batches that prefer processes.
-    ranges: u32,
+    process_ranges: u32,
 }
 
 /// How much of its cap a call uses.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct CallUsage {
     /// Ranges that run in processes, one task at a time each.
-    pub(in crate::dispatch) ranges: u32,
+    pub(in crate::dispatch) process_ranges: u32,
     /// Threads at each worker.
     pub(in crate::dispatch) threads_by_worker: SortedMap<WorkerId, u32>,
 }
 
 const fn call_of(batch: &Batch) -> CallId {
-    (batch.job, batch.call)
+    (batch.job, batch.call_number)
 }
 
 impl Backlog {
@@ -46,7 +46,7 @@ impl Backlog {
             let capped = self.capped_calls.entry(call_of(batch)).or_default();
             capped.batches.insert(id);
             if policy.prefer == Prefer::Threads {
-                capped.threaded.insert(id);
+                capped.threaded_batches.insert(id);
             }
         }
     }
@@ -56,8 +56,8 @@ impl Backlog {
         let Some(capped) = self.capped_calls.get(&call_of(batch)) else {
             return CallUsage::default();
         };
-        let mut out = CallUsage { ranges: capped.ranges, threads_by_worker: SortedMap::new() };
-        let threaded = capped.threaded.iter().filter_map(|id| self.get(id));
+        let mut out = CallUsage { process_ranges: capped.process_ranges, threads_by_worker: SortedMap::new() };
+        let threaded = capped.threaded_batches.iter().filter_map(|id| self.get(id));
         // Only one of a call's ranges runs on a worker at a time. The others are queued.
         for (worker, threads) in threaded.flat_map(|active| attempts.threads_in_use(active)) {
             let lanes = out.threads_by_worker.entry(worker).or_default();
@@ -78,24 +78,24 @@ impl Backlog {
             return false;
         }
         let cap = policy.concurrency_limit(slots);
-        let CallUsage { ranges, threads_by_worker } = self.call_usage(attempts, batch);
+        let CallUsage { process_ranges, threads_by_worker } = self.call_usage(attempts, batch);
         // Processes cannot outnumber the slots, so their ranges may queue at workers. Threads can.
         let binds = cap < slots || !threads_by_worker.is_empty();
         let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
-        binds && ranges + threads_by_worker.values().sum::<u32>() >= most
+        binds && process_ranges + threads_by_worker.values().sum::<u32>() >= most
     }
 
     /// Whether a batch is registered as capped, and its call's range count is right.
-    pub(super) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
+    pub(super) fn has_consistent_cap_entry(&self, id: BatchId, batch: &Batch) -> bool {
         let Some(capped) = self.capped_calls.get(&call_of(batch)) else { return false };
         let ranges = |id: &BatchId| self.get(id).map_or(0, |active| active.running_ranges);
         let counted = capped
             .batches
             .iter()
-            .filter(|id| !capped.threaded.contains(id))
+            .filter(|id| !capped.threaded_batches.contains(id))
             .map(ranges)
             .sum::<u32>();
-        capped.batches.contains(&id) && capped.ranges == counted
+        capped.batches.contains(&id) && capped.process_ranges == counted
     }
 }
 
@@ -107,8 +107,8 @@ impl TaskHandler<'_> {
         if !capped.batches.remove(&id) {
             return;
         }
-        if !capped.threaded.remove(&id) {
-            capped.ranges -= ranges;
+        if !capped.threaded_batches.remove(&id) {
+            capped.process_ranges -= ranges;
         }
         if capped.batches.is_empty() {
             self.backlog.capped_calls.remove(&call);
@@ -139,13 +139,13 @@ impl TaskHandler<'_> {
         let capped =
             self.backlog.capped_calls.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(id) };
-        let threaded = !capped.threaded.is_empty();
+        let threaded = !capped.threaded_batches.is_empty();
         if batch.spec.policy.prefer == Prefer::Processes {
-            capped.ranges =
-                if increment { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
+            capped.process_ranges =
+                if increment { capped.process_ranges + 1 } else { capped.process_ranges.saturating_sub(1) };
         }
         // The cap was just reached or left.
-        let crossed_cap = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.ranges);
+        let crossed_cap = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.process_ranges);
         if crossed_cap && capped.batches.len() > 1 {
             self.requeue_call(call);
         } else {

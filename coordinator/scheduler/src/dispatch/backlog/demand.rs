@@ -33,26 +33,26 @@ impl Dispatcher {
         arch: Option<&str>,
     ) -> Demand {
         self.workers.note_pool(now, offer, arch);
-        let runnable = self.runnable(state);
+        let runnable = self.runnable_tasks(state);
         let batches =
             || runnable.iter().filter_map(|(id, tasks)| Some((state.batches.get(id)?, tasks)));
         let cap = |batch: &Batch| u64::try_from(batch.spec.policy.n_jobs).ok();
         let mut used = BTreeMap::<_, u64>::new();
         for (batch, tasks) in batches().filter(|(batch, _)| cap(batch).is_some()) {
-            *used.entry((batch.job, batch.call)).or_default() += tasks.running;
+            *used.entry((batch.job, batch.call_number)).or_default() += tasks.running;
         }
         let mut demand = Demand::default();
         let mut parts = 0;
         for (batch, tasks) in batches().filter(|(_, tasks)| tasks.waiting > 0) {
             let need = &batch.spec.policy.resources;
             let class =
-                state.job_of(batch).and_then(|job| self.workers.known_class(&job.program, need));
+                state.job_of(batch).and_then(|job| self.workers.find_class(&job.program, need));
             let Some(class) = class.and_then(|id| self.workers.class(id)) else { continue };
             if arch.is_some_and(|arch| !class.program.platform.runs_on(arch)) {
                 continue;
             }
             if !need.fits(offer) {
-                if class.eligible.is_empty() {
+                if class.eligible_workers.is_empty() {
                     demand.unmet.get_or_insert_with(|| need.clone());
                 }
                 continue;
@@ -63,7 +63,7 @@ impl Dispatcher {
                 continue;
             }
             let mut waiting = tasks.waiting;
-            if let Some((cap, used)) = cap(batch).zip(used.get_mut(&(batch.job, batch.call))) {
+            if let Some((cap, used)) = cap(batch).zip(used.get_mut(&(batch.job, batch.call_number))) {
                 waiting = waiting.min(cap.max(1).saturating_sub(*used));
                 *used += waiting;
             }
@@ -75,7 +75,7 @@ impl Dispatcher {
         demand
     }
 
-    fn runnable(&self, state: &State) -> BTreeMap<BatchId, RunnableTasks> {
+    fn runnable_tasks(&self, state: &State) -> BTreeMap<BatchId, RunnableTasks> {
         // With a `batch_size`, the tasks of each range run one after the other.
         let concurrency = |batch: &Batch, tasks: u32| {
             u64::from(tasks.div_ceil(batch.spec.policy.batch_size.unwrap_or(1).max(1)))
@@ -89,20 +89,20 @@ impl Dispatcher {
         });
         for id in self.backlog.queues.batches().chain(at_cap) {
             let Some(batch) = state.batches.get(&id) else { continue };
-            let pending = self.backlog.get(&id).map_or(batch.tasks, |active| active.pending.len());
+            let pending = self.backlog.get(&id).map_or(batch.task_count, |active| active.pending.len());
             all.entry(id).or_default().waiting = concurrency(batch, pending);
         }
         // Workers are given more ranges than they have slots, and run the oldest.
         for worker in self.workers.values() {
-            let mut free = worker.total.clone();
+            let mut free = worker.capacity.clone();
             let attempts = worker.attempts.iter().filter_map(|id| self.attempts.get(id));
             for attempt in attempts.filter(|attempt| attempt.occupies_slots()) {
                 let Some(batch) = state.batches.get(&attempt.batch) else { continue };
                 let open = attempt.open.len().saturating_sub(attempt.blocked.len());
-                let open = if attempt.chained { 1 } else { concurrency(batch, open) };
+                let open = if attempt.is_chain { 1 } else { concurrency(batch, open) };
                 let mut running = 0;
-                if attempt.need.fits(&free) {
-                    free.subtract(&attempt.need);
+                if attempt.required_resources.fits(&free) {
+                    free.subtract(&attempt.required_resources);
                     running = open.min(attempt.threads.max(1).into());
                 }
                 let tasks = all.entry(attempt.batch).or_default();

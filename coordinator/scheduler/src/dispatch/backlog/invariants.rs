@@ -39,11 +39,11 @@ impl Backlog {
             let Some(batch) = state.batches.get(id) else {
                 return violated("only known batches are active", format!("{id}"));
             };
-            if self.is_capped(*id, batch) != (batch.spec.policy.n_jobs != -1) {
+            if self.has_consistent_cap_entry(*id, batch) != (batch.spec.policy.n_jobs != -1) {
                 return violated("a batch with a cap is among the capped", format!("{id}"));
             }
-            let whole = TaskRange::new(0, batch.tasks);
-            if batch.stopped().is_some() {
+            let whole = TaskRange::new(0, batch.task_count);
+            if batch.stop_reason().is_some() {
                 continue;
             }
             let none = RangeSet::new();
@@ -84,7 +84,7 @@ impl Backlog {
         let mut jobs = SortedMap::new();
         for attempt in attempts.all().values().filter(|attempt| attempt.occupies_slots()) {
             *ranges.entry(attempt.batch).or_insert(0) += 1;
-            *jobs.entry(attempt.job).or_insert(0) += attempt.width;
+            *jobs.entry(attempt.job).or_insert(0) += attempt.spread_slots;
         }
         for (id, active) in self.iter() {
             let count = ranges.get(id).copied().unwrap_or(0);
@@ -110,7 +110,7 @@ impl Backlog {
         let mut waiting: SortedSet<BatchId> = self.queues.batches().collect();
         for (id, batch) in &state.batches {
             let Some(job) = state.job_of(batch) else { continue };
-            let class = workers.known_class(&job.program, &batch.spec.policy.resources);
+            let class = workers.find_class(&job.program, &batch.spec.policy.resources);
             let place =
                 class.and_then(|class| self.queue_position(workers, attempts, *id, batch, class));
             let there = waiting.remove(id);

@@ -25,7 +25,7 @@ pub(in crate::dispatch) struct QueuePosition {
     /// then to the lower `sequence`.
     pub(in crate::dispatch) depth: Reverse<u32>,
     pub(in crate::dispatch) has_consumers: Reverse<bool>,
-    pub(in crate::dispatch) running: u32,
+    pub(in crate::dispatch) running_ranges: u32,
     pub(in crate::dispatch) sequence: u32,
 }
 
@@ -44,38 +44,38 @@ pub(in crate::dispatch) struct Queues {
 }
 
 impl Queues {
-    pub(in crate::dispatch) fn insert(&mut self, place: QueuePosition, batch: BatchId) {
+    pub(in crate::dispatch) fn insert(&mut self, position: QueuePosition, batch: BatchId) {
         self.class_queues
-            .entry((Reverse(place.priority), place.class))
+            .entry((Reverse(position.priority), position.class))
             .or_default()
-            .entry(place.job)
+            .entry(position.job)
             .or_default()
-            .insert((place.depth, place.has_consumers, place.running, place.sequence, batch));
+            .insert((position.depth, position.has_consumers, position.running_ranges, position.sequence, batch));
     }
 
-    pub(in crate::dispatch) fn remove(&mut self, place: QueuePosition, batch: BatchId) {
-        let key = (Reverse(place.priority), place.class);
-        let Some(line) = self.class_queues.get_mut(&key) else { return };
-        let Some(batches) = line.get_mut(&place.job) else { return };
-        batches.remove(&(place.depth, place.has_consumers, place.running, place.sequence, batch));
+    pub(in crate::dispatch) fn remove(&mut self, position: QueuePosition, batch: BatchId) {
+        let key = (Reverse(position.priority), position.class);
+        let Some(queue) = self.class_queues.get_mut(&key) else { return };
+        let Some(batches) = queue.get_mut(&position.job) else { return };
+        batches.remove(&(position.depth, position.has_consumers, position.running_ranges, position.sequence, batch));
         if batches.is_empty() {
-            line.remove(&place.job);
-            if line.is_empty() {
+            queue.remove(&position.job);
+            if queue.is_empty() {
                 self.class_queues.remove(&key);
             }
         }
     }
 
-    pub(in crate::dispatch) fn contains(&self, place: QueuePosition, batch: BatchId) -> bool {
+    pub(in crate::dispatch) fn contains(&self, position: QueuePosition, batch: BatchId) -> bool {
         self.class_queues
-            .get(&(Reverse(place.priority), place.class))
-            .and_then(|line| line.get(&place.job))
+            .get(&(Reverse(position.priority), position.class))
+            .and_then(|queue| queue.get(&position.job))
             .is_some_and(|batches| {
                 batches.contains(&(
-                    place.depth,
-                    place.has_consumers,
-                    place.running,
-                    place.sequence,
+                    position.depth,
+                    position.has_consumers,
+                    position.running_ranges,
+                    position.sequence,
                     batch,
                 ))
             })
@@ -83,7 +83,7 @@ impl Queues {
 
     /// The next batch to place. It ignores the batches in `skipped`, and whatever `full` lists: a
     /// whole class, or one job of a class. `rank` orders the owners of jobs, if there are several.
-    pub(in crate::dispatch) fn next<R: Ord>(
+    pub(in crate::dispatch) fn next_batch<R: Ord>(
         &self,
         rank: Option<impl Fn(JobId) -> R>,
         full: &[(ClassId, Option<JobId>)],
@@ -96,8 +96,8 @@ impl Queues {
         let lines =
             self.class_queues.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
         // The first batch of each job in each class's queue, by priority.
-        let mut all = lines.flat_map(|(&(priority, class), line)| {
-            let jobs = line.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
+        let mut all = lines.flat_map(|(&(priority, class), queue)| {
+            let jobs = queue.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
             jobs.filter_map(move |(job, all)| Some((priority, held(job), class, *job, first(all)?)))
         });
         if let Some(rank) = rank {
@@ -112,22 +112,22 @@ impl Queues {
 
     /// Removes a batch that never had an attempt.
     pub(super) fn remove_never_assigned(&mut self, job: JobId, sequence: u32, batch: BatchId) {
-        self.class_queues.retain(|_, line| {
-            if let Some(batches) = line.get_mut(&job) {
+        self.class_queues.retain(|_, queue| {
+            if let Some(batches) = queue.get_mut(&job) {
                 batches.remove(&(Reverse(0), Reverse(false), 0, sequence, batch));
                 if batches.is_empty() {
-                    line.remove(&job);
+                    queue.remove(&job);
                 }
             }
-            !line.is_empty()
+            !queue.is_empty()
         });
     }
 
     /// Removes all batches of a job.
     pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
-        self.class_queues.retain(|_, line| {
-            line.remove(&job);
-            !line.is_empty()
+        self.class_queues.retain(|_, queue| {
+            queue.remove(&job);
+            !queue.is_empty()
         });
     }
 
@@ -155,23 +155,23 @@ impl Queues {
     pub(in crate::dispatch) fn jobs(&self) -> impl Iterator<Item = (ClassId, JobId)> + '_ {
         self.class_queues
             .iter()
-            .flat_map(|((_, class), line)| line.keys().map(|job| (*class, *job)))
+            .flat_map(|((_, class), queue)| queue.keys().map(|job| (*class, *job)))
     }
 
     /// Every batch that waits, in no order.
     pub(in crate::dispatch) fn batches(&self) -> impl Iterator<Item = BatchId> + '_ {
         self.class_queues
             .values()
-            .flat_map(|line| line.values().flatten())
+            .flat_map(|queue| queue.values().flatten())
             .map(|(.., batch)| *batch)
     }
 
     /// The queued batches of one class.
-    pub(in crate::dispatch) fn batches_of(
+    pub(in crate::dispatch) fn batches_in_class(
         &self,
         class: ClassId,
     ) -> impl Iterator<Item = BatchId> + '_ {
         let lines = self.class_queues.iter().filter(move |((_, of), _)| *of == class);
-        lines.flat_map(|(_, line)| line.values().flatten()).map(|(.., batch)| *batch)
+        lines.flat_map(|(_, queue)| queue.values().flatten()).map(|(.., batch)| *batch)
     }
 }

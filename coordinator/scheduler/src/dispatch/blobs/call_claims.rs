@@ -21,15 +21,15 @@ use crate::{Action, State};
 
 impl Blobs {
     pub(super) fn is_offered_by(&self, session: SessionId, blob: &BlobId) -> bool {
-        self.directory.get(blob).is_some_and(|entry| entry.offered_by.contains(&session))
+        self.entries.get(blob).is_some_and(|entry| entry.offered_by.contains(&session))
     }
 
     /// Adds one call's claim on a blob. Returns the number of calls that claim it.
     fn claim_for_call(&mut self, holder: Option<SessionId>, blob: BlobRef) -> u32 {
-        let claims = &mut self.claims_on(blob).claims;
+        let claims = &mut self.claimed_entry(blob).claims;
         let claim = claims.entry(Owner::Calls(holder)).or_insert(Claim::with_replicas(0));
-        claim.calls += 1;
-        claim.calls
+        claim.call_count += 1;
+        claim.call_count
     }
 }
 
@@ -89,14 +89,14 @@ impl BlobHandler<'_> {
         orders: &mut KeepOrders,
     ) {
         let wanted = self.blobs.wanted_replicas(&blob.id);
-        let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
+        let Some(claimed) = self.blobs.claimed.get_mut(&blob.id) else { return };
         let has = |(id, replica_state): &(&WorkerId, &ReplicaState)| {
             new && **replica_state == ReplicaState::Complete
                 && self.workers.get(id).is_some_and(|worker_state| worker_state.is_usable())
         };
-        if kept.replicas.iter().filter(has).count() < wanted && !kept.replicas.contains_key(&worker)
+        if claimed.replicas.iter().filter(has).count() < wanted && !claimed.replicas.contains_key(&worker)
         {
-            kept.refused_by.remove(&worker);
+            claimed.refused_by.remove(&worker);
             self.blobs.add_replica(worker, blob.id, ReplicaState::Complete);
             orders.add(worker, blob);
         }
@@ -112,14 +112,14 @@ impl BlobHandler<'_> {
         let mut orders = KeepOrders::default();
         let mut free = Vec::new();
         for blob in arrays {
-            let Some(kept) = self.blobs.claimed.get_mut(blob) else { continue };
-            let Some(claim) = kept.claims.get_mut(&Owner::Calls(holder)) else { continue };
-            claim.calls -= 1;
-            if claim.calls > 0 {
+            let Some(claimed) = self.blobs.claimed.get_mut(blob) else { continue };
+            let Some(claim) = claimed.claims.get_mut(&Owner::Calls(holder)) else { continue };
+            claim.call_count -= 1;
+            if claim.call_count > 0 {
                 continue;
             }
             free.extend(holder.filter(|by| self.blobs.is_offered_by(*by, blob)).map(|_| *blob));
-            self.unclaim(*blob, Owner::Calls(holder), &mut orders);
+            self.release_claim(*blob, Owner::Calls(holder), &mut orders);
         }
         self.send_keep_orders(orders);
         self.notify_holder(holder, &free, ToClient::Release, out);
@@ -135,9 +135,9 @@ impl BlobHandler<'_> {
         holds: bool,
         out: &mut Vec<Action>,
     ) {
-        let kept = self.blobs.claimed.get(&blob);
+        let claimed = self.blobs.claimed.get(&blob);
         let is_for_calls =
-            kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Calls(Some(session))));
+            claimed.is_some_and(|claimed| claimed.claims.contains_key(&Owner::Calls(Some(session))));
         match (is_for_calls, holds) {
             (true, false) => self.notify_holder(Some(session), &[blob], ToClient::Hold, out),
             (false, true) => self.notify_holder(Some(session), &[blob], ToClient::Release, out),

@@ -35,16 +35,16 @@ pub(super) enum Owner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Claim {
     /// Number of workers that should keep the blob. Unused for the cache and for calls.
-    pub(super) replicas: u8,
+    pub(super) replica_count: u8,
     /// Whether the owner can have the blob recomputed.
     pub(super) is_recomputable: bool,
     /// Number of calls that need the blob.
-    pub(super) calls: u32,
+    pub(super) call_count: u32,
 }
 
 impl Claim {
-    pub(super) const fn with_replicas(replicas: u8) -> Self {
-        Self { replicas, is_recomputable: false, calls: 0 }
+    pub(super) const fn with_replicas(replica_count: u8) -> Self {
+        Self { replica_count, is_recomputable: false, call_count: 0 }
     }
 }
 
@@ -75,27 +75,27 @@ impl ClaimedBlob {
 impl Blobs {
     /// How many workers are to keep a blob.
     pub(super) fn wanted_replicas(&self, blob: &BlobId) -> usize {
-        let Some(kept) = self.claimed.get(blob) else { return 0 };
-        let wanted = kept.claims.iter().map(|(owner, claim)| match owner {
-            Owner::Job(_) | Owner::Session(_) => usize::from(claim.replicas.min(REPLICAS_MAX)),
+        let Some(claimed) = self.claimed.get(blob) else { return 0 };
+        let wanted = claimed.claims.iter().map(|(owner, claim)| match owner {
+            Owner::Job(_) | Owner::Session(_) => usize::from(claim.replica_count.min(REPLICAS_MAX)),
             Owner::Calls(Some(program)) if self.is_offered_by(*program, blob) => 0,
             Owner::Calls(_) => usize::from(!crate::planted("arrays_of_calls_not_kept")),
-            Owner::Cache => CACHED_REPLICAS.saturating_sub(kept.refused_by.len()),
+            Owner::Cache => CACHED_REPLICAS.saturating_sub(claimed.refused_by.len()),
         });
         wanted.max().unwrap_or(0)
     }
 
     /// Returns the claims on a blob, creating the entry if needed.
-    pub(super) fn claims_on(&mut self, blob: BlobRef) -> &mut ClaimedBlob {
+    pub(super) fn claimed_entry(&mut self, blob: BlobRef) -> &mut ClaimedBlob {
         self.claimed.entry(blob.id).or_insert_with(|| ClaimedBlob::new(blob.bytes))
     }
 
     /// Removes a blob if it has no claims left. Returns its former replicas.
     fn forget_unclaimed(&mut self, blob: BlobId) -> Vec<WorkerId> {
-        let Some(kept) = self.claimed.get(&blob).filter(|kept| kept.claims.is_empty()) else {
+        let Some(claimed) = self.claimed.get(&blob).filter(|claimed| claimed.claims.is_empty()) else {
             return Vec::new();
         };
-        let at: Vec<WorkerId> = kept.replicas.keys().copied().collect();
+        let at: Vec<WorkerId> = claimed.replicas.keys().copied().collect();
         for worker in &at {
             self.remove_replica(*worker, blob);
         }
@@ -107,9 +107,9 @@ impl Blobs {
 
 impl BlobHandler<'_> {
     /// Removes an owner's claim, and releases replicas that are no longer needed.
-    pub(super) fn unclaim(&mut self, blob: BlobId, owner: Owner, orders: &mut KeepOrders) {
-        if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-            kept.claims.remove(&owner);
+    pub(super) fn release_claim(&mut self, blob: BlobId, owner: Owner, orders: &mut KeepOrders) {
+        if let Some(claimed) = self.blobs.claimed.get_mut(&blob) {
+            claimed.claims.remove(&owner);
         }
         for worker in self.blobs.forget_unclaimed(blob) {
             orders.release.entry(worker).or_default().push(blob);

@@ -22,14 +22,14 @@ impl Blobs {
         workers: &Workers,
         clients: &Clients,
     ) -> Result<(), Violation> {
-        self.check_directory(workers, clients)?;
+        self.check_indexes(workers, clients)?;
         self.check_claims_of_jobs(state)?;
         self.check_claims_of_calls(state)?;
-        self.needs.check_invariants(clients)
+        self.chunk_needs.check_invariants(clients)
     }
 
     /// Checks that the indexes by blob, worker and session agree and are bounded.
-    fn check_directory(&self, workers: &Workers, clients: &Clients) -> Result<(), Violation> {
+    fn check_indexes(&self, workers: &Workers, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what: String| violated("the directory of blobs is of one piece", what);
         if !self.stores.keys().eq(workers.iter().map(|(id, _)| id)) {
             return wrong("its workers are others".into());
@@ -38,7 +38,7 @@ impl Blobs {
         let mut wanted = 0;
         let mut offered = 0;
         let mut awaited = 0;
-        for (blob, entry) in &self.directory {
+        for (blob, entry) in &self.entries {
             if entry.is_empty() {
                 return wrong(format!("nobody has to do with {blob}"));
             }
@@ -50,7 +50,7 @@ impl Blobs {
             if entry
                 .wanting_workers
                 .keys()
-                .any(|id| store(id).is_none_or(|p| !p.wants.contains(blob)))
+                .any(|id| store(id).is_none_or(|p| !p.wanted_blobs.contains(blob)))
             {
                 return wrong(format!("a worker that wants {blob} does not"));
             }
@@ -81,7 +81,7 @@ impl Blobs {
         }
         let counts = (
             self.stores.values().map(|store| store.blobs.len()).sum::<usize>(),
-            self.stores.values().map(|store| store.wants.len()).sum::<usize>(),
+            self.stores.values().map(|store| store.wanted_blobs.len()).sum::<usize>(),
             self.offers.values().map(|offers| offers.blobs.len()).sum::<usize>(),
             self.session_wants.values().map(|wants| wants.len()).sum::<usize>(),
         );
@@ -91,7 +91,7 @@ impl Blobs {
         }
         self.check_claims(clients)?;
         let full = self.stores.values().any(|store| {
-            store.blobs.len() > WORKER_BLOBS_MAX || store.wants.len() > WORKER_BLOB_REQUESTS_MAX
+            store.blobs.len() > WORKER_BLOBS_MAX || store.wanted_blobs.len() > WORKER_BLOB_REQUESTS_MAX
         });
         let full = full || self.session_wants.values().any(|w| w.len() > SESSION_BLOB_REQUESTS_MAX);
         if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
@@ -188,7 +188,7 @@ impl Blobs {
         }
         let lent = self.claimed.iter().flat_map(|(blob, kept)| {
             kept.claims.iter().filter_map(|(owner, claim)| match owner {
-                Owner::Calls(holder) => Some(((*blob, *holder), claim.calls)),
+                Owner::Calls(holder) => Some(((*blob, *holder), claim.call_count)),
                 Owner::Job(_) | Owner::Session(_) | Owner::Cache => None,
             })
         });

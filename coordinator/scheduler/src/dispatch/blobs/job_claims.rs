@@ -21,20 +21,20 @@ use crate::{Action, State};
 #[derive(Debug, Default)]
 pub(super) struct PersistenceWaiters {
     /// The last placement that was sent to each client.
-    last_sent: SortedMap<SessionId, Option<Placement>>,
+    last_sent_placement: SortedMap<SessionId, Option<Placement>>,
     /// The last reason why a worker could not keep the blob.
-    refusal: Option<String>,
+    last_refusal: Option<String>,
 }
 
 impl PersistenceWaiters {
     pub(super) fn is_empty(&self) -> bool {
-        self.last_sent.is_empty()
+        self.last_sent_placement.is_empty()
     }
 
     /// Notes that a worker could not keep the blob.
     pub(super) fn note_refusal(&mut self, why: String) {
         if !self.is_empty() {
-            self.refusal = Some(why);
+            self.last_refusal = Some(why);
         }
     }
 }
@@ -61,11 +61,11 @@ impl BlobHandler<'_> {
         for blob in blobs {
             let needed = detached.and_then(|detached| detached.blobs.get(blob));
             if let Some(needed) = needed {
-                let kept = self.blobs.claims_on(BlobRef { id: *blob, bytes: needed.bytes });
+                let kept = self.blobs.claimed_entry(BlobRef { id: *blob, bytes: needed.size_bytes });
                 kept.claims.insert(Owner::Job(job), Claim::with_replicas(needed.replicas()));
                 self.plan_replicas(*blob, &mut orders);
             } else {
-                self.unclaim(*blob, Owner::Job(job), &mut orders);
+                self.release_claim(*blob, Owner::Job(job), &mut orders);
             }
         }
         self.send_keep_orders(orders);
@@ -88,8 +88,8 @@ impl BlobHandler<'_> {
         self.update_job_claims(state, job, &needed);
         for blob in needed {
             if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-                kept.persistence.last_sent.insert(session, None);
-                self.blobs.replanned.insert(blob);
+                kept.persistence_waiters.last_sent_placement.insert(session, None);
+                self.blobs.changed_placements.insert(blob);
             }
         }
         if !over_limit.is_empty() {
@@ -111,10 +111,10 @@ impl BlobHandler<'_> {
     /// Sends clients the placements of persisted blobs that changed in this step.
     pub(in crate::dispatch) fn send_placements(&mut self, out: &mut Vec<Action>) {
         let mut news: SortedMap<SessionId, Vec<(BlobId, Placement)>> = SortedMap::new();
-        for blob in core::mem::take(&mut self.blobs.replanned) {
+        for blob in core::mem::take(&mut self.blobs.changed_placements) {
             let Some(placement) = self.placement(blob) else { continue };
             let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
-            kept.persistence.last_sent.retain(|session, told| {
+            kept.persistence_waiters.last_sent_placement.retain(|session, told| {
                 if told.as_ref() != Some(&placement) {
                     *told = Some(placement.clone());
                     news.entry(*session).or_default().push((blob, placement.clone()));
@@ -141,7 +141,7 @@ impl BlobHandler<'_> {
             let mut stores = self.blobs.stores.iter();
             stores.any(|(id, p)| self.workers.is_usable(*id) && !p.holder.addresses.is_empty())
         };
-        Some(match &kept.persistence.refusal {
+        Some(match &kept.persistence_waiters.last_refusal {
             _ if !coming.is_empty() || more_may_come => Placement::Coming,
             _ if !have.is_empty() => Placement::Kept,
             Some(why) => Placement::Refused(why.clone()),

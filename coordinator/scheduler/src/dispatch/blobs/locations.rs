@@ -18,10 +18,10 @@ use allhands_common::sorted::SortedMap;
 pub(super) const TRACKED_BLOBS_MAX: usize = 256;
 
 /// Maximum number of chunk runs per worker and blob. At both limits a worker takes 2 MiB.
-pub(super) const TRACKED_RUNS_MAX: usize = 1024;
+pub(super) const TRACKED_RANGES_MAX: usize = 1024;
 
 /// Maximum number of entries in `ChunkLocations::last_assigned`: about 5 MiB.
-pub(super) const LAST_ASSIGNED_RUNS_MAX: usize = 1 << 16;
+pub(super) const LAST_ASSIGNED_RANGES_MAX: usize = 1 << 16;
 
 /// Which worker has which chunks, as far as the leader has seen.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl ChunkLocations {
             return;
         }
         let seen = blobs.entry(blob).or_default();
-        if seen.incoming.iter().count() < TRACKED_RUNS_MAX {
+        if seen.incoming.iter().count() < TRACKED_RANGES_MAX {
             seen.incoming.insert(chunks);
         }
         self.set_last_assignee(worker, blob, chunks);
@@ -58,7 +58,7 @@ impl ChunkLocations {
     pub(super) fn note_arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.update(worker, blob, |seen| {
             seen.incoming.remove(chunks);
-            if seen.present.iter().count() < TRACKED_RUNS_MAX {
+            if seen.present.iter().count() < TRACKED_RANGES_MAX {
                 seen.present.insert(chunks);
             }
         });
@@ -71,7 +71,7 @@ impl ChunkLocations {
 
     /// How many of these chunks a worker has or is fetching. `None` if the blob is not tracked for
     /// that worker.
-    pub(super) fn count(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> Option<u32> {
+    pub(super) fn count_held_chunks(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> Option<u32> {
         let seen = self.by_worker.get(&worker)?.get(blob)?;
         let count =
             |set: &ChunkSet, of: ChunkRange| set.intersection(of).map(|run| run.len()).sum();
@@ -144,7 +144,7 @@ impl ChunkLocations {
             }
             end = Some((*blob, *behind));
         }
-        (self.last_assigned.len() > LAST_ASSIGNED_RUNS_MAX).then(|| {
+        (self.last_assigned.len() > LAST_ASSIGNED_RANGES_MAX).then(|| {
             "the leader's table of chunks assigned to workers exceeds its size limit".into()
         })
     }
@@ -160,7 +160,7 @@ impl ChunkLocations {
 
     /// Makes `worker` the last assignee of these chunks.
     fn set_last_assignee(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
-        if self.last_assigned.len() + 2 > LAST_ASSIGNED_RUNS_MAX {
+        if self.last_assigned.len() + 2 > LAST_ASSIGNED_RANGES_MAX {
             return;
         }
         let mut start = chunks.start;
@@ -224,13 +224,13 @@ mod tests {
     fn leader_remembers_the_chunks_that_arrived_before_a_transfer_was_cancelled() {
         let mut locations = ChunkLocations::default();
         locations.note_assigned(A, BLOB, range(0, 8));
-        assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));
+        assert_eq!(locations.count_held_chunks(A, &BLOB, range(4, 12)), Some(4));
         locations.note_arrived(A, BLOB, range(0, 4));
         locations.unassign(A, BLOB, range(0, 8));
-        assert_eq!(locations.count(A, &BLOB, range(0, 8)), Some(4));
-        assert_eq!(locations.count(B, &BLOB, range(0, 8)), None);
+        assert_eq!(locations.count_held_chunks(A, &BLOB, range(0, 8)), Some(4));
+        assert_eq!(locations.count_held_chunks(B, &BLOB, range(0, 8)), None);
         locations.forget(A, BLOB);
-        assert_eq!(locations.count(A, &BLOB, range(0, 8)), None);
+        assert_eq!(locations.count_held_chunks(A, &BLOB, range(0, 8)), None);
         assert!(locations.by_worker.is_empty() && locations.last_assigned.is_empty());
     }
 

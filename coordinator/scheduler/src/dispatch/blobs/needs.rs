@@ -23,14 +23,14 @@ use crate::dispatch::Dispatcher;
 
 /// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks
 /// are placed as if they mapped nothing.
-const SESSION_RUNS_MAX: usize = 1 << 16;
+const SESSION_GROUPS_MAX: usize = 1 << 16;
 
 /// The chunks of blobs that the tasks of each batch will map.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkNeeds {
     batches: SortedMap<BatchId, BatchNeeds>,
     /// Number of runs per session, if it has any.
-    run_counts: SortedMap<SessionId, usize>,
+    group_counts: SortedMap<SessionId, usize>,
 }
 
 /// What the tasks of one batch map.
@@ -38,16 +38,16 @@ pub(in crate::dispatch) struct ChunkNeeds {
 struct BatchNeeds {
     session: SessionId,
     /// The runs, keyed by their first task. They do not overlap.
-    runs: SortedMap<u32, TaskRun>,
+    groups: SortedMap<u32, TaskGroup>,
     /// The task at which the next scan starts, if the last one was cut short.
     scan_from: u32,
 }
 
 /// Consecutive tasks that map the same chunks.
 #[derive(Debug)]
-struct TaskRun {
+struct TaskGroup {
     end: u32,
-    parts: Box<[MappedChunks]>,
+    mapped_chunks: Box<[MappedChunks]>,
 }
 
 /// Chunks of a blob that a task maps.
@@ -70,17 +70,17 @@ impl ChunkNeeds {
         batch: BatchId,
         range: TaskRange,
     ) -> impl Iterator<Item = (TaskRange, &[MappedChunks])> {
-        let runs = self.batches.get(&batch).map(|wanted| &wanted.runs);
+        let groups = self.batches.get(&batch).map(|needs| &needs.groups);
         let mut at = range.start;
         core::iter::from_fn(move || {
             if at >= range.end {
                 return None;
             }
-            let here = runs.and_then(|runs| runs.range(..=at).next_back());
+            let here = groups.and_then(|runs| runs.range(..=at).next_back());
             let (end, parts) = match here.filter(|(_, run)| run.end > at) {
-                Some((_, run)) => (run.end, &*run.parts),
+                Some((_, run)) => (run.end, &*run.mapped_chunks),
                 None => {
-                    let next = runs.and_then(|runs| runs.range(at..).next());
+                    let next = groups.and_then(|runs| runs.range(at..).next());
                     (next.map_or(range.end, |(start, _)| *start), &[][..])
                 }
             };
@@ -91,20 +91,20 @@ impl ChunkNeeds {
     }
 
     fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, wire_needs: WireNeeds) {
-        let runs_of = self.run_counts.get(&session).copied().unwrap_or(0);
+        let group_count = self.group_counts.get(&session).copied().unwrap_or(0);
         let batch_state = self.batches.get(&batch);
-        let next = batch_state.and_then(|wanted| wanted.runs.iter().next_back());
+        let next = batch_state.and_then(|needs| needs.groups.iter().next_back());
         // A client may repeat itself over another connection.
         let is_duplicate = next.is_some_and(|(_, run)| run.end > first);
-        let foreign = batch_state.is_some_and(|wanted| wanted.session != session);
+        let foreign = batch_state.is_some_and(|needs| needs.session != session);
         if is_duplicate
             || foreign
-            || runs_of + wire_needs.task_runs.len() > SESSION_RUNS_MAX
+            || group_count + wire_needs.task_runs.len() > SESSION_GROUPS_MAX
             || !wire_needs.is_valid()
         {
             return;
         }
-        let mut runs = Vec::with_capacity(wire_needs.task_runs.len());
+        let mut groups = Vec::with_capacity(wire_needs.task_runs.len());
         let mut start = first;
         for run in wire_needs.task_runs {
             let Some(end) = start.checked_add(run.tasks) else { return };
@@ -112,70 +112,70 @@ impl ChunkNeeds {
                 let blob = wire_needs.blobs.get(usize::from(part.blob)).copied()?;
                 Some(MappedChunks { blob, chunks: part.chunks })
             };
-            let parts: Box<[MappedChunks]> = run.parts.iter().filter_map(part).collect();
-            if !parts.is_empty() {
-                runs.push((start, TaskRun { end, parts }));
+            let mapped_chunks: Box<[MappedChunks]> = run.parts.iter().filter_map(part).collect();
+            if !mapped_chunks.is_empty() {
+                groups.push((start, TaskGroup { end, mapped_chunks }));
             }
             start = end;
         }
-        if runs.is_empty() {
+        if groups.is_empty() {
             return;
         }
-        self.run_counts.insert(session, runs_of + runs.len());
-        let new = || BatchNeeds { session, runs: SortedMap::new(), scan_from: 0 };
-        self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
+        self.group_counts.insert(session, group_count + groups.len());
+        let new = || BatchNeeds { session, groups: SortedMap::new(), scan_from: 0 };
+        self.batches.entry(batch).or_insert_with(new).groups.extend(groups);
     }
 
     /// Forgets the needs of tasks that have ended.
     pub(in crate::dispatch) fn remove_tasks(&mut self, batch: BatchId, range: TaskRange) {
-        let Some(wanted) = self.batches.get_mut(&batch) else { return };
-        let before = wanted.runs.len();
-        let touched = wanted.runs.range(..range.end).rev();
+        let Some(needs) = self.batches.get_mut(&batch) else { return };
+        let before = needs.groups.len();
+        let touched = needs.groups.range(..range.end).rev();
         let touched = touched.take_while(|(_, run)| run.end > range.start);
         let touched: Vec<u32> = touched.map(|(start, _)| *start).collect();
         for start in touched {
-            let Some(run) = wanted.runs.get_mut(&start) else { continue };
-            if range.start > start && range.end < run.end {
+            let Some(group) = needs.groups.get_mut(&start) else { continue };
+            if range.start > start && range.end < group.end {
                 // Removing the middle would split the run in two, so it stays whole.
                 continue;
             }
             if range.start > start {
-                run.end = range.start;
+                group.end = range.start;
                 continue;
             }
-            let Some(run) = wanted.runs.remove(&start) else { continue };
-            if run.end > range.end {
-                wanted.runs.insert(range.end, run);
+            let Some(group) = needs.groups.remove(&start) else { continue };
+            if group.end > range.end {
+                needs.groups.insert(range.end, group);
             }
         }
-        let gone = before - wanted.runs.len();
-        let session = wanted.session;
-        let is_empty = wanted.runs.is_empty();
+        let gone = before - needs.groups.len();
+        let session = needs.session;
+        let is_empty = needs.groups.is_empty();
         if is_empty {
             self.batches.remove(&batch);
         }
-        self.subtract_runs(session, gone);
+        self.reduce_group_count(session, gone);
     }
 
     /// Forgets a batch that is over or was refused.
     pub(in crate::dispatch) fn forget(&mut self, batch: BatchId) {
-        if let Some(wanted) = self.batches.remove(&batch) {
-            self.subtract_runs(wanted.session, wanted.runs.len());
+        if let Some(needs) = self.batches.remove(&batch) {
+            self.reduce_group_count(needs.session, needs.groups.len());
         }
     }
 
     /// Forgets all batches of a session.
     pub(in crate::dispatch) fn forget_session(&mut self, session: SessionId) {
-        if self.run_counts.remove(&session).is_some() {
-            self.batches.retain(|_, wanted| wanted.session != session);
+        if self.group_counts.remove(&session).is_some() {
+            self.batches.retain(|_, needs| needs.session != session);
         }
     }
 
-    fn subtract_runs(&mut self, session: SessionId, runs: usize) {
-        let Some(count) = self.run_counts.get_mut(&session) else { return };
-        *count -= runs;
+    fn reduce_group_count(&mut self, session: SessionId, removed: usize) {
+        let Some(count) = self.group_counts.get_mut(&session) else { return };
+        *count -= removed;
         if *count == 0 {
-            self.run_counts.remove(&session);
+            self.group_counts.remove(&session);
         }
     }
 
@@ -185,14 +185,14 @@ impl ChunkNeeds {
         batch: BatchId,
         pending: &'a RangeSet,
     ) -> impl Iterator<Item = TaskRange> + 'a {
-        let from = self.batches.get(&batch).map_or(0, |wanted| wanted.scan_from);
+        let from = self.batches.get(&batch).map_or(0, |needs| needs.scan_from);
         let behind = pending.intersection(TaskRange::new(from, u32::MAX));
         behind.chain(pending.intersection(TaskRange::new(0, from)))
     }
 
     pub(in crate::dispatch) fn set_scan_from(&mut self, batch: BatchId, index: u32) {
-        if let Some(wanted) = self.batches.get_mut(&batch) {
-            wanted.scan_from = index;
+        if let Some(needs) = self.batches.get_mut(&batch) {
+            needs.scan_from = index;
         }
     }
 }
@@ -207,8 +207,8 @@ impl Blobs {
         first: u32,
         wire_needs: WireNeeds,
     ) {
-        if state.batches.get(&batch).is_none_or(|batch_state| batch_state.stopped().is_none()) {
-            self.needs.insert(session, batch, first, wire_needs);
+        if state.batches.get(&batch).is_none_or(|batch_state| batch_state.stop_reason().is_none()) {
+            self.chunk_needs.insert(session, batch, first, wire_needs);
         }
     }
 
@@ -219,9 +219,9 @@ impl Blobs {
         batch: BatchId,
         range: TaskRange,
     ) {
-        for part in self.needs.split_by_chunks(batch, range).flat_map(|(_, parts)| parts) {
+        for part in self.chunk_needs.split_by_chunks(batch, range).flat_map(|(_, parts)| parts) {
             let is_whole = self
-                .directory
+                .entries
                 .get(&part.blob)
                 .is_some_and(|entry| entry.complete_holders.contains(&worker));
             if !is_whole && self.stores.contains_key(&worker) {
@@ -237,7 +237,7 @@ impl Blobs {
         batch: BatchId,
         range: TaskRange,
     ) {
-        for (_, parts) in self.needs.split_by_chunks(batch, range) {
+        for (_, parts) in self.chunk_needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
             for part in parts {
                 locations.note_arrived(worker, part.blob, part.chunks);
@@ -252,7 +252,7 @@ impl Blobs {
         batch: BatchId,
         range: TaskRange,
     ) {
-        for (_, parts) in self.needs.split_by_chunks(batch, range) {
+        for (_, parts) in self.chunk_needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
             for part in parts {
                 locations.unassign(worker, part.blob, part.chunks);
@@ -267,7 +267,7 @@ impl Blobs {
         batch: BatchId,
         task: u32,
     ) {
-        for (_, parts) in self.needs.split_by_chunks(batch, TaskRange::new(task, task + 1)) {
+        for (_, parts) in self.chunk_needs.split_by_chunks(batch, TaskRange::new(task, task + 1)) {
             let locations = &mut self.locations;
             for part in parts {
                 locations.forget(worker, part.blob);
@@ -279,7 +279,7 @@ impl Blobs {
 impl Dispatcher {
     /// Number of stored runs of needs, for monitoring memory.
     pub fn chunk_needs_count(&self) -> usize {
-        self.blobs.needs.run_counts.values().sum()
+        self.blobs.chunk_needs.group_counts.values().sum()
     }
 }
 
@@ -337,9 +337,9 @@ mod tests {
             pieces(&needs, 0, 40),
             [(0, 12, None), (12, 19, Some(0)), (19, 23, None), (23, 32, Some(2)), (32, 40, None)]
         );
-        assert_eq!(needs.run_counts[&SESSION], 2);
+        assert_eq!(needs.group_counts[&SESSION], 2);
         end(&mut needs, 12, 19);
         end(&mut needs, 20, 40);
-        assert!(needs.batches.is_empty() && needs.run_counts.is_empty());
+        assert!(needs.batches.is_empty() && needs.group_counts.is_empty());
     }
 }

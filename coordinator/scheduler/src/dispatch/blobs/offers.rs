@@ -60,7 +60,7 @@ impl Blobs {
         blob: BlobId,
         out: &mut Vec<Action>,
     ) -> bool {
-        let Some(entry) = self.directory.get(&blob) else { return false };
+        let Some(entry) = self.entries.get(&blob) else { return false };
         let there = |id: &WorkerId| workers.is_present(*id);
         if !entry.offered_by.is_empty() || entry.complete_holders.iter().any(there) {
             return false;
@@ -73,7 +73,7 @@ impl Blobs {
     /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may
     /// wait for the rest.
     fn broadcast_source_changed(&self, workers: &Workers, blob: BlobId, out: &mut Vec<Action>) {
-        let Some(entry) = self.directory.get(&blob) else { return };
+        let Some(entry) = self.entries.get(&blob) else { return };
         for worker in entry.wanting_workers.keys().chain(&entry.partial_holders) {
             if workers.is_present(*worker) {
                 self.notify_source_changed(workers, *worker, blob, out);

@@ -26,7 +26,7 @@ impl Blobs {
     /// Notes the loss of a worker or client, and cancels recent relay periods that it may have
     /// caused.
     pub(in crate::dispatch) fn note_peer_lost(&mut self, now: Instant) {
-        self.last_loss = Some(now);
+        self.last_peer_lost_at = Some(now);
         self.relayed_until.retain(|_, until| *until + LOSS_DETECTION_WINDOW <= now + RELAY_PERIOD);
     }
 }
@@ -54,7 +54,7 @@ impl BlobHandler<'_> {
             Some((*worker, self.blobs.stores.get(worker)?.holder.clone(), *whole))
         });
         let from: Vec<_> = from.collect();
-        let offered = self.blobs.directory.get(&blob.id).map(|entry| &entry.offered_by);
+        let offered = self.blobs.entries.get(&blob.id).map(|entry| &entry.offered_by);
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let holder = |session: &SessionId| {
             let name = self.blobs.offers.get(session)?.owner.clone();
@@ -71,7 +71,7 @@ impl BlobHandler<'_> {
         }
         // After a recent loss, the unreachable holder may be the lost node. The next blob then
         // comes from others.
-        let is_cut_off = self.blobs.last_loss.is_none_or(|lost| lost + LOSS_DETECTION_WINDOW < now);
+        let is_cut_off = self.blobs.last_peer_lost_at.is_none_or(|lost| lost + LOSS_DETECTION_WINDOW < now);
         if is_requested && is_cut_off {
             self.blobs.relayed_until.retain(|_, until| *until > now);
             self.blobs.relayed_until.insert(to, now + RELAY_PERIOD);

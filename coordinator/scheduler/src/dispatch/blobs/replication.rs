@@ -37,10 +37,10 @@ const ORDER_BYTES_PER_BLOB: usize = 4 * 42;
 /// The claims on a blob, and its replicas.
 #[derive(Debug)]
 pub(in crate::dispatch) struct ClaimedBlob {
-    pub(super) bytes: u64,
+    pub(super) size_bytes: u64,
     pub(super) claims: SortedMap<Owner, Claim>,
     /// Clients that wait until the blob is kept for a detached job.
-    pub(super) persistence: PersistenceWaiters,
+    pub(super) persistence_waiters: PersistenceWaiters,
     /// Workers that were told to keep the blob.
     pub(super) replicas: SortedMap<WorkerId, ReplicaState>,
     /// Workers that could not keep it.
@@ -71,13 +71,13 @@ impl KeepOrders {
 
 impl ClaimedBlob {
     /// An entry without claims.
-    pub(super) fn new(bytes: u64) -> Self {
+    pub(super) fn new(size_bytes: u64) -> Self {
         let claims = SortedMap::new();
         let replicas = SortedMap::new();
         let refused_by = SortedSet::new();
-        let persistence = PersistenceWaiters::default();
+        let persistence_waiters = PersistenceWaiters::default();
         let announced_owner = NeededBy::Session;
-        Self { bytes, claims, persistence, replicas, refused_by, announced_owner }
+        Self { size_bytes, claims, persistence_waiters, replicas, refused_by, announced_owner }
     }
 
     /// Replicas that have the complete blob, as far as the leader knows.
@@ -97,15 +97,15 @@ impl Blobs {
         blob: BlobId,
         replica_state: ReplicaState,
     ) {
-        if let Some(kept) = self.claimed.get_mut(&blob) {
-            kept.replicas.insert(worker, replica_state);
+        if let Some(claimed) = self.claimed.get_mut(&blob) {
+            claimed.replicas.insert(worker, replica_state);
             self.kept_by_worker.entry(worker).or_default().insert(blob);
         }
     }
 
     pub(super) fn remove_replica(&mut self, worker: WorkerId, blob: BlobId) {
-        if let Some(kept) = self.claimed.get_mut(&blob) {
-            kept.replicas.remove(&worker);
+        if let Some(claimed) = self.claimed.get_mut(&blob) {
+            claimed.replicas.remove(&worker);
         }
         if let Some(blobs) = self.kept_by_worker.get_mut(&worker) {
             blobs.remove(&blob);
@@ -118,19 +118,19 @@ impl Blobs {
     /// Removes a worker that may never come back from the replicas of all blobs.
     pub(super) fn forget_replica(&mut self, worker: WorkerId) {
         for blob in self.kept_by_worker.remove(&worker).unwrap_or_default() {
-            if let Some(kept) = self.claimed.get_mut(&blob) {
-                kept.replicas.remove(&worker);
+            if let Some(claimed) = self.claimed.get_mut(&blob) {
+                claimed.replicas.remove(&worker);
             }
         }
     }
 
     /// Marks a replica as fetching the blobs that its complete inventory lacks.
-    pub(super) fn recheck_replica(&mut self, worker: WorkerId) {
+    pub(super) fn mark_missing_as_fetching(&mut self, worker: WorkerId) {
         let there = self.stores.get(&worker).map(|store| &store.blobs);
         for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
             if !there.is_some_and(|there| there.contains(blob))
                 && let Some(replica_state) =
-                    self.claimed.get_mut(blob).and_then(|kept| kept.replicas.get_mut(&worker))
+                    self.claimed.get_mut(blob).and_then(|claimed| claimed.replicas.get_mut(&worker))
             {
                 *replica_state = ReplicaState::Fetching;
             }
@@ -139,16 +139,16 @@ impl Blobs {
 
     /// A session that claims the blob and can have it recomputed.
     pub(in crate::dispatch) fn recomputing_session(&self, blob: &BlobId) -> Option<SessionId> {
-        let kept = self.claimed.get(blob)?;
+        let claimed = self.claimed.get(blob)?;
         let again = |session: &&SessionId| {
-            kept.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.is_recomputable)
+            claimed.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.is_recomputable)
         };
-        kept.sessions().find(again).copied()
+        claimed.sessions().find(again).copied()
     }
 
     /// Notes that a task needs a blob of which no copy is left.
-    pub(in crate::dispatch) fn note_missed(&mut self, blob: BlobId) {
-        self.missed_by_tasks.insert(blob);
+    pub(in crate::dispatch) fn queue_recomputation(&mut self, blob: BlobId) {
+        self.to_recompute.insert(blob);
     }
 
     /// Tells the sessions that can recompute the missed blobs.
@@ -157,7 +157,7 @@ impl Blobs {
         clients: &mut Clients,
         out: &mut Vec<Action>,
     ) {
-        while let Some(blob) = self.missed_by_tasks.pop_first() {
+        while let Some(blob) = self.to_recompute.pop_first() {
             if let Some(session) = self.recomputing_session(&blob) {
                 clients.send(session, ToClient::BlobLost { blob }, out);
             }
@@ -173,16 +173,16 @@ impl Blobs {
         let present = |id: &WorkerId| workers.is_present(*id);
         blobs.iter().all(|blob| {
             let holders =
-                self.directory.get(blob).into_iter().flat_map(|entry| &entry.complete_holders);
-            let kept = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
-            holders.copied().chain(kept).any(|id| present(&id))
+                self.entries.get(blob).into_iter().flat_map(|entry| &entry.complete_holders);
+            let claimed = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
+            holders.copied().chain(claimed).any(|id| present(&id))
         })
     }
 
     /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
-        let keeps = self.session_claims.get_mut(&session).into_iter();
-        for is_confirmed in keeps.flat_map(SortedMap::values_mut) {
+        let claims = self.session_claims.get_mut(&session).into_iter();
+        for is_confirmed in claims.flat_map(SortedMap::values_mut) {
             *is_confirmed = false;
         }
     }
@@ -205,18 +205,18 @@ impl BlobHandler<'_> {
         for KeepRequest { blob: BlobRef { id, bytes }, replicas, known_holder, is_recomputable } in
             blobs
         {
-            let keeps = self.blobs.session_claims.entry(session).or_default();
-            if !keeps.contains_key(&id) && keeps.len() >= SESSION_PINS_MAX {
+            let claims = self.blobs.session_claims.entry(session).or_default();
+            if !claims.contains_key(&id) && claims.len() >= SESSION_PINS_MAX {
                 continue;
             }
-            keeps.insert(id, true);
-            let kept = self.blobs.claims_on(BlobRef { id, bytes });
+            claims.insert(id, true);
+            let claimed = self.blobs.claimed_entry(BlobRef { id, bytes });
             let claim = Claim { is_recomputable, ..Claim::with_replicas(replicas.max(1)) };
-            kept.claims.insert(Owner::Session(session), claim);
+            claimed.claims.insert(Owner::Session(session), claim);
             if let Some(worker) = known_holder
-                && !kept.replicas.contains_key(&worker)
+                && !claimed.replicas.contains_key(&worker)
             {
-                kept.refused_by.remove(&worker);
+                claimed.refused_by.remove(&worker);
                 self.blobs.add_replica(worker, id, ReplicaState::Complete);
                 orders.add(worker, BlobRef { id, bytes });
             }
@@ -239,21 +239,21 @@ impl BlobHandler<'_> {
     ) {
         let mut orders = KeepOrders::default();
         for blob in released {
-            let kept = self.blobs.claimed.get(blob);
-            if kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Cache)) {
+            let claimed = self.blobs.claimed.get(blob);
+            if claimed.is_some_and(|claimed| claimed.claims.contains_key(&Owner::Cache)) {
                 self.blobs.cache_claim_count -= 1;
-                self.unclaim(*blob, Owner::Cache, &mut orders);
+                self.release_claim(*blob, Owner::Cache, &mut orders);
             }
         }
         for blob in blobs {
             if self.blobs.cache_claim_count >= CACHE_PINS_MAX {
                 break;
             }
-            let kept = self.blobs.claims_on(blob);
-            let is_new = kept.claims.insert(Owner::Cache, Claim::with_replicas(0)).is_none();
-            if kept.replicas.is_empty() {
+            let claimed = self.blobs.claimed_entry(blob);
+            let is_new = claimed.claims.insert(Owner::Cache, Claim::with_replicas(0)).is_none();
+            if claimed.replicas.is_empty() {
                 // The blob has been recomputed, so earlier refusals no longer apply.
-                kept.refused_by.clear();
+                claimed.refused_by.clear();
             }
             self.blobs.cache_claim_count += usize::from(is_new);
             self.plan_replicas(blob.id, &mut orders);
@@ -281,13 +281,13 @@ impl BlobHandler<'_> {
 
     fn end_claims(&mut self, session: SessionId, blobs: &[BlobId], orders: &mut KeepOrders) {
         for blob in blobs {
-            if let Some(keeps) = self.blobs.session_claims.get_mut(&session) {
-                keeps.remove(blob);
-                if keeps.is_empty() {
+            if let Some(claims) = self.blobs.session_claims.get_mut(&session) {
+                claims.remove(blob);
+                if claims.is_empty() {
                     self.blobs.session_claims.remove(&session);
                 }
             }
-            self.unclaim(*blob, Owner::Session(session), orders);
+            self.release_claim(*blob, Owner::Session(session), orders);
         }
     }
 
@@ -297,14 +297,14 @@ impl BlobHandler<'_> {
         let mut orders = KeepOrders::default();
         let under_replicated: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
         for blob in under_replicated {
-            if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-                kept.refused_by.remove(&worker);
+            if let Some(claimed) = self.blobs.claimed.get_mut(&blob) {
+                claimed.refused_by.remove(&worker);
             }
             self.plan_replicas(blob, &mut orders);
         }
         for blob in self.blobs.blobs_kept_by(worker) {
-            if let Some(kept) = self.blobs.claimed.get(&blob) {
-                let bytes = kept.bytes;
+            if let Some(claimed) = self.blobs.claimed.get(&blob) {
+                let bytes = claimed.size_bytes;
                 orders.add(worker, BlobRef { id: blob, bytes });
             }
             self.plan_replicas(blob, &mut orders);
@@ -326,9 +326,9 @@ impl BlobHandler<'_> {
     pub(in crate::dispatch) fn on_replica_disconnected(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.blobs_kept_by(worker) {
-            let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
-            let bytes = kept.bytes;
-            let is_here = kept.holders().any(|id| self.workers.is_usable(id));
+            let Some(claimed) = self.blobs.claimed.get(&blob) else { continue };
+            let bytes = claimed.size_bytes;
+            let is_here = claimed.holders().any(|id| self.workers.is_usable(id));
             if !is_here && let Some(other) = self.candidate_with_blob(&blob) {
                 self.blobs.add_replica(other, blob, ReplicaState::Complete);
                 orders.add(other, BlobRef { id: blob, bytes });
@@ -349,13 +349,13 @@ impl BlobHandler<'_> {
 
     /// Notes that a worker has a complete blob.
     pub(super) fn on_blob_complete(&mut self, worker: WorkerId, blob: BlobId) {
-        let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
-        if let Some(replica_state) = kept.replicas.get_mut(&worker) {
+        let Some(claimed) = self.blobs.claimed.get_mut(&blob) else { return };
+        if let Some(replica_state) = claimed.replicas.get_mut(&worker) {
             *replica_state = ReplicaState::Complete;
-        } else if kept.needed_by() != NeededBy::Cache {
+        } else if claimed.needed_by() != NeededBy::Cache {
             // The worker failed to fetch the blob earlier, but has it now. For a blob of the cache
             // the refusal stays, as it would only be evicted again.
-            kept.refused_by.remove(&worker);
+            claimed.refused_by.remove(&worker);
         }
         let mut orders = KeepOrders::default();
         self.plan_replicas(blob, &mut orders);
@@ -370,9 +370,9 @@ impl BlobHandler<'_> {
         why: String,
     ) {
         self.blobs.remove_replica(worker, blob);
-        if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-            kept.refused_by.insert(worker);
-            kept.persistence.note_refusal(why);
+        if let Some(claimed) = self.blobs.claimed.get_mut(&blob) {
+            claimed.refused_by.insert(worker);
+            claimed.persistence_waiters.note_refusal(why);
         }
         let mut orders = KeepOrders::default();
         self.plan_replicas(blob, &mut orders);
@@ -382,16 +382,16 @@ impl BlobHandler<'_> {
     /// Adds and releases replicas until a blob has the wanted number.
     pub(super) fn plan_replicas(&mut self, blob: BlobId, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted_replicas(&blob);
-        let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
-        let bytes = kept.bytes;
-        let needed_by = kept.needed_by();
-        if core::mem::replace(&mut kept.announced_owner, needed_by) != needed_by {
-            for worker in kept.replicas.keys() {
+        let Some(claimed) = self.blobs.claimed.get_mut(&blob) else { return };
+        let bytes = claimed.size_bytes;
+        let needed_by = claimed.needed_by();
+        if core::mem::replace(&mut claimed.announced_owner, needed_by) != needed_by {
+            for worker in claimed.replicas.keys() {
                 orders.add(*worker, BlobRef { id: blob, bytes });
             }
         }
-        let Some(kept) = self.blobs.claimed.get(&blob) else { return };
-        let mut keeping = kept.replicas.keys().filter(|id| self.workers.is_staying(**id)).count();
+        let Some(claimed) = self.blobs.claimed.get(&blob) else { return };
+        let mut keeping = claimed.replicas.keys().filter(|id| self.workers.is_staying(**id)).count();
         while keeping < wanted
             && let Some((worker, replica_state)) = self.choose_replica(blob)
         {
@@ -403,27 +403,27 @@ impl BlobHandler<'_> {
             true => self.blobs.under_replicated.insert(blob),
             false => self.blobs.under_replicated.remove(&blob),
         };
-        let Some(kept) = self.blobs.claimed.get(&blob) else { return };
-        if !kept.persistence.is_empty() {
-            self.blobs.replanned.insert(blob);
+        let Some(claimed) = self.blobs.claimed.get(&blob) else { return };
+        if !claimed.persistence_waiters.is_empty() {
+            self.blobs.changed_placements.insert(blob);
         }
         let have: Vec<WorkerId> =
-            kept.holders().filter(|id| self.workers.is_staying(*id)).collect();
+            claimed.holders().filter(|id| self.workers.is_staying(*id)).collect();
         // The array of a call cannot be recomputed, so every copy stays: any of its replicas may
         // have died unnoticed.
-        let staying = if wanted > 0 && kept.is_claimed_by_calls() { have.len() } else { wanted };
+        let staying = if wanted > 0 && claimed.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
         // Draining replicas are released once enough others have the blob, or if none ever will.
-        let is_hopeless = || !kept.replicas.keys().any(|id| self.workers.is_usable(*id));
+        let is_hopeless = || !claimed.replicas.keys().any(|id| self.workers.is_usable(*id));
         if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
-            spare.extend(kept.replicas.keys().filter(|id| self.workers.is_draining(**id)));
+            spare.extend(claimed.replicas.keys().filter(|id| self.workers.is_draining(**id)));
         }
         // Leaving replicas are released once all the chosen replacements have the blob, but never
         // if they hold the last copy.
         if have.len() >= wanted.min(keeping.max(1)) {
             let is_leaving =
                 |id: WorkerId| self.workers.is_usable(id) && !self.workers.is_staying(id);
-            spare.extend(kept.replicas.keys().filter(|id| is_leaving(**id)));
+            spare.extend(claimed.replicas.keys().filter(|id| is_leaving(**id)));
         }
         for worker in spare {
             self.blobs.remove_replica(worker, blob);
@@ -432,17 +432,17 @@ impl BlobHandler<'_> {
     }
 
     /// Whether a worker could become another replica of a blob.
-    fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
+    fn is_replica_candidate(&self, claimed: &ClaimedBlob, id: WorkerId) -> bool {
         self.workers.is_staying(id)
-            && !kept.replicas.contains_key(&id)
-            && !kept.refused_by.contains(&id)
+            && !claimed.replicas.contains_key(&id)
+            && !claimed.refused_by.contains(&id)
     }
 
     /// A worker that could become another replica and already has the blob.
     fn candidate_with_blob(&self, blob: &BlobId) -> Option<WorkerId> {
-        let kept = self.blobs.claimed.get(blob)?;
-        let entry = self.blobs.directory.get(blob)?;
-        entry.complete_holders.iter().copied().find(|id| self.may_keep(kept, *id))
+        let claimed = self.blobs.claimed.get(blob)?;
+        let entry = self.blobs.entries.get(blob)?;
+        entry.complete_holders.iter().copied().find(|id| self.is_replica_candidate(claimed, *id))
     }
 
     /// Chooses another replica: a worker that already has the blob, or else one that can fetch it.
@@ -450,25 +450,25 @@ impl BlobHandler<'_> {
         if let Some(has) = self.candidate_with_blob(&blob) {
             return Some((has, ReplicaState::Complete));
         }
-        let kept = self.blobs.claimed.get(&blob)?;
-        let entry = self.blobs.directory.get(&blob);
+        let claimed = self.blobs.claimed.get(&blob)?;
+        let entry = self.blobs.entries.get(&blob);
         let present = |id: &WorkerId| self.workers.is_present(*id);
         let attached = |id: &SessionId| self.clients.is_attached(id);
         let mut whole = entry.into_iter().flat_map(|entry| &entry.complete_holders);
         let mut offered = entry.into_iter().flat_map(|entry| &entry.offered_by);
         // A worker that a new leader still waits for may have the blob already.
         let has_source = !self.workers.is_resuming()
-            && (kept.holders().any(|id| present(&id))
+            && (claimed.holders().any(|id| present(&id))
                 || whole.any(present)
                 || offered.any(attached));
         let stores = &self.blobs.stores;
         let can_be_reached =
             |id: &WorkerId| stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty());
         let mut others =
-            rotate_after(self.blobs.last_replica, |range| stores.range(range).map(|(id, _)| id));
+            rotate_after(self.blobs.last_chosen_replica, |range| stores.range(range).map(|(id, _)| id));
         let found =
-            others.find(|id| has_source && self.may_keep(kept, *id) && can_be_reached(id))?;
-        self.blobs.last_replica = Some(found);
+            others.find(|id| has_source && self.is_replica_candidate(claimed, *id) && can_be_reached(id))?;
+        self.blobs.last_chosen_replica = Some(found);
         Some((found, ReplicaState::Fetching))
     }
 
@@ -480,20 +480,20 @@ impl BlobHandler<'_> {
                     .blobs
                     .claimed
                     .get(&blob.id)
-                    .map_or(NeededBy::Session, |kept| kept.announced_owner);
+                    .map_or(NeededBy::Session, |claimed| claimed.announced_owner);
                 by_need.entry(told).or_default().push(blob);
             }
             for (needed_by, blobs) in by_need {
                 for some in blobs.chunks(BLOB_UPDATES_MAX) {
                     let order = Order::Keep { blobs: some.to_vec(), needed_by };
-                    self.workers.order_sized(worker, order, some.len() * ORDER_BYTES_PER_BLOB);
+                    self.workers.queue_sized_order(worker, order, some.len() * ORDER_BYTES_PER_BLOB);
                 }
             }
         }
         for (worker, blobs) in orders.release {
             for some in blobs.chunks(BLOB_UPDATES_MAX) {
                 let order = Order::Release { blobs: some.to_vec() };
-                self.workers.order_sized(worker, order, some.len() * ORDER_BYTES_PER_BLOB);
+                self.workers.queue_sized_order(worker, order, some.len() * ORDER_BYTES_PER_BLOB);
             }
         }
     }

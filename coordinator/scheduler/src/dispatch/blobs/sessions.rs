@@ -64,10 +64,10 @@ impl BlobHandler<'_> {
 
     /// Notifies the sessions that wait for a blob after a holder has appeared.
     pub(super) fn notify_waiting_sessions(&mut self, blob: BlobId, out: &mut Vec<Action>) {
-        let Some(entry) = self.blobs.directory.get(&blob) else { return };
+        let Some(entry) = self.blobs.entries.get(&blob) else { return };
         let waiting = entry.wanting_sessions.iter().filter(|(_, has_holder)| !**has_holder);
         let waiting: Vec<SessionId> = waiting.map(|(session, _)| *session).collect();
-        let reference = BlobRef { id: blob, bytes: entry.bytes };
+        let reference = BlobRef { id: blob, bytes: entry.size_bytes };
         for session in waiting {
             if let Some(named) = self.choose_holders(None, blob) {
                 self.blobs.add_session_want(session, reference, true);

@@ -18,21 +18,21 @@ pub(in crate::dispatch) struct UnfetchedResults {
     /// it needs them would otherwise pause its batch for ever.
     is_counting: bool,
     bytes_by_task: BTreeMap<u32, u64>,
-    bytes: u64,
+    total_bytes: u64,
 }
 
 impl UnfetchedResults {
     /// Whether the batch should pause.
     pub(in crate::dispatch) const fn is_full(&self) -> bool {
-        self.bytes > UNFETCHED_BYTES_MAX
+        self.total_bytes > UNFETCHED_BYTES_MAX
     }
 
     pub(in crate::dispatch) fn is_empty(&self) -> bool {
         self.bytes_by_task.is_empty()
     }
 
-    pub(in crate::dispatch) const fn bytes(&self) -> u64 {
-        self.bytes
+    pub(in crate::dispatch) const fn total_bytes(&self) -> u64 {
+        self.total_bytes
     }
 
     /// Adds the large results of the tasks in `range`.
@@ -46,7 +46,7 @@ impl UnfetchedResults {
                 let bytes = named.map_or(0, |named| named.bytes);
                 // If two attempts report a task, the client gets only one result.
                 let before = self.bytes_by_task.insert(range.start + row, bytes).unwrap_or(0);
-                self.bytes = (self.bytes - before).saturating_add(bytes);
+                self.total_bytes = (self.total_bytes - before).saturating_add(bytes);
             }
         }
     }
@@ -55,7 +55,7 @@ impl UnfetchedResults {
         self.is_counting = true;
         for range in tasks {
             for (_, bytes) in self.bytes_by_task.extract_if(range.start..range.end, |_, _| true) {
-                self.bytes = self.bytes.saturating_sub(bytes);
+                self.total_bytes = self.total_bytes.saturating_sub(bytes);
             }
         }
     }

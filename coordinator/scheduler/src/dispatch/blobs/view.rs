@@ -15,8 +15,8 @@ use super::replication::ClaimedBlob;
 impl Dispatcher {
     /// Blobs that some node has, offers or wants.
     pub fn blobs(&self) -> Blobs {
-        let shown = self.blobs.directory.iter().take(BLOBS_SHOWN_MAX);
-        let omitted = self.blobs.directory.len().saturating_sub(BLOBS_SHOWN_MAX) as u64;
+        let shown = self.blobs.entries.iter().take(BLOBS_SHOWN_MAX);
+        let omitted = self.blobs.entries.len().saturating_sub(BLOBS_SHOWN_MAX) as u64;
         Blobs { blobs: shown.map(|(id, entry)| self.blob_view(*id, entry)).collect(), omitted }
     }
 
@@ -41,7 +41,7 @@ impl Dispatcher {
             clients: clients.collect(),
             clients_count: count(entry.offered_by.len()),
             wanted_by: count(entry.wanting_workers.len() + entry.wanting_sessions.len()),
-            bytes: entry.bytes,
+            bytes: entry.size_bytes,
             handles: count(holding.len()),
             kept_by: count(kept.map_or(0, |kept| kept.replicas.len())),
         }

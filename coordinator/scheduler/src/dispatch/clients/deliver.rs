@@ -16,7 +16,7 @@ use crate::{Action, State};
 pub(super) struct Delivery {
     reader: Option<SessionId>,
     /// Number of outcome segments sent, including those of earlier connections.
-    sent: u32,
+    sent_segments: u32,
     /// Sequence number and size of each sent but unconsumed segment, oldest first.
     in_flight: VecDeque<(u32, u32)>,
     in_flight_bytes: usize,
@@ -58,7 +58,7 @@ impl Clients {
             return;
         }
         let over = batch.is_over();
-        let total = batch.outcome_segments();
+        let total = batch.outcome_segment_count();
         // A batch that is `done` is kept only for its dependants. Its client has received
         // everything, perhaps from an earlier leader.
         let done = batch.progress().is_some_and(|progress| progress.has_no_reader);
@@ -69,24 +69,24 @@ impl Clients {
         delivery.reader = Some(session);
         if let Some(progress) = batch.progress() {
             // A client that attaches to the job can read the retained segments again.
-            delivery.sent = delivery.sent.max(progress.dropped);
+            delivery.sent_segments = delivery.sent_segments.max(progress.dropped_segments);
             while delivery.in_flight_bytes < UNACKED_OUTCOME_BYTES_MAX {
-                let at = (delivery.sent - progress.dropped) as usize;
+                let at = (delivery.sent_segments - progress.dropped_segments) as usize;
                 let Some(outcome) = progress.outcomes.get(at).copied() else { break };
-                let sequence = delivery.sent;
-                delivery.sent += 1;
-                delivery.in_flight.push_back((sequence, outcome.bytes));
-                delivery.in_flight_bytes += outcome.bytes as usize;
+                let sequence = delivery.sent_segments;
+                delivery.sent_segments += 1;
+                delivery.in_flight.push_back((sequence, outcome.size_bytes));
+                delivery.in_flight_bytes += outcome.size_bytes as usize;
                 // The end of a batch that was not stopped travels with its last outcomes.
-                let last = over && delivery.sent == total && batch.stopped().is_none();
-                delivery.end_sent |= last;
-                out.push(Action::Deliver { session, batch: id, sequence, outcome, last });
+                let is_last = over && delivery.sent_segments == total && batch.stop_reason().is_none();
+                delivery.end_sent |= is_last;
+                out.push(Action::DeliverOutcomes { session, batch: id, sequence, outcome, is_last });
                 self.messaged_this_step.insert(session);
             }
         }
-        if over && delivery.sent == total && !delivery.end_sent {
+        if over && delivery.sent_segments == total && !delivery.end_sent {
             delivery.end_sent = true;
-            let remaining_failure = batch.stopped().map(|stop| stop.failure.clone());
+            let remaining_failure = batch.stop_reason().map(|stop| stop.failure.clone());
             let message = ToClient::Ended { batch: id, segments: total, remaining_failure };
             self.send(session, message, out);
         }
@@ -117,16 +117,16 @@ impl Clients {
         received: u32,
         out: &mut Vec<Action>,
     ) {
-        let sent = if crate::planted("no_cursor") { 0 } else { received };
+        let sent_segments = if crate::planted("no_cursor") { 0 } else { received };
         let job = state.batches.get(&id).and_then(|batch| state.job_of(batch));
         let reader = job.map(|job| job.session);
-        self.deliveries.insert(id, Delivery { reader, sent, ..Delivery::default() });
+        self.deliveries.insert(id, Delivery { reader, sent_segments, ..Delivery::default() });
         self.deliver(state, id, out);
     }
 
     /// Like [`Self::deliver`], but does nothing if the batch has no cursor: the client then got
     /// everything from an earlier leader.
-    pub(in crate::dispatch) fn deliver_more(
+    pub(in crate::dispatch) fn continue_delivery(
         &mut self,
         state: &State,
         id: BatchId,

@@ -32,7 +32,7 @@ impl Timers {
     pub(in crate::dispatch) fn schedule_job_expiry(&mut self, state: &State, id: JobId) {
         let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
         if let Some(at) = job.detached.as_ref().and_then(|detached| detached.expires_at()) {
-            self.set_at_cluster_time(at, Timer::Job(id));
+            self.set_at_cluster_time(at, Timer::JobExpiry(id));
         }
     }
 
@@ -77,7 +77,7 @@ impl Clients {
             let returns = returns.filter(|_| batch.spec.policy.repeat_until.is_none());
             let (returns, shape_hash) = returns.unwrap_or_default();
             let return_type = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();
-            JobBatch { batch: *id, name, return_type, shape_hash, tasks: batch.tasks }
+            JobBatch { batch: *id, name, return_type, shape_hash, tasks: batch.task_count }
         };
         let mut parts = roots.chunks(BATCHES_PER_MESSAGE).peekable();
         loop {
@@ -123,7 +123,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         if state.jobs.get(&id).is_some_and(|job| job.session == session)
-            && let Some(view) = self.job(state, id)
+            && let Some(view) = self.job_view(state, id)
         {
             self.clients.send(session, ToClient::JobProgress(view.summary), out);
         }

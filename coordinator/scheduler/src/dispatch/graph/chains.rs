@@ -41,7 +41,7 @@ impl ActiveBatch {
                     all.iter().any(|(on, need)| *on == before && need.takes_value())
                 })
         };
-        let most = cost.target_tasks().min(CHAIN_TASKS_MAX);
+        let most = cost.tasks_in_target_time().min(CHAIN_TASKS_MAX);
         (next..first.saturating_add(most)).take_while(follows).last().map_or(next, |last| last + 1)
     }
 }

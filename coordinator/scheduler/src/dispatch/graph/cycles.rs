@@ -21,11 +21,11 @@ use crate::dispatch::workers::Workers;
 use crate::state::{Batch, TaskStatus};
 
 /// Maximum number of tasks that one search visits. Longer cycles are not found.
-const CYCLE_TASKS_MAX: usize = 1 << 16;
+const VISITED_TASKS_TOTAL_MAX: usize = 1 << 16;
 
 /// Maximum number of tasks of one batch that a search visits. A search runs whenever an outcome
 /// segment arrives.
-const VISITED_TASKS_MAX: usize = 1 << 10;
+const VISITED_TASKS_PER_BATCH_MAX: usize = 1 << 10;
 
 impl Graph {
     /// Ends all waits of a blocked task that is part of a cycle. The task gets a cycle error
@@ -39,7 +39,7 @@ impl Graph {
     ) {
         let Some(blocked) = self.blocked.get_mut(&task) else { return };
         blocked.is_in_cycle = true;
-        for awaited in blocked.on.clone() {
+        for awaited in blocked.awaited.clone() {
             if !workers.is_outcome_in_flight(worker, awaited) {
                 workers.send_outcome(state, worker, awaited);
             }
@@ -54,7 +54,7 @@ impl WaitSearch<'_> {
     /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a
     /// blocked task if any awaited task is. A task that was already told of a cycle is free too.
     /// The remaining tasks wait in a cycle, or for a pending task of a batch that `has_no_room`.
-    pub(super) fn unmet_waits(
+    pub(super) fn count_stuck_waits(
         &self,
         tasks: Vec<TaskId>,
         has_no_room: &dyn Fn(BatchId) -> bool,
@@ -67,10 +67,10 @@ impl WaitSearch<'_> {
             if waits.contains_key(&next) {
                 continue;
             }
-            if waits.len() >= CYCLE_TASKS_MAX {
+            if waits.len() >= VISITED_TASKS_TOTAL_MAX {
                 return SortedMap::new();
             }
-            let (on, enough) = self.waits_of(next, has_no_room);
+            let (on, enough) = self.tasks_awaited_by(next, has_no_room);
             waits.insert(next, enough);
             if enough == 0 {
                 free.push(next);
@@ -95,9 +95,9 @@ impl WaitSearch<'_> {
 
     /// What a batch's next outcome segment waits for: any one of the remaining tasks, provided that
     /// all of them are waiting too.
-    fn waits_of_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
+    fn tasks_awaited_by_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
         let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
-        let all = batch.unfinished(TaskRange::new(0, batch.tasks));
+        let all = batch.unfinished(TaskRange::new(0, batch.task_count));
         let left = match self.backlog.get(&id) {
             _ if !has_no_room => all,
             Some(active) => all.iter().flat_map(|part| active.pending.gaps(part)).collect(),
@@ -109,7 +109,7 @@ impl WaitSearch<'_> {
         for task in left.map(|index| TaskId { batch: id, index }) {
             let depends = self.backlog.has_unmet_dependencies(task);
             let waits = depends || self.graph.blocked.contains_key(&task);
-            if !waits || all.len() >= VISITED_TASKS_MAX {
+            if !waits || all.len() >= VISITED_TASKS_PER_BATCH_MAX {
                 return (Vec::new(), 0);
             }
             all.push(task);
@@ -118,32 +118,32 @@ impl WaitSearch<'_> {
     }
 
     /// The tasks that a task waits for, and how many of them must end for it to continue.
-    pub(super) fn waits_of(
+    pub(super) fn tasks_awaited_by(
         &self,
         task: TaskId,
         has_no_room: &dyn Fn(BatchId) -> bool,
     ) -> (Vec<TaskId>, usize) {
         match self.state.task_status(task) {
             TaskStatus::Forwarded(_) => {
-                let end = self.graph.resolve(self.state, Awaited { task, follow: true });
+                let end = self.graph.watched_task(self.state, Awaited { task, follow: true });
                 (alloc::vec![end], 1)
             }
             TaskStatus::Unfinished if task.segment_number().is_some() => {
-                self.waits_of_batch(task.batch, has_no_room(task.batch))
+                self.tasks_awaited_by_batch(task.batch, has_no_room(task.batch))
             }
             TaskStatus::Unfinished => match self.graph.blocked.get(&task) {
-                Some(BlockedTask { on, is_in_cycle }) => {
+                Some(BlockedTask { awaited, is_in_cycle }) => {
                     // An outcome that exists is still on its way to the task.
                     let there =
                         |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
                     // A list of the maximum length may be truncated, so the task may also wait for
                     // outcomes that are not in it.
-                    let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
-                    let is_all = on.len() < BLOCKED_ON_OUTCOMES_MAX || lacks_room();
-                    if *is_in_cycle || on.is_empty() || !is_all || on.iter().any(there) {
+                    let lacks_room = || awaited.iter().any(|of| has_no_room(of.task.batch));
+                    let is_all = awaited.len() < BLOCKED_ON_OUTCOMES_MAX || lacks_room();
+                    if *is_in_cycle || awaited.is_empty() || !is_all || awaited.iter().any(there) {
                         return (Vec::new(), 0);
                     }
-                    (on.iter().map(|of| self.graph.resolve(self.state, *of)).collect(), 1)
+                    (awaited.iter().map(|of| self.graph.watched_task(self.state, *of)).collect(), 1)
                 }
                 None if self.backlog.has_unmet_dependencies(task) => {
                     let links = self.state.batches.get(&task.batch).and_then(Batch::links);
@@ -186,7 +186,7 @@ impl TaskHandler<'_> {
         if !self.is_in_unbreakable_cycle(end) {
             return;
         }
-        let theirs = self.graph.blocked.iter().filter(|(_, blocked)| blocked.on.contains(&awaited));
+        let theirs = self.graph.blocked.iter().filter(|(_, blocked)| blocked.awaited.contains(&awaited));
         let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
         for task in tasks {
             if self.attempts.is_blocked_on_worker(self.backlog, worker, task)
@@ -201,7 +201,7 @@ impl TaskHandler<'_> {
     /// the cycle by having waiters of a shared computation compute the result themselves.
     pub(in crate::dispatch) fn is_in_unbreakable_cycle(&mut self, task: TaskId) -> bool {
         loop {
-            let left = self.wait_search().unmet_waits(alloc::vec![task], &|_| false);
+            let left = self.wait_search().count_stuck_waits(alloc::vec![task], &|_| false);
             if left.get(&task).is_none_or(|left| *left == 0) || crate::planted("circle_not_found") {
                 return false;
             }

@@ -37,10 +37,10 @@ use crate::{Action, State};
 const CHECK_DELAY_BOUNDS: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 /// Maximum number of rounds of one search. The next check tries again.
-const ROUNDS_MAX: usize = 16;
+const SEARCH_ROUNDS_MAX: usize = 16;
 
 /// Maximum number of holders that an error names.
-const HOLDERS_NAMED_MAX: usize = 4;
+const HOLDERS_IN_ERROR_MAX: usize = 4;
 
 /// The schedule of deadlock checks.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ struct Deadlock {
     /// Classes that do not fit beside `held_resources`, even if all other work ends.
     starved_classes: SortedSet<ClassId>,
     /// The result of [`WaitSearch::unmet_waits`] for their tasks.
-    unmet_waits: SortedMap<TaskId, usize>,
+    stuck_waits: SortedMap<TaskId, usize>,
 }
 
 impl Dispatcher {
@@ -97,13 +97,13 @@ impl Dispatcher {
             .map(|id| self.wait_search(state).starved_dependencies(*id, stuck));
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
         let mut is_broken = false;
-        let mut given = false;
+        let mut has_overcommitted = false;
         for (task, class) in needed {
             let Some(class_state) = self.workers.class(class) else { continue };
-            let need = Resources { memory_bytes: 0, ..class_state.need.clone() };
-            let workers = class_state.eligible.iter().map(|(_, worker)| *worker);
+            let need = Resources { memory_bytes: 0, ..class_state.required_resources.clone() };
+            let workers = class_state.eligible_workers.iter().map(|(_, worker)| *worker);
             let lacking =
-                |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.held_resources);
+                |id: &WorkerId| self.wait_search(state).missing_resource(&need, *id, &stuck.held_resources);
             let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
             let range = match task.segment_number() {
                 Some(_) => FULL_RANGE,
@@ -122,13 +122,13 @@ impl Dispatcher {
                     out,
                 );
                 is_broken = true;
-            } else if !given
+            } else if !has_overcommitted
                 && let Some(assignment) =
                     self.placer(now, state).overcommit(class, task.batch, &able, &need)
             {
                 self.attempt_handler(now, state).assign(assignment, false, range, out);
                 is_broken = true;
-                given = true;
+                has_overcommitted = true;
             }
         }
         is_broken
@@ -142,10 +142,10 @@ impl WaitSearch<'_> {
             .attempts
             .all()
             .iter()
-            .filter(|(_, attempt)| attempt.hold == ResourceHold::AllButSlots);
-        let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
+            .filter(|(_, attempt)| attempt.resource_hold == ResourceHold::AllButSlots);
+        let keeps = waits.filter(|(_, attempt)| !attempt.required_resources.is_plain());
         let mut attempts: Vec<AttemptId> = keeps.map(|(id, _)| *id).collect();
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..SEARCH_ROUNDS_MAX {
             let mut held_resources: SortedMap<WorkerId, Resources> = SortedMap::new();
             for attempt in attempts.iter().filter_map(|id| self.attempts.get(id)) {
                 held_resources
@@ -155,47 +155,47 @@ impl WaitSearch<'_> {
             }
             let is_full = |class: &Class| {
                 let lacks =
-                    |id: &WorkerId| self.shortage(&class.need, *id, &held_resources).is_some();
+                    |id: &WorkerId| self.missing_resource(&class.required_resources, *id, &held_resources).is_some();
                 // A class without suitable workers is handled by `unplaceable`.
-                !class.eligible.is_empty() && class.eligible.iter().all(|(_, id)| lacks(id))
+                !class.eligible_workers.is_empty() && class.eligible_workers.iter().all(|(_, id)| lacks(id))
             };
-            let scarce = self.workers.classes().filter(|(_, class)| !class.need.is_plain());
+            let scarce = self.workers.classes().filter(|(_, class)| !class.required_resources.is_plain());
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
             let starved_classes: SortedSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_tasks(*id)).collect();
-            let unmet_waits =
-                self.unmet_waits(tasks, &|batch| self.class_in(batch, &starved_classes).is_some());
+            let stuck_waits =
+                self.count_stuck_waits(tasks, &|batch| self.class_if_among(batch, &starved_classes).is_some());
             let before = attempts.len();
-            let is_stuck = |task: &TaskId| unmet_waits.get(task).is_some_and(|left| *left > 0);
+            let is_stuck = |task: &TaskId| stuck_waits.get(task).is_some_and(|left| *left > 0);
             attempts.retain(|id| self.attempts.blocked_tasks(*id).any(|task| is_stuck(&task)));
             if attempts.is_empty() {
                 return None;
             }
             if attempts.len() == before {
-                return Some(Deadlock { attempts, held_resources, starved_classes, unmet_waits });
+                return Some(Deadlock { attempts, held_resources, starved_classes, stuck_waits });
             }
         }
         None
     }
 
     /// The class of a batch, if it is among `classes`.
-    fn class_in(&self, id: BatchId, classes: &SortedSet<ClassId>) -> Option<ClassId> {
+    fn class_if_among(&self, id: BatchId, classes: &SortedSet<ClassId>) -> Option<ClassId> {
         let batch = self.state.batches.get(&id)?;
         let need = Some(&batch.spec.policy.resources).filter(|need| !need.is_plain())?;
-        let class = self.workers.known_class(&self.state.job_of(batch)?.program, need)?;
+        let class = self.workers.find_class(&self.state.job_of(batch)?.program, need)?;
         classes.contains(&class).then_some(class)
     }
 
     /// The name and needed amount of a resource that a worker lacks for `need`, counting only
     /// `kept` as occupied.
-    fn shortage<'a>(
+    fn missing_resource<'a>(
         &self,
         need: &'a Resources,
         id: WorkerId,
         kept: &SortedMap<WorkerId, Resources>,
     ) -> Option<(&'a str, u64)> {
         let worker = self.workers.get(&id)?;
-        let mut rest = worker.total.clone();
+        let mut rest = worker.capacity.clone();
         if let Some(kept) = kept.get(&id) {
             rest.subtract(kept);
         }
@@ -204,18 +204,18 @@ impl WaitSearch<'_> {
 
     /// The tasks without room that an attempt transitively waits for, with their classes.
     fn starved_dependencies(&self, id: AttemptId, stuck: &Deadlock) -> Vec<(TaskId, ClassId)> {
-        let full = |batch| self.class_in(batch, &stuck.starved_classes);
+        let full = |batch| self.class_if_among(batch, &stuck.starved_classes);
         let mut open: VecDeque<TaskId> = self.attempts.blocked_tasks(id).collect();
         let mut seen = SortedSet::new();
         let mut needed = Vec::new();
         while let Some(task) = open.pop_front() {
-            let is_stuck = stuck.unmet_waits.get(&task).is_some_and(|left| *left > 0);
+            let is_stuck = stuck.stuck_waits.get(&task).is_some_and(|left| *left > 0);
             if !is_stuck || !seen.insert(task) {
                 continue;
             }
             let class = full(task.batch).filter(|_| self.backlog.is_pending(self.state, task));
             needed.extend(class.map(|class| (task, class)));
-            open.extend(self.waits_of(task, &|batch| full(batch).is_some()).0);
+            open.extend(self.tasks_awaited_by(task, &|batch| full(batch).is_some()).0);
         }
         needed
     }
@@ -223,12 +223,12 @@ impl WaitSearch<'_> {
     /// Lists the stuck tasks that hold a resource, for an error message.
     fn describe_holders(&self, name: &str, stuck: &Deadlock) -> String {
         let has = |id: &&AttemptId| {
-            let need = self.attempts.get(id).and_then(|attempt| attempt.need.custom.get(name));
+            let need = self.attempts.get(id).and_then(|attempt| attempt.required_resources.custom.get(name));
             need.is_some_and(|count| *count > 0)
         };
         let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
-        let more = holders.len().saturating_sub(HOLDERS_NAMED_MAX);
-        let named = holders.into_iter().take(HOLDERS_NAMED_MAX).filter_map(|id| {
+        let more = holders.len().saturating_sub(HOLDERS_IN_ERROR_MAX);
+        let named = holders.into_iter().take(HOLDERS_IN_ERROR_MAX).filter_map(|id| {
             let task = self.attempts.blocked_tasks(*id).next()?;
             let attempt = self.attempts.get(id)?;
             let spec = &self.state.batches.get(&task.batch)?.spec;
@@ -251,8 +251,8 @@ impl TaskHandler<'_> {
     /// Schedules a deadlock check if one could explain why a class found no room.
     pub(in crate::dispatch) fn schedule_deadlock_check(&mut self, now: Instant, class: ClassId) {
         let class = self.workers.class(class);
-        let is_plain = class.is_none_or(|class| class.need.is_plain());
-        if !is_plain && self.graph.has_blocked() && !self.graph.deadlock_check.is_scheduled {
+        let is_plain = class.is_none_or(|class| class.required_resources.is_plain());
+        if !is_plain && self.graph.has_blocked_tasks() && !self.graph.deadlock_check.is_scheduled {
             self.graph.deadlock_check.is_scheduled = true;
             self.timers.set(now + self.graph.deadlock_check.delay, Timer::Deadlock);
         }

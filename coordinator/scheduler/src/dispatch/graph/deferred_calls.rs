@@ -8,7 +8,7 @@ use allhands_common::policy::EqualCalls;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::worker::ALL_TASKS;
 
-use crate::dispatch::attempts::UNSENT;
+use crate::dispatch::attempts::NOT_YET_SENT;
 use crate::dispatch::handlers::{AttemptHandler, TaskHandler};
 use crate::{Action, Batch, Command, State};
 
@@ -36,7 +36,7 @@ impl AttemptHandler<'_> {
             return;
         }
         let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
-        if active.take_unstarted(index) {
+        if active.mark_awaiting_commit(index) {
             out.push(Action::Propose(Command::Forward { task }));
             return self.task_handler().requeue(batch);
         }
@@ -45,7 +45,7 @@ impl AttemptHandler<'_> {
             if let Some(attempt) = self.attempts.get(&id)
                 && attempt.open.contains(index)
                 && !attempt.blocked.contains(index)
-                && attempt.sent_in_message != UNSENT
+                && attempt.sent_in_message != NOT_YET_SENT
                 && attempt.may_retract(self.now)
             {
                 self.attempts.retract(self.workers, self.now, id, ALL_TASKS);
@@ -61,7 +61,7 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let links = self.state.batches.get(&id).and_then(Batch::links);
-        let keyed = links.map(|links| links.keys.range(range.start..range.end));
+        let keyed = links.map(|links| links.call_keys.range(range.start..range.end));
         let tasks =
             keyed.into_iter().flatten().map(|(index, _)| TaskId { batch: id, index: *index });
         let older: Vec<TaskId> = tasks.filter(|task| is_superseded(self.state, *task)).collect();
@@ -73,7 +73,7 @@ impl AttemptHandler<'_> {
     /// Supersedes all outdated deferred calls, once a new leader knows what is running.
     pub(in crate::dispatch) fn supersede_all(&mut self, out: &mut Vec<Action>) {
         let tasks = self.state.batches.iter().flat_map(|(id, batch)| {
-            let keys = batch.links().into_iter().flat_map(|links| links.keys.keys());
+            let keys = batch.links().into_iter().flat_map(|links| links.call_keys.keys());
             keys.map(|index| TaskId { batch: *id, index: *index })
         });
         let older: Vec<TaskId> = tasks.filter(|task| is_superseded(self.state, *task)).collect();

@@ -21,7 +21,7 @@ impl RecentFailures {
     pub(in crate::dispatch) fn record(&mut self, state: &State, batch: BatchId, range: TaskRange) {
         let batch_state = state.batches.get(&batch);
         if batch_state.is_none_or(|batch_state| {
-            !batch_state.kept || batch_state.links().is_none_or(|links| links.faults.is_empty())
+            !batch_state.keeps_outcomes || batch_state.links().is_none_or(|links| links.faults.is_empty())
         }) {
             return;
         }

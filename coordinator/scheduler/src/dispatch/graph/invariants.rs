@@ -67,7 +67,7 @@ impl Graph {
             return violated("only clients that are known await", format!("{session}"));
         }
         for (id, active) in backlog.iter() {
-            for (index, others) in active.waiting() {
+            for (index, others) in active.unmet_dependency_counts() {
                 let task = TaskId { batch: *id, index };
                 let there = edges.get(&task).copied().unwrap_or(0);
                 if others == 0 || there != others {
@@ -97,8 +97,8 @@ impl Graph {
                         format!("{task}"),
                     );
                 };
-                let unseen = waits.on.iter().filter(|_| !waits.is_in_cycle).find(|awaited| {
-                    let end = self.resolve(state, **awaited);
+                let unseen = waits.awaited.iter().filter(|_| !waits.is_in_cycle).find(|awaited| {
+                    let end = self.watched_task(state, **awaited);
                     let watcher = Watcher::Worker(attempt.worker, **awaited);
                     let watched = self.watchers.get(&end);
                     state.task_status(end) == TaskStatus::Unfinished

@@ -24,19 +24,19 @@ type Wait = (TaskId, Watcher);
 #[derive(Debug, Default)]
 pub(super) struct UnknownTaskWaits {
     /// The waits that were added in this step.
-    added: Vec<Wait>,
+    new_waits: Vec<Wait>,
     deadlines: SortedMap<Wait, Instant>,
     /// The deadlines, earliest first. An entry is valid only if `deadlines` has the same time.
-    queue: VecDeque<(Instant, Wait)>,
+    expiry_queue: VecDeque<(Instant, Wait)>,
 }
 
 impl UnknownTaskWaits {
     pub(super) fn add(&mut self, task: TaskId, watcher: Watcher) {
-        self.added.push((task, watcher));
+        self.new_waits.push((task, watcher));
     }
 
     pub(super) const fn has_no_new_waits(&self) -> bool {
-        self.added.is_empty()
+        self.new_waits.is_empty()
     }
 
     pub(super) fn end_grace_period(&mut self, task: TaskId, watcher: Watcher) {
@@ -45,10 +45,10 @@ impl UnknownTaskWaits {
 
     /// Starts a grace period for each wait of this step that has none yet.
     pub(super) fn start_grace_periods(&mut self, timers: &mut Timers, now: Instant) {
-        for wait in core::mem::take(&mut self.added) {
+        for wait in core::mem::take(&mut self.new_waits) {
             if !self.deadlines.contains_key(&wait) {
                 self.deadlines.insert(wait, now + GRACE_PERIOD);
-                self.queue.push_back((now + GRACE_PERIOD, wait));
+                self.expiry_queue.push_back((now + GRACE_PERIOD, wait));
                 timers.set(now + GRACE_PERIOD, Timer::UnknownTask);
             }
         }
@@ -56,8 +56,8 @@ impl UnknownTaskWaits {
 
     fn pop_expired(&mut self, now: Instant) -> Option<Wait> {
         loop {
-            self.queue.front().filter(|(end, _)| *end <= now)?;
-            let (end, wait) = self.queue.pop_front()?;
+            self.expiry_queue.front().filter(|(end, _)| *end <= now)?;
+            let (end, wait) = self.expiry_queue.pop_front()?;
             if self.deadlines.get(&wait) == Some(&end) {
                 self.deadlines.remove(&wait);
                 return Some(wait);
@@ -79,8 +79,8 @@ impl TaskHandler<'_> {
                 self.graph.watchers.remove(&task);
             }
             match watcher {
-                Watcher::Dependant { task, named, .. } => {
-                    self.fail_dependant(task, expired_cause(named));
+                Watcher::Dependant { task, dependency, .. } => {
+                    self.fail_dependant(task, expired_cause(dependency));
                 }
                 // The shell will find no outcome, and send an error instead.
                 Watcher::Worker(worker, awaited) => {

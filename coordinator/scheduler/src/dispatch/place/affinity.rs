@@ -5,7 +5,7 @@ use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::{Candidate, Wait, is_eligible};
+use super::{CandidateBatch, WaitUntil, is_eligible};
 use crate::State;
 use crate::dispatch::workers::Workers;
 
@@ -16,29 +16,29 @@ pub(in crate::dispatch) struct Affinities(SortedMap<(JobId, u64), WorkerId>);
 impl Affinities {
     /// The worker of the batch's affinity, or else `chosen`. The range waits if that worker has no
     /// room.
-    pub(super) fn pin(
+    pub(super) fn pinned_worker(
         &mut self,
         now: Instant,
         state: &State,
         workers: &mut Workers,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         chosen: WorkerId,
-    ) -> Result<WorkerId, Wait> {
+    ) -> Result<WorkerId, WaitUntil> {
         let Some(key) = affinity(state, candidate.batch) else { return Ok(chosen) };
-        let own = self.0.entry(key).or_insert_with(|| chosen);
+        let pinned = self.0.entry(key).or_insert_with(|| chosen);
         // Only this worker has the state that the earlier calls left behind, so it is reinstated if
         // it is quarantined.
-        workers.reinstate(now, *own);
-        let class = workers.class(candidate.class).ok_or(Wait(None))?;
-        if !workers.get(own).is_some_and(|worker| is_eligible(class, worker)) {
-            *own = chosen;
+        workers.reinstate(now, *pinned);
+        let class = workers.class(candidate.class).ok_or(WaitUntil(None))?;
+        if !workers.get(pinned).is_some_and(|worker| is_eligible(class, worker)) {
+            *pinned = chosen;
         }
-        (*own == chosen || workers.has_room(*own, &class.need, candidate.job, candidate.is_short))
-            .then_some(*own)
-            .ok_or(Wait(None))
+        (*pinned == chosen || workers.has_room(*pinned, &class.required_resources, candidate.job, candidate.is_short))
+            .then_some(*pinned)
+            .ok_or(WaitUntil(None))
     }
 
-    pub(in crate::dispatch) fn forget(&mut self, job: JobId) {
+    pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
         self.0.retain(|(of, _), _| *of != job);
     }
 }

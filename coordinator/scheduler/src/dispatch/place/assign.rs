@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use allhands_common::time::Instant;
 
 use super::shares::{Shares, has_several_owners};
-use super::{Candidate, FULL_RANGE, Wait};
+use super::{CandidateBatch, FULL_RANGE, WaitUntil};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
@@ -23,10 +23,10 @@ impl Dispatcher {
         let is_shared = has_several_owners(state);
         loop {
             let queues = self.backlog.queues();
-            let sharing = &self.backlog.sharing;
+            let sharing = &self.backlog.fair_share;
             let shares = is_shared.then(|| Shares::new(state, queues, &self.workers));
             let rank = shares.as_ref().map(|shares| |job| shares.rank(sharing, job));
-            let Some((class, job, batch)) = queues.next(rank, &full, &skipped) else { break };
+            let Some((class, job, batch)) = queues.next_batch(rank, &full, &skipped) else { break };
             let is_short = self.backlog.is_short(state, batch);
             let may_queue = !shares.as_ref().is_some_and(|shares| shares.needs_idle_slot(job));
             let others_wait = !may_queue || !full.is_empty();
@@ -36,7 +36,7 @@ impl Dispatcher {
                 self.attempt_handler(now, state).assign(idle, false, FULL_RANGE, out);
                 continue;
             }
-            let candidate = Candidate { class, batch, job, is_short };
+            let candidate = CandidateBatch { class, batch, job, is_short };
             // A failing worker is idle, and without this filter it would make each waiting batch of
             // the job appear placeable.
             let placer = self.placer(now, state);
@@ -47,22 +47,22 @@ impl Dispatcher {
             );
             let has_failed = placer.function_health(candidate).is_some();
             let Some(least_loaded) = least_loaded else {
-                if self.workers.reinstate_for(now, class) {
+                if self.workers.reinstate_for_class(now, class) {
                     continue;
                 }
                 for shares in &shares {
                     self.retract_for_fairness(now, shares, job);
                 }
                 // Other jobs of the class may fit on the slots that this one lends or avoids.
-                full.push((class, (has_failed || self.workers.is_starting(job)).then_some(job)));
-                self.task_handler(state).note_no_room(now, class);
+                full.push((class, (has_failed || self.workers.is_job_starting(job)).then_some(job)));
+                self.task_handler(state).on_no_worker_free(now, class);
                 continue;
             };
             match self.place(now, state, candidate, least_loaded) {
                 Ok((assignment, within)) => {
                     self.attempt_handler(now, state).assign(assignment, is_short, within, out);
                 }
-                Err(Wait(until)) => {
+                Err(WaitUntil(until)) => {
                     skipped.push(batch);
                     if let Some(until) = until {
                         self.timers.set(until, Timer::Wake);

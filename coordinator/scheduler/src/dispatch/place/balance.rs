@@ -8,9 +8,9 @@ use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::Candidate;
+use super::CandidateBatch;
 use super::affinity::affinity;
-use super::locality::Retractable;
+use super::locality::RetractionLimit;
 use crate::State;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::timers::Timers;
@@ -19,7 +19,7 @@ use crate::dispatch::workers::{FULL_LOAD, Worker, Workers};
 use crate::dispatch::{Dispatcher, Timer};
 
 /// How long a worker stays idle before others are asked to return queued tasks.
-const BALANCE_AFTER: Duration = Duration::from_millis(5);
+const IDLE_BEFORE_BALANCING: Duration = Duration::from_millis(5);
 
 /// Attempts visited per pass: about 20 µs every 5 ms. The next pass continues from there.
 const ATTEMPTS_PER_PASS_MAX: usize = 256;
@@ -31,7 +31,7 @@ struct BalancePlan {
     /// Attempts whose tasks stay for now, because moving their data would take longer than waiting.
     move_deferred: Vec<AttemptId>,
     /// Where the pass was cut short, if it was.
-    next: Option<AttemptId>,
+    stopped_at: Option<AttemptId>,
 }
 
 /// The state between two balancing passes.
@@ -40,7 +40,7 @@ pub(in crate::dispatch) struct Balancing {
     /// Whether [`Timer::Balance`] is set.
     is_scheduled: bool,
     /// The attempt below which the next pass continues, if the last one was cut short.
-    continue_below: Option<AttemptId>,
+    resume_cursor: Option<AttemptId>,
 }
 
 impl Workers {
@@ -50,7 +50,7 @@ impl Workers {
         class: ClassId,
     ) -> impl Iterator<Item = WorkerId> {
         self.class(class).into_iter().flat_map(move |class| {
-            let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
+            let is_idle = |worker: &Worker| worker.is_idle_for(&class.required_resources, None);
             class.workers_below_load(FULL_LOAD).filter(move |id| self.get(id).is_some_and(is_idle))
         })
     }
@@ -60,7 +60,7 @@ impl Balancing {
     pub(super) fn schedule(&mut self, timers: &mut Timers, now: Instant) {
         if !self.is_scheduled {
             self.is_scheduled = true;
-            timers.set(now + BALANCE_AFTER, Timer::Balance);
+            timers.set(now + IDLE_BEFORE_BALANCING, Timer::Balance);
         }
     }
 }
@@ -69,14 +69,14 @@ impl Dispatcher {
     /// Asks workers with queued tasks to give some back, newest attempts first.
     pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
         self.balancing.is_scheduled = false;
-        let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let below = self.balancing.resume_cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
         if !self.placer(now, state).has_idle_worker() {
             return;
         }
-        let BalancePlan { retractions, move_deferred, next } =
+        let BalancePlan { retractions, move_deferred, stopped_at } =
             self.placer(now, state).plan_moves(below);
-        self.balancing.continue_below = next;
-        let any = !retractions.is_empty() || !move_deferred.is_empty() || next.is_some();
+        self.balancing.resume_cursor = stopped_at;
+        let any = !retractions.is_empty() || !move_deferred.is_empty() || stopped_at.is_some();
         for (id, tasks) in retractions {
             if let Some((batch, since)) = self.attempts.move_deferred_since_mut(id)
                 && since.is_some()
@@ -106,7 +106,7 @@ impl Placer<'_> {
         };
         self.workers.iter().len() > 1
             && !self.attempts.all().is_empty()
-            && (has_idle_slot() || self.workers.lenders().next().is_some())
+            && (has_idle_slot() || self.workers.with_lent_slots().next().is_some())
     }
 
     /// Chooses among the attempts `below` those whose tasks idle workers should get.
@@ -118,17 +118,17 @@ impl Placer<'_> {
             .collect();
         let mut idle_lenders = SortedMap::new();
         let mut idle_and_warm = SortedMap::new();
-        let retractions_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
+        let retractions_max = self.workers.idle_slots() as usize + self.workers.with_lent_slots().count();
         let mut retractions: Vec<(AttemptId, u32)> = Vec::new();
         let mut move_deferred = Vec::new();
-        let mut next = None;
+        let mut stopped_at = None;
         let attempts = self.attempts.all().range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
             if retractions.len() >= retractions_max {
                 break;
             }
             if number == ATTEMPTS_PER_PASS_MAX {
-                next = Some(*id);
+                stopped_at = Some(*id);
                 break;
             }
             let class = attempt.class;
@@ -145,16 +145,16 @@ impl Placer<'_> {
                 warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
             }
             let idle = warm.or_else(|| idle_workers.get(&class).copied()).or_else(|| {
-                let lender = || self.workers.idle_lender(class, job);
+                let lender = || self.workers.find_idle_lent_slot(class, job);
                 *idle_lenders.entry((class, job)).or_insert_with(lender)
             });
-            let candidate = Candidate { class, batch: attempt.batch, job, is_short: false };
-            let would_get = |id: &WorkerId| self.would_get(candidate, &attempt.open, *id);
+            let candidate = CandidateBatch { class, batch: attempt.batch, job, is_short: false };
+            let would_get = |id: &WorkerId| self.passes_failure_filters(candidate, &attempt.open, *id);
             let other = || self.workers.idle_workers(class).find(would_get);
             let idle = idle.and_then(|idle| Some(idle).filter(would_get).or_else(other));
             let Some(idle) = idle.filter(|id| *id != attempt.worker) else { continue };
             let Some(worker) = self.workers.get(&attempt.worker) else { continue };
-            let fixed = attempt.chained
+            let fixed = attempt.is_chain
                 || self
                     .state
                     .batches
@@ -163,8 +163,8 @@ impl Placer<'_> {
             // Ask for all tasks if the range waits for a start or behind a straggler, or may be
             // queued. Otherwise ask for half.
             let waits = warm.is_some()
-                || !attempt.copied.is_empty()
-                || worker.slots_held(Some(job)) > worker.total.cpus;
+                || !attempt.superseded.is_empty()
+                || worker.slots_held(Some(job)) > worker.capacity.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
             if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {
@@ -174,12 +174,12 @@ impl Placer<'_> {
                 continue;
             }
             match self.retractable_tasks(*id, idle) {
-                Retractable::Unlimited => retractions.push((*id, tasks)),
-                Retractable::AtMost(_) if fixed => retractions.push((*id, tasks)),
-                Retractable::AtMost(most) => retractions.push((*id, tasks.min(most))),
-                Retractable::Nothing => move_deferred.push(*id),
+                RetractionLimit::Unlimited => retractions.push((*id, tasks)),
+                RetractionLimit::AtMost(_) if fixed => retractions.push((*id, tasks)),
+                RetractionLimit::AtMost(most) => retractions.push((*id, tasks.min(most))),
+                RetractionLimit::Nothing => move_deferred.push(*id),
             }
         }
-        BalancePlan { retractions, move_deferred, next }
+        BalancePlan { retractions, move_deferred, stopped_at }
     }
 }

@@ -13,12 +13,12 @@ use allhands_common::id::WorkerId;
 use allhands_common::options::Isolation;
 use allhands_common::time::Instant;
 
-use super::{Candidate, Filter, Wait};
+use super::{CandidateBatch, WorkerFilter, WaitUntil};
 use crate::dispatch::handlers::Placer;
 use crate::state::Batch;
 
 /// How many waiting tasks per slot a worker may have before they count as a crowd.
-const WAITING_PER_SLOT: u32 = 2;
+const BLOCKED_PER_SLOT_MAX: u32 = 2;
 
 /// The pause for one task above the limit. It grows with the square of the excess, so that an hour
 /// adds fewer than 50 processes.
@@ -26,10 +26,10 @@ const BASE_PAUSE: Duration = Duration::from_millis(100);
 
 impl Placer<'_> {
     /// Refuses a worker that has a crowd, until its pause is over.
-    pub(super) fn crowd_filter(&self, candidate: Candidate) -> impl Filter {
+    pub(super) fn crowd_filter(&self, candidate: CandidateBatch) -> impl WorkerFilter {
         let batch = self.state.batches.get(&candidate.batch);
         move |worker| match batch.and_then(|batch| self.paused_until(batch, worker)) {
-            Some(until) if until > self.now => Err(Wait(Some(until))),
+            Some(until) if until > self.now => Err(WaitUntil(Some(until))),
             _ => Ok(()),
         }
     }
@@ -37,7 +37,7 @@ impl Placer<'_> {
     /// Until when a worker gets no task like those of `batch`, if it has a crowd of them.
     fn paused_until(&self, batch: &Batch, id: WorkerId) -> Option<Instant> {
         let worker = self.workers.get(&id)?;
-        if !self.graph.has_blocked() || batch.spec.options.isolation != Some(Isolation::Task) {
+        if !self.graph.has_blocked_tasks() || batch.spec.options.isolation != Some(Isolation::Task) {
             return None;
         }
         let is_alike = |other: &Batch| {
@@ -49,7 +49,7 @@ impl Placer<'_> {
             .filter(|one| self.state.batches.get(&one.batch).is_some_and(is_alike))
             .collect();
         let waiting: u32 = alike.iter().map(|attempt| attempt.blocked.len()).sum();
-        let excess = waiting.saturating_sub(WAITING_PER_SLOT * worker.total.cpus);
+        let excess = waiting.saturating_sub(BLOCKED_PER_SLOT_MAX * worker.capacity.cpus);
         let last = alike.iter().map(|attempt| attempt.assigned_at).max()?;
         (excess > 0).then(|| last + BASE_PAUSE * excess.saturating_mul(excess))
     }

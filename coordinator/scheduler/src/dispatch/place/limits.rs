@@ -16,9 +16,9 @@ use crate::{Action, Command};
 
 impl Timers {
     /// Checks a batch's queue timeout in this step, before any tasks are assigned.
-    pub(in crate::dispatch) fn check_queue_timeout(&mut self, batch: &Batch, id: BatchId) {
+    pub(in crate::dispatch) fn schedule_queue_timeout_check(&mut self, batch: &Batch, id: BatchId) {
         if batch.spec.policy.queue_timeout_ms.is_some() {
-            self.set_immediate(Timer::Batch(id));
+            self.set_immediate(Timer::BatchTimeLimit(id));
         }
     }
 }
@@ -55,7 +55,7 @@ impl TaskHandler<'_> {
         for range in waiting {
             active.pending.remove(range);
             active.awaiting_commit.insert(range);
-            let tries = batch.next_try(range.start) - 1;
+            let tries = batch.next_try_number(range.start) - 1;
             let failed = Failed { cause: cause.clone(), worker: None, attempt: None, tries };
             out.push(Action::Propose(Command::Fail { batch: id, range, failed }));
         }
@@ -90,7 +90,7 @@ impl AttemptHandler<'_> {
             deadline.into_iter().chain(retry).map(|at| self.timers.instant_of(at)).chain(late);
         if let Some(next) = moments.min() {
             // Cluster time counts whole milliseconds. Never fire again in the same instant.
-            self.timers.set(next.max(self.now + Duration::from_millis(1)), Timer::Batch(id));
+            self.timers.set(next.max(self.now + Duration::from_millis(1)), Timer::BatchTimeLimit(id));
         }
         self.task_handler().requeue(id);
     }
@@ -129,8 +129,8 @@ impl AttemptHandler<'_> {
             }
         }
         // A task that was already tried got a slot in time.
-        let exceptions = batch.progress().into_iter().flat_map(|progress| &progress.try_counts);
-        for (index, _) in exceptions.filter(|(_, exception)| exception.was_tried()) {
+        let try_counts = batch.progress().into_iter().flat_map(|progress| &progress.try_counts);
+        for (index, _) in try_counts.filter(|(_, counts)| counts.was_tried()) {
             late.remove(TaskRange::new(*index, *index + 1));
         }
         self.task_handler().fail_pending(id, &late, &Cause::QueueTimedOut { limit_ms }, out);
@@ -153,7 +153,7 @@ pub(in crate::dispatch) fn earliest_start(
     argument: &ArgumentSegment,
 ) -> ClusterTime {
     let delay_ms = batch.spec.policy.delay_ms.unwrap_or(0);
-    deadline_after(batch.opened_at, u64::from(argument.after_ms).saturating_add(delay_ms))
+    deadline_after(batch.opened_at, u64::from(argument.appended_after_ms).saturating_add(delay_ms))
 }
 
 /// The deadlines of the tasks in `range`, per argument segment: its first task, and the
@@ -178,7 +178,7 @@ pub(in crate::dispatch) fn time_until_deadlines(
 
 /// The deadline of a segment's tasks, each of which may take `limit_ms`.
 fn task_deadline(batch: &Batch, argument: &ArgumentSegment, limit_ms: u64) -> ClusterTime {
-    deadline_after(batch.opened_at, u64::from(argument.after_ms).saturating_add(limit_ms))
+    deadline_after(batch.opened_at, u64::from(argument.appended_after_ms).saturating_add(limit_ms))
 }
 
 /// Cancels the tasks that have passed their own deadline, in whatever state. Returns the next

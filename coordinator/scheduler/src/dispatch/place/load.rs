@@ -3,7 +3,7 @@
 use allhands_common::id::WorkerId;
 use allhands_common::resources::Resources;
 
-use super::{Candidate, Filter};
+use super::{CandidateBatch, WorkerFilter};
 use crate::dispatch::workers::{Worker, Workers};
 
 /// Number of workers examined before a class counts as full. They are sorted by load, so later ones
@@ -12,10 +12,10 @@ const WORKERS_EXAMINED_MAX: usize = 8;
 
 impl Workers {
     /// The workers with room for the range, least loaded first.
-    pub(super) fn with_room(&self, candidate: Candidate) -> impl Iterator<Item = WorkerId> {
-        let Candidate { class, job, is_short, .. } = candidate;
+    pub(super) fn with_room(&self, candidate: CandidateBatch) -> impl Iterator<Item = WorkerId> {
+        let CandidateBatch { class, job, is_short, .. } = candidate;
         self.class(class).into_iter().flat_map(move |class| {
-            let has_room = move |id: &WorkerId| self.has_room(*id, &class.need, job, is_short);
+            let has_room = move |id: &WorkerId| self.has_room(*id, &class.required_resources, job, is_short);
             class.workers_below_load(Worker::load_limit(is_short)).filter(has_room)
         })
     }
@@ -25,13 +25,13 @@ impl Workers {
     /// first.
     pub(super) fn least_loaded_with_room(
         &self,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         may_queue: bool,
-        filter: impl Filter,
+        filter: impl WorkerFilter,
     ) -> Option<WorkerId> {
-        let Candidate { class: id, job, is_short, .. } = candidate;
+        let CandidateBatch { class: id, job, is_short, .. } = candidate;
         let passes = |id: &WorkerId| filter(*id).is_ok();
-        if self.is_starting(job)
+        if self.is_job_starting(job)
             && let Some(warm) = self.idle_warm_workers(id, job).find(passes)
         {
             return Some(warm);
@@ -40,8 +40,8 @@ impl Workers {
         // The least loaded worker has the most free slots, but other resources may be free
         // anywhere.
         let examined_max =
-            if class.need == Resources::cpus(1) { WORKERS_EXAMINED_MAX } else { usize::MAX };
-        let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, is_short);
+            if class.required_resources == Resources::cpus(1) { WORKERS_EXAMINED_MAX } else { usize::MAX };
+        let has_room = |id: &WorkerId| self.has_room(*id, &class.required_resources, job, is_short);
         let least_loaded = class
             .workers_below_load(Worker::load_limit(is_short))
             .filter(passes)
@@ -49,13 +49,13 @@ impl Workers {
             .find(has_room);
         // The loads by which workers are sorted include lent slots.
         let is_idle =
-            |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
-        let able = self.lenders().filter(|(_, worker)| worker.can_run(&class.need, &class.program));
+            |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.required_resources, Some(job)));
+        let able = self.with_lent_slots().filter(|(_, worker)| worker.can_run(&class.required_resources, &class.program));
         let idle =
-            least_loaded.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
+            least_loaded.filter(is_idle).or_else(|| self.find_idle_lent_slot(id, job).filter(passes));
         // A range that needs several slots may always queue: they are seldom idle at once unless
         // the worker saves them for that range.
-        if !may_queue && class.need.cpus == 1 {
+        if !may_queue && class.required_resources.cpus == 1 {
             return idle;
         }
         idle.or(least_loaded).or_else(|| able.map(|(id, _)| id).filter(passes).find(has_room))

@@ -28,7 +28,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::{Candidate, Choice, FULL_RANGE, Wait, is_eligible};
+use super::{CandidateBatch, WorkerChoice, FULL_RANGE, WaitUntil, is_eligible};
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempt;
@@ -69,12 +69,12 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         state: &State,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         fallback: WorkerId,
-    ) -> Choice {
+    ) -> WorkerChoice {
         let id = candidate.batch;
-        let has_consumers = self.backlog.get(&id).is_some_and(|it| !it.consumers.is_empty());
-        if !has_consumers && !self.blobs.needs.contains(id) {
+        let has_consumers = self.backlog.get(&id).is_some_and(|it| !it.large_value_consumers.is_empty());
+        if !has_consumers && !self.blobs.chunk_needs.contains(id) {
             return Ok((fallback, FULL_RANGE));
         }
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
@@ -88,10 +88,10 @@ impl Dispatcher {
         self.backlog.activate(&mut self.workers, state, id);
         let (choice, scanned_to) = self.placer(now, state).scan_pending(candidate, fallback, fixed);
         if let Some(index) = scanned_to {
-            self.blobs.needs.set_scan_from(id, index);
+            self.blobs.chunk_needs.set_scan_from(id, index);
         }
         if let Some(active) = self.backlog.get_mut(&id) {
-            let waits = matches!(choice, Err(Wait(Some(_))));
+            let waits = matches!(choice, Err(WaitUntil(Some(_))));
             active.locality_wait_since = waits.then_some(active.locality_wait_since.unwrap_or(now));
         }
         choice
@@ -101,7 +101,7 @@ impl Dispatcher {
 impl Placer<'_> {
     /// Splits `range` into pieces whose tasks need the same data. Each consumer of large values is
     /// a piece of its own.
-    fn pieces(
+    fn split_by_input_data(
         &self,
         id: BatchId,
         range: TaskRange,
@@ -109,8 +109,8 @@ impl Placer<'_> {
         let active = self.backlog.get(&id);
         let mut rest = range;
         core::iter::from_fn(move || {
-            let (mut piece, chunks) = self.blobs.needs.split_by_chunks(id, rest).next()?;
-            let consumer = active.and_then(|active| active.consumers.intersection(piece).next());
+            let (mut piece, chunks) = self.blobs.chunk_needs.split_by_chunks(id, rest).next()?;
+            let consumer = active.and_then(|active| active.large_value_consumers.intersection(piece).next());
             piece.end = consumer.map_or(piece.end, |it| it.start.max(piece.start + 1));
             rest.start = piece.end;
             let inputs = self.state.large_inputs(self.state.batches.get(&id)?, piece.start);
@@ -122,18 +122,18 @@ impl Placer<'_> {
     /// was cut short, if it was.
     fn scan_pending(
         &self,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         fallback: WorkerId,
         fixed: Option<u32>,
-    ) -> (Choice, Option<u32>) {
-        let Candidate { class: class_id, batch: id, job, is_short } = candidate;
+    ) -> (WorkerChoice, Option<u32>) {
+        let CandidateBatch { class: class_id, batch: id, job, is_short } = candidate;
         let to_fallback = (Ok((fallback, FULL_RANGE)), None);
         let Some(class) = self.workers.class(class_id) else { return to_fallback };
         let Some(active) = self.backlog.get(&id) else { return to_fallback };
         let fallback_is_idle = self
             .workers
             .get(&fallback)
-            .is_some_and(|worker_state| worker_state.is_idle_for(&class.need, Some(job)));
+            .is_some_and(|worker_state| worker_state.is_idle_for(&class.required_resources, Some(job)));
         let since = active.locality_wait_since;
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
@@ -141,11 +141,11 @@ impl Placer<'_> {
         let mut late_at = None;
         let mut scanned_to = None;
         // A range of fixed length cannot be cut around its consumers.
-        let consumers = active.consumers.iter().take_while(|_| fixed.is_none());
+        let consumers = active.large_value_consumers.iter().take_while(|_| fixed.is_none());
         let consumers = consumers.flat_map(|range| active.pending.intersection(range));
-        let ranges = consumers.chain(self.blobs.needs.scan_order(id, &active.pending));
+        let ranges = consumers.chain(self.blobs.chunk_needs.scan_order(id, &active.pending));
         let pieces = ranges.flat_map(|range| {
-            self.pieces(id, range).map(move |(piece, data)| (piece, data, range.end))
+            self.split_by_input_data(id, range).map(move |(piece, data)| (piece, data, range.end))
         });
         for (number, (piece, ref data, end)) in pieces.enumerate() {
             if number == PIECES_EXAMINED_MAX {
@@ -161,7 +161,7 @@ impl Placer<'_> {
             let Some(start) = begins else { continue };
             let all = TaskRange::new(start, end);
             let give = |worker| {
-                let alike = || self.extend(class, id, piece, data, all, worker);
+                let alike = || self.extend_piece(class, id, piece, data, all, worker);
                 (Ok((worker, if fixed.is_some() { all } else { alike() })), None)
             };
             let holder = self.best_holder(class, fallback, data);
@@ -169,7 +169,7 @@ impl Placer<'_> {
             else {
                 return give(fallback);
             };
-            if worker_state.is_idle_for(&class.need, Some(job)) {
+            if worker_state.is_idle_for(&class.required_resources, Some(job)) {
                 return give(holder);
             }
             let extra_bytes = self.missing_bytes(fallback, data) - self.missing_bytes(holder, data);
@@ -178,7 +178,7 @@ impl Placer<'_> {
             let busy = *busy_for.entry(holder).or_insert_with(|| self.estimate_busy_time(holder));
             if fallback_is_idle && (is_late || busy.is_none_or(|busy| busy > transfer)) {
                 moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
-            } else if worker_state.has_room(&class.need, Some(job), is_short) {
+            } else if worker_state.has_room(&class.required_resources, Some(job), is_short) {
                 return give(holder);
             } else if fallback_is_idle {
                 let at = since.unwrap_or(self.now) + transfer;
@@ -187,7 +187,7 @@ impl Placer<'_> {
         }
         match moved {
             Some(tasks) => (Ok((fallback, tasks)), scanned_to),
-            None => (Err(Wait(late_at)), scanned_to),
+            None => (Err(WaitUntil(late_at)), scanned_to),
         }
     }
 
@@ -199,7 +199,7 @@ impl Placer<'_> {
         let holders =
             data.values.iter().flat_map(|(task, value)| self.values.holders(*task, value));
         let holders =
-            holders.chain(data.chunks.iter().flat_map(|it| self.blobs.holders(it.blob, it.chunks)));
+            holders.chain(data.chunks.iter().flat_map(|it| self.blobs.likely_holders(it.blob, it.chunks)));
         for worker in least_loaded.chain(holders.take(HOLDERS_EXAMINED_MAX)) {
             // A resident value has two holders, and the first may be busy.
             if lacking == 0 && (best == fallback || data.values.is_empty()) {
@@ -225,7 +225,7 @@ impl Placer<'_> {
     }
 
     /// Extends `piece` within `all` by the following pieces that suit `worker` in the same way.
-    fn extend(
+    fn extend_piece(
         &self,
         class: &Class,
         id: BatchId,
@@ -235,7 +235,7 @@ impl Placer<'_> {
         worker: WorkerId,
     ) -> TaskRange {
         let has_all = self.missing_bytes(worker, data) == 0;
-        let behind = self.pieces(id, TaskRange::new(piece.end, all.end));
+        let behind = self.split_by_input_data(id, TaskRange::new(piece.end, all.end));
         let alike = behind.take(PIECES_PER_RANGE_MAX).take_while(|(_, data)| {
             let lacks_none = self.missing_bytes(worker, data) == 0;
             has_all == lacks_none && (has_all || self.best_holder(class, worker, data) == worker)
@@ -253,7 +253,7 @@ impl Placer<'_> {
             .values
             .iter()
             .filter(|(task, value)| !self.values.is_on_worker(worker, *task, value));
-        let values = values.map(|(_, value)| value.bytes);
+        let values = values.map(|(_, value)| value.size_bytes);
         data.chunks.iter().map(lacks).chain(values).fold(0, u64::saturating_add)
     }
 
@@ -268,12 +268,12 @@ impl Placer<'_> {
                 continue;
             };
             let batch = self.state.batches.get(&attempt.batch)?;
-            let task_ns = self.backlog.cost(self.state, attempt.batch, batch).task_ns?;
+            let task_ns = self.backlog.estimated_cost(self.state, attempt.batch, batch).task_ns?;
             let all_ns = task_ns.saturating_mul(attempt.open.len().into());
-            let slots_each = attempt.need.cpus.div_ceil(attempt.width);
+            let slots_each = attempt.required_resources.cpus.div_ceil(attempt.spread_slots);
             sum_ns = sum_ns.saturating_add(all_ns.saturating_mul(slots_each.into()));
         }
-        Some(Duration::from_nanos(sum_ns / u64::from(worker.total.cpus.max(1))))
+        Some(Duration::from_nanos(sum_ns / u64::from(worker.capacity.cpus.max(1))))
     }
 
     /// How much longer `other` would fetch the data of an attempt's last task than the attempt's
@@ -281,7 +281,7 @@ impl Placer<'_> {
     pub(super) fn extra_transfer_time(&self, attempt: &Attempt, other: WorkerId) -> Duration {
         let last = attempt.open.iter().next_back();
         let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
-        let piece = last.and_then(|last| self.pieces(attempt.batch, last).next());
+        let piece = last.and_then(|last| self.split_by_input_data(attempt.batch, last).next());
         transfer_time(piece.as_ref().map_or(0, |(_, data)| {
             self.missing_bytes(other, data).saturating_sub(self.missing_bytes(attempt.worker, data))
         }))
@@ -290,29 +290,29 @@ impl Placer<'_> {
     /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch
     /// their data first. The aim is that both workers finish together. There is no limit once the
     /// attempt has taken longer than expected.
-    pub(super) fn retractable_tasks(&self, id: AttemptId, idle: WorkerId) -> Retractable {
-        let Some(attempt) = self.attempts.get(&id) else { return Retractable::Unlimited };
+    pub(super) fn retractable_tasks(&self, id: AttemptId, idle: WorkerId) -> RetractionLimit {
+        let Some(attempt) = self.attempts.get(&id) else { return RetractionLimit::Unlimited };
         let transfer = self.extra_transfer_time(attempt, idle);
         if transfer.is_zero()
             || attempt.move_deferred_since.is_some_and(|since| since + transfer <= self.now)
         {
-            return Retractable::Unlimited;
+            return RetractionLimit::Unlimited;
         }
         let Some(busy) = self.estimate_busy_time(attempt.worker) else {
-            return Retractable::Unlimited;
+            return RetractionLimit::Unlimited;
         };
         let open = attempt.open.len().max(1);
         let gain = busy.saturating_sub(transfer).as_nanos() * u128::from(open) / 2;
         match u32::try_from(gain / busy.as_nanos().max(1)).unwrap_or(u32::MAX) {
-            0 => Retractable::Nothing,
-            tasks => Retractable::AtMost(tasks),
+            0 => RetractionLimit::Nothing,
+            tasks => RetractionLimit::AtMost(tasks),
         }
     }
 }
 
 /// How many unstarted tasks may be asked back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Retractable {
+pub(super) enum RetractionLimit {
     /// The data sets no limit.
     Unlimited,
     AtMost(u32),

@@ -10,11 +10,11 @@ use allhands_common::id::{AttemptId, BatchId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
-use super::{Candidate, Filter, Wait};
+use super::{CandidateBatch, WorkerFilter, WaitUntil};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::report::ReportOrigin;
 use crate::dispatch::handlers::{AttemptHandler, Placer};
-use crate::dispatch::workers::PREFILL;
+use crate::dispatch::workers::RANGES_PER_SLOT;
 use crate::dispatch::workers::classes::ClassId;
 
 /// How long a measured need stays valid. Workers repeat it with each heartbeat, unless it has
@@ -25,7 +25,7 @@ const MEASUREMENT_TTL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct MemoryNeed {
     /// The latest need that a worker has reported, in bytes, and when.
-    measured: Option<(u64, Instant)>,
+    last_measurement: Option<(u64, Instant)>,
     /// Tasks that were too large for a worker, each with the memory of that worker.
     exceeded_limits: BTreeMap<u32, u64>,
 }
@@ -46,7 +46,7 @@ impl Dispatcher {
         for (id, bytes) in needs {
             let attempt = self.attempts.get(id).filter(|attempt| attempt.worker == worker);
             if let Some(active) = attempt.and_then(|attempt| self.backlog.get_mut(&attempt.batch)) {
-                active.memory.measured = Some((*bytes, now));
+                active.memory_need.last_measurement = Some((*bytes, now));
             }
         }
     }
@@ -62,15 +62,15 @@ impl AttemptHandler<'_> {
         let Some(batch) = self.state.batches.get(&origin.batch) else { return false };
         let Some(job) = self.state.job_of(batch) else { return false };
         let Some(worker) = self.workers.get(&origin.worker) else { return false };
-        let had = worker.total.memory_bytes;
+        let had = worker.capacity.memory_bytes;
         let policy = &batch.spec.policy;
         let larger = policy.resources.clone().memory(had.saturating_add(1));
         let Some(active) = self.backlog.get_mut(&origin.batch) else { return false };
         // An affinity may have placed the task on the same worker again.
-        let is_news = active.memory.exceeded_limits.get(&index).is_none_or(|before| *before < had);
+        let is_news = active.memory_need.exceeded_limits.get(&index).is_none_or(|before| *before < had);
         let moves = policy.idempotent && is_news && self.workers.any_can_run(&larger, &job.program);
         if moves {
-            active.memory.exceeded_limits.insert(index, had);
+            active.memory_need.exceeded_limits.insert(index, had);
         }
         moves
     }
@@ -78,18 +78,18 @@ impl AttemptHandler<'_> {
 
 impl Placer<'_> {
     /// Refuses a worker that lacks the memory.
-    pub(super) fn memory_filter(&self, Candidate { class, batch, .. }: Candidate) -> impl Filter {
+    pub(super) fn memory_filter(&self, CandidateBatch { class, batch, .. }: CandidateBatch) -> impl WorkerFilter {
         let need = self.memory_need(class, batch);
-        move |worker| self.has_memory(worker, batch, need).then_some(()).ok_or(Wait(None))
+        move |worker| self.has_memory(worker, batch, need).then_some(()).ok_or(WaitUntil(None))
     }
 
     /// The memory that the next task of a batch needs, capped at that of the largest worker so that
     /// this worker can still try it.
     pub(super) fn memory_need(&self, class: ClassId, batch: BatchId) -> u64 {
         let Some(active) = self.backlog.get(&batch) else { return 0 };
-        let MemoryNeed { measured, exceeded_limits } = &active.memory;
+        let MemoryNeed { last_measurement, exceeded_limits } = &active.memory_need;
         let measured =
-            measured.filter(|(_, at)| self.now < *at + MEASUREMENT_TTL).map(|(need, _)| need);
+            last_measurement.filter(|(_, at)| self.now < *at + MEASUREMENT_TTL).map(|(need, _)| need);
         let pending = exceeded_limits.iter().filter(|(index, _)| active.pending.contains(**index));
         let Some(need) = pending.map(|(_, had)| had + 1).chain(measured).max() else { return 0 };
         let able = self
@@ -99,7 +99,7 @@ impl Placer<'_> {
             .flat_map(|class| class.workers_below_load(u32::MAX));
         let mut largest = 0;
         for worker in able.filter_map(|id| self.workers.get(&id)) {
-            largest = largest.max(worker.total.memory_bytes);
+            largest = largest.max(worker.capacity.memory_bytes);
             if largest >= need {
                 return need;
             }
@@ -110,9 +110,9 @@ impl Placer<'_> {
     /// Whether a worker has memory for another range of `batch`, to run or to queue.
     pub(super) fn has_memory(&self, id: WorkerId, batch: BatchId, need: u64) -> bool {
         let Some(worker) = self.workers.get(&id) else { return false };
-        let Some(at_once) = worker.total.memory_bytes.checked_div(need) else { return true };
+        let Some(at_once) = worker.capacity.memory_bytes.checked_div(need) else { return true };
         let attempts = worker.attempts.iter().filter_map(|attempt| self.attempts.get(attempt));
         let held = attempts.filter(|attempt| attempt.batch == batch && attempt.occupies_slots());
-        at_once >= worker.total.cpus.into() || (held.count() as u64) < at_once * u64::from(PREFILL)
+        at_once >= worker.capacity.cpus.into() || (held.count() as u64) < at_once * u64::from(RANGES_PER_SLOT)
     }
 }

@@ -13,7 +13,7 @@ use allhands_common::time::Instant;
 use smallvec::SmallVec;
 
 use super::affinity::affinity;
-use super::{Candidate, Filter, Wait};
+use super::{CandidateBatch, WorkerFilter, WaitUntil};
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::health::FunctionHealth;
 use crate::dispatch::workers::Worker;
@@ -23,7 +23,7 @@ use crate::dispatch::workers::Worker;
 pub(in crate::dispatch) const PROVEN_WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs of pending tasks that are examined for one range.
-const RUNS_EXAMINED_MAX: usize = 16;
+const RANGES_EXAMINED_MAX: usize = 16;
 
 /// Maximum length of a range of retried tasks. It is limited because each task is examined.
 const RANGE_TASKS_MAX: usize = 256;
@@ -83,7 +83,7 @@ impl TryHistory {
         self.failed_on.iter().map(|(worker, _)| *worker)
     }
 
-    pub(in crate::dispatch) fn streaks(&self) -> impl Iterator<Item = (WorkerId, u64)> {
+    pub(in crate::dispatch) fn failure_streaks(&self) -> impl Iterator<Item = (WorkerId, u64)> {
         self.failed_on.iter().filter_map(|(worker, streak)| Some((*worker, (*streak)?)))
     }
 }
@@ -97,19 +97,19 @@ enum Suitability {
     Unproven,
     /// The function has a streak of failures there.
     Failing,
-    Tried,
+    TriedEarlier,
     TriedLast,
     Excluded,
 }
 
 impl Suitability {
-    fn of(tried: &TryHistory, function: Option<&FunctionHealth>, worker: WorkerId) -> Self {
+    fn for_worker(tried: &TryHistory, function: Option<&FunctionHealth>, worker: WorkerId) -> Self {
         match (tried.workers().rev().position(|other| other == worker), function) {
             (_, Some(function)) if function.is_excluded(worker) => Self::Excluded,
             (Some(0), _) => Self::TriedLast,
-            (Some(_), _) => Self::Tried,
+            (Some(_), _) => Self::TriedEarlier,
             (None, Some(function)) if function.has_streak(worker) => Self::Failing,
-            (None, Some(function)) if function.is_proven(worker) => Self::Proven,
+            (None, Some(function)) if function.last_succeeded_on(worker) => Self::Proven,
             (None, _) => Self::Unproven,
         }
     }
@@ -120,24 +120,24 @@ impl Placer<'_> {
     /// or never. Retried tasks come first, but do not hold up the others.
     pub(super) fn split_by_tries(
         &self,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         within: TaskRange,
     ) -> SmallVec<[(TaskRange, Option<&TryHistory>); 1]> {
         let has_choice = || {
-            self.workers.class(candidate.class).is_some_and(|class| class.eligible.len() > 1)
+            self.workers.class(candidate.class).is_some_and(|class| class.eligible_workers.len() > 1)
                 && affinity(self.state, candidate.batch).is_none()
         };
         let active = self.backlog.get(&candidate.batch);
-        let Some(active) = active.filter(|active| !active.tries.0.is_empty() && has_choice())
+        let Some(active) = active.filter(|active| !active.tried_tasks.0.is_empty() && has_choice())
         else {
             return [(within, None)].into();
         };
         let last = active.pending.iter().next_back().map(|last| last.intersection(within));
-        let runs = active.pending.intersection(within).take(RUNS_EXAMINED_MAX).chain(last);
+        let runs = active.pending.intersection(within).take(RANGES_EXAMINED_MAX).chain(last);
         let mut parts = SmallVec::new();
         let mut fresh = None;
         for run in runs.filter(|run| !run.is_empty()) {
-            let mut tried = active.tries.in_range(run);
+            let mut tried = active.tried_tasks.in_range(run);
             let Some((start, first)) = tried.next() else {
                 fresh.get_or_insert(run);
                 continue;
@@ -145,7 +145,7 @@ impl Placer<'_> {
             let behind = tried.next_back().map_or(start, |(last, _)| last) + 1;
             let around = [TaskRange::new(run.start, start), TaskRange::new(behind, run.end)];
             fresh = fresh.or_else(|| around.into_iter().find(|part| !part.is_empty()));
-            let alike = (start..).zip(active.tries.in_range(run)).take(RANGE_TASKS_MAX).take_while(
+            let alike = (start..).zip(active.tried_tasks.in_range(run)).take(RANGE_TASKS_MAX).take_while(
                 |(next, (index, other))| next == index && other.workers().eq(first.workers()),
             );
             parts.push((TaskRange::new(start, start + alike.count() as u32), Some(first)));
@@ -155,21 +155,21 @@ impl Placer<'_> {
     }
 
     /// Refuses a worker if the cluster has one that suits the task better.
-    pub(super) fn retry_filter(&self, candidate: Candidate, tried: &TryHistory) -> impl Filter {
+    pub(super) fn retry_filter(&self, candidate: CandidateBatch, tried: &TryHistory) -> impl WorkerFilter {
         let function = self.function_health(candidate);
-        let fit = move |worker| Suitability::of(tried, function, worker);
+        let fit = move |worker| Suitability::for_worker(tried, function, worker);
         let until = tried.wait_until.unwrap_or(self.leader_since + PROVEN_WORKER_TIMEOUT);
         // Calls that have not run yet go to idle workers, which will show whether those workers are
         // healthy.
         let has_fresh = self.backlog.get(&candidate.batch).is_some_and(|active| {
             let last = active.pending.iter().next_back();
-            last.is_some_and(|run| active.tries.get(run.end - 1).is_none())
+            last.is_some_and(|run| active.tried_tasks.get(run.end - 1).is_none())
         });
         let may_become_proven = |(id, worker): (WorkerId, &Worker)| match fit(id) {
             Suitability::Proven => true,
             Suitability::Unproven => has_fresh || self.runs_function(candidate, worker),
             Suitability::Failing
-            | Suitability::Tried
+            | Suitability::TriedEarlier
             | Suitability::TriedLast
             | Suitability::Excluded => false,
         };
@@ -182,11 +182,11 @@ impl Placer<'_> {
             false => fits().min().unwrap_or(Suitability::Excluded),
         };
         move |worker| {
-            if fit(worker) <= least { Ok(()) } else { Err(Wait(waits_for_proven.then_some(until))) }
+            if fit(worker) <= least { Ok(()) } else { Err(WaitUntil(waits_for_proven.then_some(until))) }
         }
     }
 
-    fn runs_function(&self, candidate: Candidate, worker: &Worker) -> bool {
+    fn runs_function(&self, candidate: CandidateBatch, worker: &Worker) -> bool {
         let label = |batch| self.state.batches.get(batch).map(|batch| batch.spec.label());
         let mut attempts = worker.attempts.iter().filter_map(|id| self.attempts.get(id));
         attempts.any(|attempt| {

@@ -38,9 +38,9 @@ pub(in crate::dispatch) struct FairShare {
 /// What the identities hold and want at one moment.
 pub(super) struct Shares<'a> {
     state: &'a State,
-    ranges: BTreeMap<&'a str, u32>,
+    ranges_by_owner: BTreeMap<&'a str, u32>,
     /// Identities with queued batches that some worker could run.
-    waiting: Vec<&'a str>,
+    waiting_owners: Vec<&'a str>,
 }
 
 fn owner(state: &State, job: JobId) -> &str {
@@ -55,7 +55,7 @@ pub(in crate::dispatch) fn has_several_owners(state: &State) -> bool {
 
 impl FairShare {
     /// Notes that a range of `job` has held its slot for `time`.
-    pub(in crate::dispatch) fn charge(&mut self, state: &State, job: JobId, time: Duration) {
+    pub(in crate::dispatch) fn record_slot_time(&mut self, state: &State, job: JobId, time: Duration) {
         let owner = owner(state, job);
         let own = self.excess_use.remove_entry(owner);
         self.excess_use.retain(|_, lead| {
@@ -69,20 +69,20 @@ impl FairShare {
 
 impl<'a> Shares<'a> {
     pub(super) fn new(state: &'a State, queues: &Queues, workers: &Workers) -> Self {
-        let mut ranges = BTreeMap::new();
+        let mut ranges_by_owner = BTreeMap::new();
         for (job, held) in queues.running_ranges() {
-            *ranges.entry(owner(state, *job)).or_default() += held;
+            *ranges_by_owner.entry(owner(state, *job)).or_default() += held;
         }
         let can_run = |class| {
             workers.class(class).is_some_and(|it| it.workers_below_load(u32::MAX).next().is_some())
         };
         let jobs = queues.jobs().filter(|(class, _)| can_run(*class));
-        Self { state, ranges, waiting: jobs.map(|(_, job)| owner(state, job)).collect() }
+        Self { state, ranges_by_owner, waiting_owners: jobs.map(|(_, job)| owner(state, job)).collect() }
     }
 
     /// The ranges of the identity that `job` belongs to.
     fn ranges_held(&self, job: JobId) -> u32 {
-        self.ranges.get(owner(self.state, job)).copied().unwrap_or(0)
+        self.ranges_by_owner.get(owner(self.state, job)).copied().unwrap_or(0)
     }
 
     /// The sort key of a job's identity. The lowest is served first.
@@ -95,7 +95,7 @@ impl<'a> Shares<'a> {
     /// wait behind theirs.
     pub(super) fn needs_idle_slot(&self, job: JobId) -> bool {
         let own = owner(self.state, job);
-        self.ranges_held(job) == 0 || self.waiting.iter().any(|other| *other != own)
+        self.ranges_held(job) == 0 || self.waiting_owners.iter().any(|other| *other != own)
     }
 }
 
@@ -104,10 +104,10 @@ impl Dispatcher {
     /// which waits for a slot.
     pub(super) fn retract_for_fairness(&mut self, now: Instant, shares: &Shares<'_>, job: JobId) {
         let held = shares.ranges_held(job);
-        if shares.ranges.values().all(|ranges| *ranges <= held) {
+        if shares.ranges_by_owner.values().all(|ranges| *ranges <= held) {
             return;
         }
-        let next = &mut self.backlog.sharing.next_retract_at;
+        let next = &mut self.backlog.fair_share.next_retract_at;
         let is_due = next.is_none_or(|next| next <= now);
         let next = *next.insert(next.filter(|_| !is_due).unwrap_or(now + RETRACT_INTERVAL));
         self.timers.set(next, Timer::Wake);
@@ -120,7 +120,7 @@ impl Dispatcher {
             let worker = self.workers.get(&attempt.worker).filter(|_| is_old)?;
             // If the worker has no queue, one of the attempt's tasks is already running and cannot
             // be retracted.
-            let has_slot = worker.slots_held(Some(attempt.job)) <= worker.total.cpus;
+            let has_slot = worker.slots_held(Some(attempt.job)) <= worker.capacity.cpus;
             let tasks =
                 (attempt.open.len() - attempt.blocked.len()).saturating_sub(has_slot.into());
             let may_move = affinity(shares.state, attempt.batch).is_none();

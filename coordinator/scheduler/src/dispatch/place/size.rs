@@ -32,7 +32,7 @@ pub(in crate::dispatch) struct Cost {
     pub(in crate::dispatch) task_ns: Option<u64>,
     /// Number of tasks that the mean is based on. A single task says little, as it may have waited
     /// for a page or a lock.
-    weight: u32,
+    sample_count: u32,
     /// Bytes of an outcome: the recent maximum.
     outcome_bytes: u32,
 }
@@ -43,11 +43,11 @@ impl Cost {
         if tasks == 0 {
             return;
         }
-        let weight = self.weight.min(tasks.saturating_mul(HISTORY_WEIGHT_MAX));
+        let weight = self.sample_count.min(tasks.saturating_mul(HISTORY_WEIGHT_MAX));
         let known_ns = self.task_ns.unwrap_or(0).saturating_mul(weight.into());
         let sum_ns = known_ns.saturating_add(run_us.saturating_mul(1000));
-        self.weight = weight.saturating_add(tasks);
-        self.task_ns = Some((sum_ns / u64::from(self.weight)).max(1));
+        self.sample_count = weight.saturating_add(tasks);
+        self.task_ns = Some((sum_ns / u64::from(self.sample_count)).max(1));
     }
 
     /// Records that `tasks` tasks returned `bytes` in total.
@@ -67,14 +67,14 @@ impl Cost {
     }
 
     /// Number of tasks that fill the shortest target run time. 1 without a measurement.
-    pub(in crate::dispatch) fn target_tasks(self) -> u32 {
+    pub(in crate::dispatch) fn tasks_in_target_time(self) -> u32 {
         let tasks = self.task_ns.map_or(1, |ns| (RANGE_TARGET_MS * 1_000_000 / ns).max(1));
         u32::try_from(tasks).unwrap_or(u32::MAX)
     }
 
     /// Length of the next range when `pending` tasks wait for `slots` slots. Without a measurement
     /// of this batch, `learned` from other batches sizes a range of about a millisecond.
-    pub(in crate::dispatch) fn range_tasks(self, pending: u32, slots: u32, learned: Self) -> u32 {
+    pub(in crate::dispatch) fn range_len(self, pending: u32, slots: u32, learned: Self) -> u32 {
         let share = u64::from(pending.div_ceil(2 * slots.max(1)));
         let tasks = match self.task_ns {
             None => {
@@ -92,7 +92,7 @@ impl Cost {
 
     /// Like [`Self::range_tasks`], while the caller may append more. Its `unfinished` tasks are
     /// then a window that it refills, so ranges need not shrink as the pending ones run out.
-    pub(in crate::dispatch) fn streamed_range_tasks(
+    pub(in crate::dispatch) fn streamed_range_len(
         self,
         unfinished: u32,
         slots: u32,
@@ -100,7 +100,7 @@ impl Cost {
     ) -> u32 {
         let least =
             self.task_ns.filter(|ns| *ns < TINY_TASK_NS).map_or(0, |ns| STREAMED_RANGE_NS_MIN / ns);
-        self.range_tasks(unfinished, slots, learned).max(self.limit_by_outcome_bytes(least))
+        self.range_len(unfinished, slots, learned).max(self.limit_by_outcome_bytes(least))
     }
 
     fn limit_by_outcome_bytes(self, tasks: u64) -> u32 {
@@ -117,17 +117,17 @@ mod tests {
     fn long_tasks_are_sent_singly_and_short_ones_in_thousands() {
         let mut long = Cost::default();
         long.record_run_time(1, 10_000_000);
-        assert_eq!(long.range_tasks(1000, 2, Cost::default()), 1);
+        assert_eq!(long.range_len(1000, 2, Cost::default()), 1);
         let mut short = Cost::default();
         short.record_run_time(1000, 50);
-        assert_eq!(short.range_tasks(10_000_000, 2, Cost::default()), 1_000_000);
+        assert_eq!(short.range_len(10_000_000, 2, Cost::default()), 1_000_000);
     }
 
     #[test]
     fn larger_cluster_gets_more_tasks_per_assignment() {
         let mut cost = Cost::default();
         cost.record_run_time(1, 10_000);
-        let tasks = |slots| cost.range_tasks(10_000_000, slots, Cost::default());
+        let tasks = |slots| cost.range_len(10_000_000, slots, Cost::default());
         assert_eq!([2, 20, 128, 10_000].map(tasks), [5, 5, 32, 50]);
     }
 
@@ -136,8 +136,8 @@ mod tests {
         let mut cost = Cost::default();
         cost.record_run_time(2, 20);
         cost.record_outcome_bytes(2, 200_000);
-        assert_eq!(cost.range_tasks(1_000_000, 2, Cost::default()), 41);
-        assert_eq!(Cost::default().range_tasks(1_000_000, 2, cost), 41);
+        assert_eq!(cost.range_len(1_000_000, 2, Cost::default()), 41);
+        assert_eq!(Cost::default().range_len(1_000_000, 2, cost), 41);
     }
 
     #[test]
@@ -145,7 +145,7 @@ mod tests {
         let mut cost = Cost::default();
         cost.record_run_time(1, 1000);
         assert_eq!(
-            [2000, 40, 8, 1].map(|pending| cost.range_tasks(pending, 2, Cost::default())),
+            [2000, 40, 8, 1].map(|pending| cost.range_len(pending, 2, Cost::default())),
             [50, 10, 2, 1]
         );
     }
@@ -155,14 +155,14 @@ mod tests {
         let tasks = |task_us| {
             let mut cost = Cost::default();
             cost.record_run_time(1, task_us);
-            [Cost::range_tasks, Cost::streamed_range_tasks].map(|of| of(cost, 400, 2, cost))
+            [Cost::range_len, Cost::streamed_range_len].map(|of| of(cost, 400, 2, cost))
         };
         assert_eq!([1, 100].map(tasks), [[1000, 5000], [100, 100]]);
     }
 
     #[test]
     fn first_assignment_has_few_tasks_when_their_duration_is_unknown() {
-        let first = |pending| Cost::default().range_tasks(pending, 2, Cost::default());
+        let first = |pending| Cost::default().range_len(pending, 2, Cost::default());
         assert_eq!([1_000_000, 4, 1].map(first), [INITIAL_RANGE_TASKS, 1, 1]);
     }
 
@@ -171,7 +171,7 @@ mod tests {
         let first = |task_us| {
             let mut learned = Cost::default();
             learned.record_run_time(1, task_us);
-            Cost::default().range_tasks(1_000_000, 2, learned)
+            Cost::default().range_len(1_000_000, 2, learned)
         };
         assert_eq!([1, 100, 1_000_000].map(first), [1000, 10, INITIAL_RANGE_TASKS]);
     }

@@ -13,20 +13,20 @@ use crate::state::Batch;
 
 /// Tasks that run longer than this are not spread. They cause few log commands anyway, and are
 /// better placed one by one.
-const TASK_NS_MAX: u64 = 2_000_000_000;
+const SPREAD_TASK_NS_MAX: u64 = 2_000_000_000;
 
 /// The number of slots for the next range of `batch` on `worker`: `wanted`, or fewer if the batch
 /// or the worker does not allow as many.
-pub(in crate::dispatch) fn width(batch: &Batch, cost: Cost, worker: &Worker, wanted: u32) -> u32 {
+pub(in crate::dispatch) fn slot_count(batch: &Batch, cost: Cost, worker: &Worker, wanted: u32) -> u32 {
     // The outcomes of a spread range wait for each other, and tasks may wait for those of a kept
     // batch.
-    let is_plain = || !batch.kept && may_spread(&batch.spec);
-    if wanted < 2 || !is_plain() || cost.task_ns.is_some_and(|ns| ns > TASK_NS_MAX) {
+    let is_plain = || !batch.keeps_outcomes && may_spread(&batch.spec);
+    if wanted < 2 || !is_plain() || cost.task_ns.is_some_and(|ns| ns > SPREAD_TASK_NS_MAX) {
         return 1;
     }
     // Tasks that would queue here could start on another worker.
     let room = match worker.idle_slots() {
-        0 => worker.total.cpus,
+        0 => worker.capacity.cpus,
         idle => idle,
     };
     wanted.min(room).max(1)

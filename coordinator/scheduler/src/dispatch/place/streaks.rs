@@ -6,14 +6,14 @@ use allhands_common::id::WorkerId;
 use allhands_common::range::TaskRange;
 
 use super::affinity::affinity;
-use super::{Candidate, Filter, Wait};
+use super::{CandidateBatch, WorkerFilter, WaitUntil};
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::health::{FunctionHealth, Probe};
 use crate::dispatch::workers::Worker;
 
 /// What a worker may get of a batch's calls that have not run yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Allowance {
+enum CallAllowance {
     Unlimited,
     OneProbe(Probe),
     Nothing,
@@ -21,22 +21,22 @@ enum Allowance {
 
 impl Placer<'_> {
     /// Refuses a worker whose next probe is not due. Its pause has a timer of its own.
-    pub(super) fn streak_filter(&self, candidate: Candidate) -> impl Filter {
+    pub(super) fn streak_filter(&self, candidate: CandidateBatch) -> impl WorkerFilter {
         let function = self.function_health(candidate);
         move |worker| match function.map(|function| self.allowance(candidate, function, worker)) {
-            Some(Allowance::Nothing) => Err(Wait(None)),
-            Some(Allowance::Unlimited | Allowance::OneProbe(_)) | None => Ok(()),
+            Some(CallAllowance::Nothing) => Err(WaitUntil(None)),
+            Some(CallAllowance::Unlimited | CallAllowance::OneProbe(_)) | None => Ok(()),
         }
     }
 
     /// Narrows `within` to a probe, if that is what the worker gets.
-    pub(super) fn probe(
+    pub(super) fn choose_probe(
         &self,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         worker: WorkerId,
         within: TaskRange,
     ) -> Option<(Probe, TaskRange)> {
-        let Allowance::OneProbe(probe) =
+        let CallAllowance::OneProbe(probe) =
             self.allowance(candidate, self.function_health(candidate)?, worker)
         else {
             return None;
@@ -46,7 +46,7 @@ impl Placer<'_> {
         }
         let run = self.backlog.get(&candidate.batch)?.pending.intersection(within).next()?;
         let further = match probe {
-            Probe::Next | Probe::Witness => 0,
+            Probe::Next | Probe::Control => 0,
             // Multiples of the golden ratio spread evenly.
             Probe::SkipAhead => {
                 let share = self.attempts.next_number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
@@ -60,7 +60,7 @@ impl Placer<'_> {
     /// affinity.
     pub(super) fn function_health(
         &self,
-        Candidate { batch, .. }: Candidate,
+        CandidateBatch { batch, .. }: CandidateBatch,
     ) -> Option<&FunctionHealth> {
         if self.health.is_empty() {
             return None;
@@ -71,12 +71,12 @@ impl Placer<'_> {
 
     fn allowance(
         &self,
-        candidate: Candidate,
+        candidate: CandidateBatch,
         function: &FunctionHealth,
         worker: WorkerId,
-    ) -> Allowance {
+    ) -> CallAllowance {
         if !function.has_streak(worker) {
-            return Allowance::Unlimited;
+            return CallAllowance::Unlimited;
         }
         let is_excluded = function.is_excluded(worker);
         // Unless this worker is excluded, tasks do not wait for another one that is busy with other
@@ -90,7 +90,7 @@ impl Placer<'_> {
             false => !function.has_streak(id) && is_available(other),
         };
         if !self.eligible_workers(candidate).any(can_substitute) {
-            return Allowance::Unlimited;
+            return CallAllowance::Unlimited;
         }
         // An excluded worker gets no call that must not run twice, because it would probably fail
         // and could not be retried.
@@ -99,6 +99,6 @@ impl Placer<'_> {
         function
             .due_probe(self.now, worker)
             .filter(|_| may_probe)
-            .map_or(Allowance::Nothing, Allowance::OneProbe)
+            .map_or(CallAllowance::Nothing, CallAllowance::OneProbe)
     }
 }

@@ -34,7 +34,7 @@ impl Placer<'_> {
         let batch = self.state.batches.get(&id)?;
         let policy = &batch.spec.policy;
         let assign = |worker, threads| self.threaded_assignment(class, id, worker, threads);
-        let cpus = self.workers.get(&worker)?.total.cpus;
+        let cpus = self.workers.get(&worker)?.capacity.cpus;
         if policy.prefer == Prefer::Processes {
             return Some(Assignment { class, batch: id, worker, threads: 1, idle_threads: 0 });
         }
@@ -42,10 +42,10 @@ impl Placer<'_> {
             return Some(assign(worker, cpus));
         }
         let class = self.workers.class(class)?;
-        let CallUsage { ranges, threads_by_worker } = self.backlog.call_usage(self.attempts, batch);
-        let cap = policy.concurrency_limit(self.workers.slots()).saturating_sub(ranges);
+        let CallUsage { process_ranges, threads_by_worker } = self.backlog.call_usage(self.attempts, batch);
+        let cap = policy.concurrency_limit(self.workers.slots()).saturating_sub(process_ranges);
         let out: u32 = threads_by_worker.values().sum();
-        let others = class.eligible.len().saturating_sub(threads_by_worker.len()).max(1);
+        let others = class.eligible_workers.len().saturating_sub(threads_by_worker.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
         // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per
         // slot.
@@ -60,9 +60,9 @@ impl Placer<'_> {
             let worker_state =
                 self.workers.get(worker).filter(|worker_state| worker_state.is_usable())?;
             // Its threads may belong to another batch of the call that needs less.
-            let able = worker_state.can_run(&class.need, &class.program);
+            let able = worker_state.can_run(&class.required_resources, &class.program);
             let room =
-                able && threads > 0 && worker_state.has_room(&class.need, Some(batch.job), false);
+                able && threads > 0 && worker_state.has_room(&class.required_resources, Some(batch.job), false);
             room.then(|| assign(*worker, threads))
         });
         choices.min_by_key(|choice| choice.idle_threads == 0)
@@ -82,24 +82,24 @@ impl Placer<'_> {
         if policy.prefer == Prefer::Processes || !policy.resources.custom.is_empty() {
             return None;
         }
-        let CallUsage { ranges, mut threads_by_worker } =
+        let CallUsage { process_ranges, mut threads_by_worker } =
             self.backlog.call_usage(self.attempts, batch);
         if policy.n_jobs == -1 {
             threads_by_worker.extend(self.attempts.threads_in_use(self.backlog.get(&id)?));
         }
         let cap = policy.concurrency_limit(self.workers.slots());
-        if ranges + threads_by_worker.values().sum::<u32>() > cap
-            || others_wait && batch.tasks > cap
+        if process_ranges + threads_by_worker.values().sum::<u32>() > cap
+            || others_wait && batch.task_count > cap
         {
             return None;
         }
-        let Class { need, program, .. } = self.workers.class(class)?;
+        let Class { required_resources, program, .. } = self.workers.class(class)?;
         let is_full = |worker: &Worker, threads: u32| {
             let most = batch.spec.options.executor_ranges_max(threads);
             let may_take = worker.is_usable()
-                && worker.can_run(need, program)
-                && worker.has_room_at_depth(need, None, most as u32);
-            may_take && worker.attempts.len() < most && !worker.has_room(need, None, false)
+                && worker.can_run(required_resources, program)
+                && worker.has_room_at_depth(required_resources, None, most as u32);
+            may_take && worker.attempts.len() < most && !worker.has_room(required_resources, None, false)
         };
         let full = threads_by_worker
             .iter()

@@ -25,20 +25,20 @@ const WORKERS_LISTED_MAX: usize = 8;
 impl Workers {
     /// Whether there are workers, and none of them can run a class.
     fn is_unplaceable(&self, id: ClassId) -> bool {
-        self.slots() > 0 && self.class(id).is_some_and(|class| class.eligible.is_empty())
+        self.slots() > 0 && self.class(id).is_some_and(|class| class.eligible_workers.is_empty())
     }
 
     /// Each worker's name, with the reason why it cannot run such a task.
-    pub(in crate::dispatch) fn obstacles<'a>(
+    pub(in crate::dispatch) fn rejection_reasons<'a>(
         &'a self,
         program: &'a Program,
         need: &'a Resources,
     ) -> impl ExactSizeIterator<Item = (String, String)> + 'a {
-        self.values().map(|worker| (worker.name.clone(), obstacle(worker, program, need)))
+        self.values().map(|worker| (worker.name.clone(), rejection_reason(worker, program, need)))
     }
 
-    fn describe_obstacles(&self, program: &Program, need: &Resources) -> String {
-        let obstacles = self.obstacles(program, need);
+    fn describe_rejections(&self, program: &Program, need: &Resources) -> String {
+        let obstacles = self.rejection_reasons(program, need);
         let more = obstacles.len().saturating_sub(WORKERS_LISTED_MAX);
         let mut named: Vec<String> = obstacles
             .take(WORKERS_LISTED_MAX)
@@ -54,16 +54,16 @@ impl Workers {
 impl TaskHandler<'_> {
     /// Handles a queued class that found no room. If no worker suits it, starts the grace period
     /// for one that may be joining.
-    pub(super) fn note_no_room(&mut self, now: Instant, id: ClassId) {
+    pub(super) fn on_no_worker_free(&mut self, now: Instant, id: ClassId) {
         self.schedule_deadlock_check(now, id);
         let is_unplaceable =
             self.workers.is_unplaceable(id) && !crate::planted("unplaceable_waits");
-        let Some(since) = self.workers.unplaceable_since(id) else { return };
+        let Some(since) = self.workers.unplaceable_since_mut(id) else { return };
         if !is_unplaceable {
             *since = None;
         } else if since.is_none() {
             *since = Some(now);
-            self.timers.set(now + self.config.unplaceable_grace, Timer::Class(id));
+            self.timers.set(now + self.config.unplaceable_grace, Timer::UnplaceableClass(id));
         }
     }
 
@@ -75,18 +75,18 @@ impl TaskHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let is_over = |since: &mut Instant| *since + self.config.unplaceable_grace <= now;
-        let since = self.workers.unplaceable_since(id).and_then(|since| since.take_if(is_over));
+        let since = self.workers.unplaceable_since_mut(id).and_then(|since| since.take_if(is_over));
         if since.is_none() || !self.workers.is_unplaceable(id) {
             return;
         }
         let Some(class) = self.workers.class(id) else { return };
-        if self.workers.can_pool_provide(now, &class.program.platform, &class.need) {
+        if self.workers.can_pool_provide(now, &class.program.platform, &class.required_resources) {
             return;
         }
         let cause = Cause::Unplaceable {
-            message: self.workers.describe_obstacles(&class.program, &class.need),
+            message: self.workers.describe_rejections(&class.program, &class.required_resources),
         };
-        let waiting: Vec<BatchId> = self.backlog.queues().batches_of(id).collect();
+        let waiting: Vec<BatchId> = self.backlog.queues().batches_in_class(id).collect();
         let all = RangeSet::from_range(TaskRange::new(0, u32::MAX));
         for batch in waiting {
             self.fail_pending(batch, &all, &cause, out);
@@ -95,16 +95,16 @@ impl TaskHandler<'_> {
 }
 
 /// Why a worker is not given such a task.
-fn obstacle(worker: &Worker, program: &Program, need: &Resources) -> String {
+fn rejection_reason(worker: &Worker, program: &Program, need: &Resources) -> String {
     if let Some(obstacle) = program.platform.incompatibility(&worker.platform) {
         return obstacle;
     }
-    match need.missing(&worker.total) {
+    match need.missing(&worker.capacity) {
         Some(("memory", need, has)) => format!("has {has} bytes of memory, the task needs {need}"),
         Some((what, need, has)) => format!("has {has} {what}, the task needs {need}"),
         None if worker.draining => "the worker is draining (it accepts no new tasks)".into(),
-        None if !worker.present => "the worker is not connected".into(),
-        None => match worker.refused.get(&program.id) {
+        None if !worker.is_present => "the worker is not connected".into(),
+        None => match worker.refused_programs.get(&program.id) {
             Some(refusal) => refusal.cause.to_string(),
             None => "the worker has no free capacity for the task".into(),
         },

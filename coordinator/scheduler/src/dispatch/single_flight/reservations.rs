@@ -34,7 +34,7 @@ pub(super) struct Reservations {
 struct Reservation {
     caller: Caller,
     /// The `Reserve` steps of other callers, in order of arrival.
-    waiting: Vec<TaskId>,
+    waiting_steps: Vec<TaskId>,
 }
 
 /// A job's program, or one of its tasks.
@@ -45,14 +45,14 @@ struct Caller {
 }
 
 impl Caller {
-    fn of(state: &State, step: TaskId) -> Option<Self> {
+    fn from_step(state: &State, step: TaskId) -> Option<Self> {
         Some(Self { job: state.batches.get(&step.batch)?.job, task: parent_of(state, step) })
     }
 
     fn has_ended(self, state: &State) -> bool {
         let Some(task) = self.task else { return !state.jobs.contains_key(&self.job) };
         let batch = state.batches.get(&task.batch);
-        batch.is_none_or(|batch| batch.stopped().is_some() || batch.has_ended(task.index))
+        batch.is_none_or(|batch| batch.stop_reason().is_some() || batch.has_ended(task.index))
     }
 }
 
@@ -67,7 +67,7 @@ impl SingleFlight {
         let reservations = &mut self.reservations;
         reservations.is_check_scheduled = false;
         let ended = reservations.by_key.extract_if(.., |_, one| one.caller.has_ended(state));
-        let waiting: Vec<TaskId> = ended.flat_map(|(_, one)| one.waiting).collect();
+        let waiting: Vec<TaskId> = ended.flat_map(|(_, one)| one.waiting_steps).collect();
         self.look_up_again(&waiting);
         self.schedule_reservation_check(timers, now);
     }
@@ -91,46 +91,46 @@ impl TaskHandler<'_> {
         key: CacheKey,
         out: &mut Vec<Action>,
     ) {
-        let Some(caller) = Caller::of(self.state, task) else { return };
+        let Some(caller) = Caller::from_step(self.state, task) else { return };
         let flights = &mut self.single_flight;
         let reserved = &mut flights.reservations.by_key;
         match step {
             CacheStep::Find => {}
             CacheStep::Reserve => {
                 if let Some(upload) = flights.in_progress.get_mut(&key) {
-                    if flights.waiters.insert(task, key).is_none() {
+                    if flights.waiter_keys.insert(task, key).is_none() {
                         upload.waiting.push(task);
                     }
                     return;
                 }
-                let new = Reservation { caller, waiting: Vec::new() };
+                let new = Reservation { caller, waiting_steps: Vec::new() };
                 let reservation = reserved.entry(key).or_insert(new);
                 // A task that runs again gets its own reservation back.
                 if reservation.caller != caller {
-                    return reservation.waiting.push(task);
+                    return reservation.waiting_steps.push(task);
                 }
                 self.single_flight.schedule_reservation_check(self.timers, now);
             }
             CacheStep::Release => {
                 let own = reserved.extract_if(key..=key, |_, one| one.caller == caller).next();
                 if let Some((_, own)) = own {
-                    self.single_flight.look_up_again(&own.waiting);
+                    self.single_flight.look_up_again(&own.waiting_steps);
                 }
             }
             CacheStep::Store { .. } | CacheStep::Upload { .. } => {
                 // The waiters join its computation when they are looked up again, or find its
                 // result.
-                let waiting = reserved.remove(&key).map(|one| one.waiting).unwrap_or_default();
+                let waiting = reserved.remove(&key).map(|one| one.waiting_steps).unwrap_or_default();
                 if let Entry::Vacant(vacant) = flights.in_progress.entry(key) {
                     vacant.insert(Computation { computing_task: task, waiting: Vec::new() });
-                    flights.keys.insert(task, key);
+                    flights.computing_keys.insert(task, key);
                 }
                 self.single_flight.look_up_again(&waiting);
             }
         }
         match step {
-            CacheStep::Upload { .. } => self.send_to_workers(task),
-            _ => out.push(Action::Echo { task, is_cached: step.task_us().is_some() }),
+            CacheStep::Upload { .. } => self.stop_awaiting_cache(task),
+            _ => out.push(Action::FinishWithArgument { task, is_cached: step.task_us().is_some() }),
         }
     }
 }

@@ -12,14 +12,14 @@ use allhands_common::wire::record::EndReason;
 
 use crate::State;
 use crate::dispatch::Dispatcher;
-use crate::dispatch::place::Candidate;
+use crate::dispatch::place::CandidateBatch;
 use crate::state::{Batch, FaultKind, TaskStatus};
 
 /// Maximum number of jobs that are listed as holding slots, so that they fit on one line.
-const HOLDERS_MAX: usize = 3;
+const LISTED_JOBS_MAX: usize = 3;
 
 /// Maximum number of avoided workers that are listed.
-const AVOIDED_MAX: usize = 8;
+const LISTED_WORKERS_MAX: usize = 8;
 
 /// The status of a task, and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub enum Explanation {
         /// How often it was begun, as far as that is recorded.
         attempts: u32,
         /// The name of its last worker, if that is recorded.
-        name: Option<String>,
+        worker_name: Option<String>,
     },
     /// Its batch was stopped before it ran.
     Stopped { reason: String },
@@ -42,23 +42,23 @@ pub enum Explanation {
     Assigned {
         worker: WorkerId,
         /// The worker's name, see [`State::worker_name`].
-        name: String,
+        worker_name: String,
         attempt: AttemptId,
         /// Whether the worker said that the attempt runs.
         running: bool,
         /// Milliseconds since it was assigned.
-        since_ms: u64,
+        elapsed_ms: u64,
     },
     /// It has begun, and waits for the outcomes of others: it occupies no slot.
     Blocked {
         /// The name of its worker.
-        name: String,
-        on: Vec<TaskId>,
+        worker_name: String,
+        awaited: Vec<TaskId>,
     },
     /// It starts once others have ended.
     AwaitsDependencies {
         /// The dependencies that have not ended.
-        on: Vec<TaskId>,
+        unfinished: Vec<TaskId>,
     },
     /// It was merged with an equal call.
     Merged { target: TaskId },
@@ -73,7 +73,7 @@ pub enum Explanation {
     /// The cache is asked for its result.
     AwaitsCache,
     /// Another task with the same cache key computes its result.
-    SharesComputation { with: TaskId },
+    SharesComputation { computing_task: TaskId },
     /// A new leader waits for workers to say what they hold.
     Resuming {
         /// The number of workers that have not registered yet.
@@ -85,7 +85,7 @@ pub enum Explanation {
         bytes: u64,
     },
     /// Its call runs as many tasks at once as it may.
-    AtCap { cap: u32 },
+    AtConcurrencyLimit { cap: u32 },
     /// No worker can run it.
     Unplaceable {
         /// Each worker's name, and what it lacks.
@@ -99,9 +99,9 @@ pub enum Explanation {
     /// It waits for a slot.
     Queued {
         /// Tasks before it in its batch.
-        before: u32,
+        tasks_ahead: u32,
         /// The other jobs that hold the most slots, each with its identity.
-        holders: Vec<(JobId, String)>,
+        slot_holders: Vec<(JobId, String)>,
     },
 }
 
@@ -124,7 +124,7 @@ impl Dispatcher {
     /// How a task has ended.
     fn explain_end(&self, state: &State, batch: &Batch, task: TaskId) -> Explanation {
         let ending = match state.task_status(task) {
-            _ if batch.progress().is_some_and(|progress| progress.failed == 0) && !batch.kept => {
+            _ if batch.progress().is_some_and(|progress| progress.failed_count == 0) && !batch.keeps_outcomes => {
                 TaskEnd::Value
             }
             TaskStatus::Value => TaskEnd::Value,
@@ -145,11 +145,11 @@ impl Dispatcher {
             TaskStatus::Forwarded(to) => TaskEnd::Forwarded { to },
             TaskStatus::Unknown | TaskStatus::Unfinished => TaskEnd::DeliveredToClient,
         };
-        self.ended_as(state, batch.job, task, ending)
+        self.ended_explanation(state, batch.job, task, ending)
     }
 
     /// An [`Explanation::Ended`] with the recorded attempts and worker.
-    fn ended_as(&self, state: &State, job: JobId, task: TaskId, ending: TaskEnd) -> Explanation {
+    fn ended_explanation(&self, state: &State, job: JobId, task: TaskId, ending: TaskEnd) -> Explanation {
         let recorded =
             self.records.get(job).into_iter().flat_map(|record| record.stretches_from(0));
         let begun = recorded.filter_map(|(_, stretch)| {
@@ -160,33 +160,33 @@ impl Dispatcher {
         });
         let (attempts, last) =
             begun.fold((0, None), |(count, _), worker| (count + 1, Some(worker)));
-        Explanation::Ended { ending, attempts, name: last.map(|worker| state.worker_name(worker)) }
+        Explanation::Ended { ending, attempts, worker_name: last.map(|worker| state.worker_name(worker)) }
     }
 
     /// Explains the status of a task.
     pub fn explain(&self, now: Instant, state: &State, task: TaskId) -> Explanation {
         let Some(batch) = state.batches.get(&task.batch) else {
-            return match state.shrunk_job(task) {
-                Some(job) => self.ended_as(state, job, task, TaskEnd::Value),
+            return match state.job_of_shrunk_task(task) {
+                Some(job) => self.ended_explanation(state, job, task, TaskEnd::Value),
                 None => match self.failures.reason(task) {
                     Some(reason) => {
                         let ending = TaskEnd::Failed { reason: reason.into() };
-                        Explanation::Ended { ending, attempts: 0, name: None }
+                        Explanation::Ended { ending, attempts: 0, worker_name: None }
                     }
                     None => Explanation::UnknownBatch,
                 },
             };
         };
-        if task.index >= batch.tasks {
-            return Explanation::NotSubmitted { tasks: batch.tasks };
+        if task.index >= batch.task_count {
+            return Explanation::NotSubmitted { tasks: batch.task_count };
         }
         if batch.has_ended(task.index) {
-            return match state.merged_into(task) {
+            return match state.merge_target(task) {
                 other if other != task => Explanation::Merged { target: other },
                 _ => self.explain_end(state, batch, task),
             };
         }
-        if let Some(stop) = batch.stopped() {
+        if let Some(stop) = batch.stop_reason() {
             return Explanation::Stopped { reason: format!("{}", stop.failure.cause) };
         }
         let holder = self.attempts.all().iter().find(|(_, attempt)| {
@@ -196,16 +196,16 @@ impl Dispatcher {
         if let Some((_, attempt)) = holder
             && let Some(on) = self.graph.blocked_on(task)
         {
-            let name = state.worker_name(attempt.worker);
-            return Explanation::Blocked { name, on: on.iter().map(|on| on.task).collect() };
+            let worker_name = state.worker_name(attempt.worker);
+            return Explanation::Blocked { worker_name, awaited: on.iter().map(|on| on.task).collect() };
         }
         if let Some((id, attempt)) = holder {
             return Explanation::Assigned {
                 worker: attempt.worker,
-                name: state.worker_name(attempt.worker),
+                worker_name: state.worker_name(attempt.worker),
                 attempt: *id,
-                running: attempt.running,
-                since_ms: u64::try_from(now.since(attempt.assigned_at).as_millis())
+                running: attempt.is_running,
+                elapsed_ms: u64::try_from(now.since(attempt.assigned_at).as_millis())
                     .unwrap_or(u64::MAX),
             };
         }
@@ -213,17 +213,17 @@ impl Dispatcher {
         if let Some(active) = self.backlog.get(&task.batch) {
             if active.has_unmet_dependencies(task.index) {
                 return Explanation::AwaitsDependencies {
-                    on: unfinished_dependencies(state, task),
+                    unfinished: unfinished_dependencies(state, task),
                 };
             }
             if let Some(until) = active.delayed.get(&task.index) {
-                let tries = batch.next_try(task.index) - 1;
+                let tries = batch.next_try_number(task.index) - 1;
                 return Explanation::Delayed { until: *until, tries };
             }
             if active.awaiting_cache.contains(task.index) {
                 let with = self.single_flight.computing_task_for(task);
-                return with.map_or(Explanation::AwaitsCache, |with| {
-                    Explanation::SharesComputation { with }
+                return with.map_or(Explanation::AwaitsCache, |computing_task| {
+                    Explanation::SharesComputation { computing_task }
                 });
             }
             if active.awaiting_commit.contains(task.index) || active.assigned.contains(task.index) {
@@ -231,37 +231,37 @@ impl Dispatcher {
             }
         }
         if self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
-            return Explanation::AtCap { cap: policy.concurrency_limit(self.workers.slots()) };
+            return Explanation::AtConcurrencyLimit { cap: policy.concurrency_limit(self.workers.slots()) };
         }
-        if let Some(workers) = self.workers.awaited_count() {
+        if let Some(workers) = self.workers.unregistered_count() {
             return Explanation::Resuming { workers };
         }
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
         if unread > self.config.unread_bytes_max {
             return Explanation::ResultsUnread { bytes: unread };
         }
-        let unfetched = self.backlog.get(&task.batch).map(|active| &active.unfetched);
+        let unfetched = self.backlog.get(&task.batch).map(|active| &active.unfetched_results);
         if let Some(unfetched) = unfetched.filter(|unfetched| unfetched.is_full()) {
-            return Explanation::ResultsUnread { bytes: unfetched.bytes() };
+            return Explanation::ResultsUnread { bytes: unfetched.total_bytes() };
         }
         if let Some(job) = state.job_of(batch)
             && !self.workers.any_can_run(&policy.resources, &job.program)
         {
-            let workers = self.workers.obstacles(&job.program, &policy.resources).collect();
+            let workers = self.workers.rejection_reasons(&job.program, &policy.resources).collect();
             return Explanation::Unplaceable { workers };
         }
         let workers = self.avoided_workers(now, state, batch, task).unwrap_or_default();
         if !workers.is_empty() {
             return Explanation::AvoidsWorkers { workers };
         }
-        let before = match self.backlog.get(&task.batch) {
+        let tasks_ahead = match self.backlog.get(&task.batch) {
             Some(active) => {
                 let ahead = TaskRange::new(0, task.index);
                 active.pending.intersection(ahead).map(|range| range.len()).sum()
             }
             None => task.index,
         };
-        Explanation::Queued { before, holders: self.top_slot_holders(state, batch.job) }
+        Explanation::Queued { tasks_ahead, slot_holders: self.top_slot_holders(state, batch.job) }
     }
 
     /// The names of the workers that a pending task avoids, and why.
@@ -273,25 +273,25 @@ impl Dispatcher {
         task: TaskId,
     ) -> Option<Vec<(String, String)>> {
         let need = &batch.spec.policy.resources;
-        let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
-        let candidate = Candidate { class, batch: task.batch, job: batch.job, is_short: false };
+        let class = self.workers.find_class(&state.job_of(batch)?.program, need)?;
+        let candidate = CandidateBatch { class, batch: task.batch, job: batch.job, is_short: false };
         let placer = self.placer(now, state);
         let one = RangeSet::from_range(TaskRange::new(task.index, task.index + 1));
-        let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
+        let tried = self.backlog.get(&task.batch).and_then(|active| active.tried_tasks.get(task.index));
         let why = |worker| match tried.is_some_and(|tried| tried.workers().any(|it| it == worker)) {
             true => Some("the task was tried there".into()),
             false => self.health.get(batch)?.describe_streak(batch.spec.label(), worker),
         };
         let able = self.workers.class(class)?.workers_below_load(u32::MAX);
         let named = able.filter_map(|worker| Some((worker, why(worker)?)));
-        let avoided = named.filter(|(worker, _)| !placer.would_get(candidate, &one, *worker));
+        let avoided = named.filter(|(worker, _)| !placer.passes_failure_filters(candidate, &one, *worker));
         let quarantined = self.workers.iter().filter(|(_, worker)| !worker.is_usable());
         let quarantined =
             quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.description.clone())));
         Some(
             avoided
                 .chain(quarantined)
-                .take(AVOIDED_MAX)
+                .take(LISTED_WORKERS_MAX)
                 .map(|(worker, why)| (state.worker_name(worker), why))
                 .collect(),
         )
@@ -303,7 +303,7 @@ impl Dispatcher {
         let mut others: Vec<_> = others.collect();
         others.sort_by_key(|(_, ranges)| core::cmp::Reverse(**ranges));
         let named = |(job, _): (&JobId, _)| Some((*job, state.jobs.get(job)?.owner.clone()));
-        others.into_iter().filter_map(named).take(HOLDERS_MAX).collect()
+        others.into_iter().filter_map(named).take(LISTED_JOBS_MAX).collect()
     }
 }
 
@@ -311,6 +311,6 @@ impl Dispatcher {
 fn unfinished_dependencies(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
     let named = links.and_then(|links| links.dependencies.get(&task.index)).into_iter().flatten();
-    let ends = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| state.follow(*on));
+    let ends = named.filter(|(_, need)| need.delays_start()).map(|(on, _)| state.follow_forwards(*on));
     ends.filter(|(_, status)| !status.is_final()).map(|(end, _)| end).collect()
 }

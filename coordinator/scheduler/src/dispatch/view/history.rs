@@ -42,7 +42,7 @@ impl Dispatcher {
 
     /// Whether [`Self::take_details`] has something.
     pub fn has_details(&self) -> bool {
-        self.records.history_buffer.as_ref().is_some_and(|observed| !observed.is_empty())
+        self.records.history_buffer.as_ref().is_some_and(|buffer| !buffer.is_empty())
     }
 
     /// Takes everything that was observed since the last call.
@@ -50,14 +50,14 @@ impl Dispatcher {
         let unread = self.backlog.iter().take(SAMPLED_BATCHES_MAX).filter_map(|(id, active)| {
             let batch = state.batches.get(id)?;
             let is_unread = batch.progress()?.unread_bytes > self.config.unread_bytes_max;
-            (is_unread || active.unfetched.is_full()).then_some(batch.job)
+            (is_unread || active.unfetched_results.is_full()).then_some(batch.job)
         });
         for job in unread.collect::<SortedSet<_>>() {
             self.records.push_event(job, || Event::ResultsUnread);
         }
-        let observed =
+        let buffer =
             self.records.history_buffer.as_mut().map(core::mem::take).unwrap_or_default();
-        observed
+        buffer
             .into_details()
             .map(|details| self.add_cluster_info(state, details, clock_ms))
             .collect()
@@ -78,17 +78,17 @@ impl Dispatcher {
         for stretch in waiting {
             let Some(batch) = state.batches.get(&stretch.batch) else { continue };
             let policy = &batch.spec.policy;
-            let totals = || self.workers.values().map(|worker| &worker.total);
+            let totals = || self.workers.values().map(|worker| &worker.capacity);
             let total = totals().find(|total| policy.resources.fits(total));
             let queued_for = (total.or_else(|| totals().next()))
-                .map_or(QueueReason::Slot, |total| queued_for(policy, total, self.workers.slots()));
+                .map_or(QueueReason::Slot, |total| queue_reason(policy, total, self.workers.slots()));
             let placement = SpanPlacement { queued_for, slots: 0 };
             open.push_span(job, stretch, batch.spec.label(), batch.parent(), placement);
         }
         let mut all = open.into_details();
         let mut details = all.next().unwrap_or_default();
         details.is_truncated = all.next().is_some() || more_waiting > 0;
-        let now = self.timers.moment(now);
+        let now = self.timers.cluster_time_us(now);
         Some(LiveJob { summary, now, details: self.add_cluster_info(state, details, clock_ms) })
     }
 
@@ -141,7 +141,7 @@ impl Records {
     ) {
         let now = self.now;
         let job = batch.job;
-        let Some(observed) = &mut self.history_buffer else { return };
+        let Some(buffer) = &mut self.history_buffer else { return };
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| {
             let mut error = describe_error(task(row), batch.spec.label(), outcomes, row);
@@ -160,10 +160,10 @@ impl Records {
                     let is_bare = tag == FAILED && outcomes.failure_description(rows.start).is_none();
                     let read = each.by_ref().take(if is_bare { 0 } else { DECODED_ERRORS_MAX });
                     for row in read {
-                        observed.push_error(job, now, error(row), 1);
+                        buffer.push_error(job, now, error(row), 1);
                     }
                     if !each.is_empty() {
-                        observed.push_error(job, now, error(each.start), each.len() as u64);
+                        buffer.push_error(job, now, error(each.start), each.len() as u64);
                     }
                 }
                 FORWARDED => {
@@ -172,7 +172,7 @@ impl Records {
                         if let Some(execution) =
                             bytes.first_chunk().copied().map(TaskId::from_bytes)
                         {
-                            observed.push_event(
+                            buffer.push_event(
                                 job,
                                 now,
                                 Event::Returned { task: task(row), execution },
@@ -186,7 +186,7 @@ impl Records {
     }
 
     /// Records the failures that the leader has proposed in this step.
-    pub(in crate::dispatch) fn note_proposals(&mut self, state: &State, actions: &[Action]) {
+    pub(in crate::dispatch) fn note_proposed_failures(&mut self, state: &State, actions: &[Action]) {
         for action in actions {
             // Executor deaths and timeouts are already recorded at each try.
             if let Action::Propose(Command::Fail { batch, range, failed }) = action
@@ -204,12 +204,12 @@ impl Records {
         range: TaskRange,
         cause: &Cause,
     ) {
-        let Some(observed) = &mut self.history_buffer else { return };
+        let Some(buffer) = &mut self.history_buffer else { return };
         let Some(batch_state) = state.batches.get(&batch) else { return };
         let task = TaskId { batch, index: range.start };
         let call = batch_state.spec.label().into();
         let error = Error { task, call, cause: truncate_text(&cause.to_string()) };
-        observed.push_error(batch_state.job, self.now, error, range.len().into());
+        buffer.push_error(batch_state.job, self.now, error, range.len().into());
     }
 
     /// Records the loss of a worker for each job that had attempts on it.
@@ -228,7 +228,7 @@ impl Records {
 
 /// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with
 /// `slots`.
-pub(in crate::dispatch) fn queued_for(
+pub(in crate::dispatch) fn queue_reason(
     policy: &Policy,
     total: &Resources,
     slots: u32,

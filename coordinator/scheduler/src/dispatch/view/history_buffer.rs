@@ -13,17 +13,17 @@ use allhands_common::sorted::SortedMap;
 const DETAILS_BYTES_MAX: usize = 256 << 10;
 
 /// Approximate size limit of the buffer, for all jobs.
-const BYTES_MAX: usize = 16 << 20;
+const BUFFER_BYTES_MAX: usize = 16 << 20;
 
 /// Number of errors per job that are buffered singly. Further ones are counted with the last of
 /// their kind.
-const ERRORS_MAX: usize = 256;
+const ERRORS_PER_JOB_MAX: usize = 256;
 
 /// Maximum size of a span or event without its lists and texts.
-const ITEM_BYTES: usize = 192;
+const ITEM_OVERHEAD_BYTES: usize = 192;
 
 /// Size of a task id in a span.
-const TASK_BYTES: usize = 32;
+const TASK_ID_BYTES: usize = 32;
 
 /// What a span's tasks queued for, and how many slots they got.
 #[derive(Debug, Clone, Copy)]
@@ -35,14 +35,14 @@ pub(in crate::dispatch) struct SpanPlacement {
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct HistoryBuffer {
     jobs: SortedMap<JobId, JobBuffer>,
-    bytes: usize,
+    total_bytes: usize,
 }
 
 #[derive(Debug, Default)]
 struct JobBuffer {
-    full_details: Vec<Details>,
-    current: Details,
-    current_bytes: usize,
+    filled_chunks: Vec<Details>,
+    current_chunk: Details,
+    current_chunk_bytes: usize,
     errors: Vec<(Moment, Error, u64)>,
     /// Index in `errors` of the last error of each kind.
     last_error_by_kind: SortedMap<String, usize>,
@@ -62,7 +62,7 @@ impl HistoryBuffer {
         SpanPlacement { queued_for: queue_reason, slots }: SpanPlacement,
     ) {
         let on: usize = stretch.pauses.iter().map(|pause| pause.awaited.len() + 1).sum();
-        let Some(details) = self.reserve(job, TASK_BYTES * (stretch.edges.len() + on)) else {
+        let Some(details) = self.reserve(job, TASK_ID_BYTES * (stretch.edges.len() + on)) else {
             return;
         };
         let other = details.functions.iter().rposition(|other| other == function);
@@ -96,29 +96,29 @@ impl HistoryBuffer {
         error: Error,
         count: u64,
     ) {
-        let observed = self.jobs.entry(job).or_default();
+        let buffer = self.jobs.entry(job).or_default();
         let kind = error.grouping_key();
-        match observed.last_error_by_kind.get(&kind) {
-            Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
-            None if observed.errors.len() >= 2 * ERRORS_MAX => observed.current.is_truncated = true,
+        match buffer.last_error_by_kind.get(&kind) {
+            Some(last) if buffer.errors.len() >= ERRORS_PER_JOB_MAX => buffer.errors[*last].2 += count,
+            None if buffer.errors.len() >= 2 * ERRORS_PER_JOB_MAX => buffer.current_chunk.is_truncated = true,
             Some(_) | None => {
-                observed.last_error_by_kind.insert(kind, observed.errors.len());
-                observed.errors.push((at, error, count));
+                buffer.last_error_by_kind.insert(kind, buffer.errors.len());
+                buffer.errors.push((at, error, count));
             }
         }
     }
 
     pub(in crate::dispatch) fn into_details(mut self) -> impl Iterator<Item = Details> {
-        let errors = self.jobs.iter_mut().map(|(job, of)| (*job, core::mem::take(&mut of.errors)));
+        let errors = self.jobs.iter_mut().map(|(job, buffer)| (*job, core::mem::take(&mut buffer.errors)));
         for (job, errors) in errors.collect::<Vec<_>>() {
             for (at, error, count) in errors {
                 self.push_event(job, at, Event::Failed { error, count });
             }
         }
-        self.jobs.into_iter().flat_map(|(job, of)| {
-            of.full_details
+        self.jobs.into_iter().flat_map(|(job, buffer)| {
+            buffer.filled_chunks
                 .into_iter()
-                .chain([of.current])
+                .chain([buffer.current_chunk])
                 .map(move |details| Details { job, ..details })
         })
     }
@@ -126,17 +126,17 @@ impl HistoryBuffer {
     /// Reserves room for a span or event with `bytes` of lists and texts. `None` if the buffer is
     /// full.
     fn reserve(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
-        let observed = self.jobs.entry(job).or_default();
-        if self.bytes > BYTES_MAX {
-            observed.current.is_truncated = true;
+        let buffer = self.jobs.entry(job).or_default();
+        if self.total_bytes > BUFFER_BYTES_MAX {
+            buffer.current_chunk.is_truncated = true;
             return None;
         }
-        if observed.current_bytes > DETAILS_BYTES_MAX {
-            observed.full_details.push(core::mem::take(&mut observed.current));
-            observed.current_bytes = 0;
+        if buffer.current_chunk_bytes > DETAILS_BYTES_MAX {
+            buffer.filled_chunks.push(core::mem::take(&mut buffer.current_chunk));
+            buffer.current_chunk_bytes = 0;
         }
-        observed.current_bytes += ITEM_BYTES + bytes;
-        self.bytes += ITEM_BYTES + bytes;
-        Some(&mut observed.current)
+        buffer.current_chunk_bytes += ITEM_OVERHEAD_BYTES + bytes;
+        self.total_bytes += ITEM_OVERHEAD_BYTES + bytes;
+        Some(&mut buffer.current_chunk)
     }
 }

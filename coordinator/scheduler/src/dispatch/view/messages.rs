@@ -30,7 +30,7 @@ const LINES_MAX: usize = 1024;
 const LINES_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of tasks per job whose progress is kept.
-const PROGRESS_MAX: usize = 4096;
+const PROGRESS_ENTRIES_MAX: usize = 4096;
 
 /// Maximum number of jobs. Beyond it the oldest is forgotten.
 const JOBS_MAX: usize = 64;
@@ -45,13 +45,13 @@ pub(in crate::dispatch) struct TaskMessages {
     jobs: SortedMap<JobId, JobMessages>,
     findings: SortedMap<JobId, Findings>,
     /// What the leader has to tell programs at the end of this step.
-    notices: Vec<(JobId, Note)>,
+    pending_notices: Vec<(JobId, Note)>,
 }
 
 #[derive(Debug, Default)]
 struct JobMessages {
     lines: VecDeque<(Moment, Note)>,
-    bytes: usize,
+    line_bytes: usize,
     dropped_lines: u64,
     progress: SortedMap<TaskId, (u64, u64)>,
 }
@@ -62,20 +62,20 @@ pub(in crate::dispatch) struct MessageBudget {
     /// Start of the current second.
     window_start: Instant,
     /// Bytes counted in the current second.
-    bytes: usize,
+    window_bytes: usize,
     /// A `Dropped` note with the number of unsent lines, and the task of the last one.
-    dropped: Option<Note>,
+    dropped_note: Option<Note>,
 }
 
 impl MessageBudget {
     /// Counts `bytes`, and returns whether they are within the limit.
-    fn admit(&mut self, now: Instant, bytes: usize) -> bool {
+    fn try_spend(&mut self, now: Instant, bytes: usize) -> bool {
         if now.since(self.window_start).as_secs() >= 1 {
             self.window_start = now;
-            self.bytes = 0;
+            self.window_bytes = 0;
         }
-        self.bytes += bytes;
-        self.bytes <= FORWARDED_BYTES_PER_SECOND_MAX
+        self.window_bytes += bytes;
+        self.window_bytes <= FORWARDED_BYTES_PER_SECOND_MAX
     }
 }
 
@@ -87,7 +87,7 @@ impl TaskMessages {
         let messages = self.jobs.entry(job).or_default();
         match &note.said {
             TaskMessage::Progress { done, total } => {
-                if messages.progress.len() < PROGRESS_MAX
+                if messages.progress.len() < PROGRESS_ENTRIES_MAX
                     || messages.progress.contains_key(&note.task)
                 {
                     messages.progress.insert(note.task, (*done, *total));
@@ -95,13 +95,13 @@ impl TaskMessages {
             }
             TaskMessage::Dropped(lines) => messages.dropped_lines += u64::from(*lines),
             TaskMessage::Line(_) => {
-                messages.bytes += note.bytes();
+                messages.line_bytes += note.bytes();
                 messages.lines.push_back((now, note.clone()));
             }
         }
-        while messages.lines.len() > LINES_MAX || messages.bytes > LINES_BYTES_MAX {
+        while messages.lines.len() > LINES_MAX || messages.line_bytes > LINES_BYTES_MAX {
             let Some((_, gone)) = messages.lines.pop_front() else { return };
-            messages.bytes -= gone.bytes();
+            messages.line_bytes -= gone.bytes();
             messages.dropped_lines += 1;
         }
     }
@@ -124,7 +124,7 @@ impl TaskMessages {
     ) {
         let line =
             Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
-        self.notices.push((job, Note { task, attempt, said: TaskMessage::Line(line) }));
+        self.pending_notices.push((job, Note { task, attempt, said: TaskMessage::Line(line) }));
     }
 
     /// Forgets the progress of tasks that have left their attempt.
@@ -165,10 +165,10 @@ impl Dispatcher {
             let batch = state.batches.get(&note.task.batch).filter(|_| note.is_finding());
             let Some(job) = attempt.map(|it| it.job).or_else(|| Some(batch?.job)) else { continue };
             if attempt.is_some() && note.field(LOOKUPS_FIELD).next().is_none() {
-                self.keep_note(job, &note);
+                self.store_note(job, &note);
             }
             if note.is_finding() {
-                self.messages.keep_finding(state, job, note.clone());
+                self.task_messages.keep_finding(state, job, note.clone());
             }
             let session = state.jobs.get(&job).map(|job| job.session);
             let Some(session) = session.filter(|_| !note.is_copy()) else { continue };
@@ -176,15 +176,15 @@ impl Dispatcher {
             // A `Dropped` note is short, and is never dropped itself. Executors limit their
             // findings themselves.
             let is_exempt = matches!(note.said, TaskMessage::Dropped(_)) || note.is_finding();
-            if !is_exempt && !message_budget.admit(now, note.bytes()) {
-                let before = message_budget.dropped.as_ref().map_or(0, line_count);
+            if !is_exempt && !message_budget.try_spend(now, note.bytes()) {
+                let before = message_budget.dropped_note.as_ref().map_or(0, line_count);
                 let lines = before.saturating_add(line_count(&note));
-                message_budget.dropped =
+                message_budget.dropped_note =
                     (lines > 0).then_some(Note { said: TaskMessage::Dropped(lines), ..note });
                 continue;
             }
             let notes = outgoing.entry(session).or_default();
-            notes.extend(message_budget.dropped.take());
+            notes.extend(message_budget.dropped_note.take());
             notes.push(note);
         }
         for (session, notes) in outgoing {
@@ -200,7 +200,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let is_theirs = |job| state.jobs.get(job).is_some_and(|job| job.session == session);
-        let theirs = self.messages.findings.iter().filter(|(job, _)| is_theirs(*job));
+        let theirs = self.task_messages.findings.iter().filter(|(job, _)| is_theirs(*job));
         for notes in theirs.flat_map(|(_, findings)| findings.split_for_messages()) {
             self.clients.send(session, ToClient::Notes(notes), out);
         }
@@ -208,15 +208,15 @@ impl Dispatcher {
 
     /// Stores and sends the leader's own notices. They are few, so no rate limit drops them.
     pub(in crate::dispatch) fn flush_notices(&mut self, state: &State, out: &mut Vec<Action>) {
-        for (job, note) in core::mem::take(&mut self.messages.notices) {
+        for (job, note) in core::mem::take(&mut self.task_messages.pending_notices) {
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
-            self.keep_note(job, &note);
+            self.store_note(job, &note);
             self.clients.send(session, ToClient::Notes(alloc::vec![note]), out);
         }
     }
 
-    fn keep_note(&mut self, job: JobId, note: &Note) {
-        self.messages.store(self.records.now, job, note);
+    fn store_note(&mut self, job: JobId, note: &Note) {
+        self.task_messages.store(self.records.now, job, note);
         if let Note { task, attempt, said: TaskMessage::Line(line) } = note {
             let task = *task;
             let attempt = *attempt;
@@ -226,8 +226,8 @@ impl Dispatcher {
 
     /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
     pub fn notes(&self, now: Instant, state: &State, job: JobId) -> Option<NotesView> {
-        let now = self.timers.moment(now);
-        let Some(messages) = self.messages.jobs.get(&job) else {
+        let now = self.timers.cluster_time_us(now);
+        let Some(messages) = self.task_messages.jobs.get(&job) else {
             let there = state.jobs.contains_key(&job);
             return there.then(|| NotesView { now, ..NotesView::default() });
         };

@@ -60,14 +60,14 @@ pub(in crate::dispatch) struct Records {
     /// Ranges that became ready after submission, by first task: the range's end, and the time.
     ready_times: SortedMap<(BatchId, u32), (u32, Moment)>,
     /// Number of stretches of all jobs.
-    stretches: usize,
+    total_stretches: usize,
 }
 
 /// What is recorded of a job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Record {
     /// Number of the first retained stretch.
-    first_number: u64,
+    first_stretch_number: u64,
     /// In order of assignment. An empty stretch was merged into another.
     stretches: VecDeque<Stretch>,
     /// Evicted stretches of open attempts, by number. The history still needs them.
@@ -83,7 +83,7 @@ pub(in crate::dispatch) struct RecordedBatch {
     pub(in crate::dispatch) spec: Arc<BatchSpec>,
     pub(in crate::dispatch) parent: Option<TaskId>,
     /// Number of its stretches.
-    stretches: usize,
+    stretch_count: usize,
 }
 
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl Records {
         since_us: u64,
     ) {
         let ReportOrigin { batch: id, attempt, worker } = origin;
-        let ready = self.take_ready(id, range);
+        let ready = self.take_ready_time(id, range);
         if !batch.spec.policy.records_attempts {
             return;
         }
@@ -117,14 +117,14 @@ impl Records {
         stretch.ready_at = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
         stretch.assigned_at = Some(at);
         let number = self.push(batch, stretch);
-        let merges_stretches = !batch.kept || batch.is_read_in_segments();
-        let live = OpenAttempt {
+        let merges_stretches = !batch.keeps_outcomes || batch.is_read_in_segments();
+        let open_attempt = OpenAttempt {
             job: batch.job,
             merges_stretches,
             placement,
             stretch_numbers: SmallVec::new(),
         };
-        self.open_attempts.entry(attempt).or_insert(live).stretch_numbers.push(number);
+        self.open_attempts.entry(attempt).or_insert(open_attempt).stretch_numbers.push(number);
         self.enforce_limits(batch.job);
     }
 
@@ -137,17 +137,17 @@ impl Records {
         end: EndReason,
         queued_for: QueueReason,
     ) {
-        let ready_at = self.take_ready(id, range);
+        let ready_at = self.take_ready_time(id, range);
         if !batch.spec.policy.records_attempts {
             return;
         }
         let stretch = new_stretch(id, batch, range);
         let finished_at = Some(self.now);
         let stretch = Stretch { ready_at, finished_at, end_reason: Some(end), ..stretch };
-        if let Some(observed) = &mut self.history_buffer {
+        if let Some(buffer) = &mut self.history_buffer {
             let function = batch.spec.label();
             let placement = SpanPlacement { queued_for, slots: 0 };
-            observed.push_span(batch.job, stretch.clone(), function, batch.parent(), placement);
+            buffer.push_span(batch.job, stretch.clone(), function, batch.parent(), placement);
         }
         self.push(batch, stretch);
         self.enforce_limits(batch.job);
@@ -171,9 +171,9 @@ impl Records {
     /// Records that an attempt has started by now.
     pub(in crate::dispatch) fn note_running(&mut self, attempt: AttemptId) {
         let now = self.now;
-        let Some(live) = self.open_attempts.get(&attempt) else { return };
-        let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        for number in &live.stretch_numbers {
+        let Some(open_attempt) = self.open_attempts.get(&attempt) else { return };
+        let Some(record) = self.jobs.get_mut(&open_attempt.job) else { return };
+        for number in &open_attempt.stretch_numbers {
             if let Some(stretch) = record.get_mut(*number).filter(|one| one.end_reason.is_none()) {
                 stretch.started_at.get_or_insert(now);
             }
@@ -255,7 +255,7 @@ impl Records {
         });
         // Usually an attempt ends as a whole, so there is no other stretch to update or merge.
         if end != EndReason::Ran
-            || self.open_attempts.get(&attempt).is_none_or(|live| live.stretch_numbers.len() == 1)
+            || self.open_attempts.get(&attempt).is_none_or(|open_attempt| open_attempt.stretch_numbers.len() == 1)
         {
             return;
         }
@@ -272,7 +272,7 @@ impl Records {
 
     /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have
     /// ended otherwise.
-    pub(in crate::dispatch) fn note_given_up(&mut self, attempt: AttemptId, range: TaskRange) {
+    pub(in crate::dispatch) fn note_abandoned(&mut self, attempt: AttemptId, range: TaskRange) {
         self.note_ended(attempt, range, EndReason::GivenUp, 0, 1);
     }
 
@@ -297,16 +297,16 @@ impl Records {
     }
 
     /// Closes an attempt. Its unfinished tasks count as given up.
-    pub(in crate::dispatch) fn close(&mut self, attempt: AttemptId) {
-        self.note_given_up(attempt, TaskRange::new(0, u32::MAX));
-        let Some((live, observed)) =
+    pub(in crate::dispatch) fn close_attempt(&mut self, attempt: AttemptId) {
+        self.note_abandoned(attempt, TaskRange::new(0, u32::MAX));
+        let Some((open_attempt, buffer)) =
             self.open_attempts.remove(&attempt).zip(self.history_buffer.as_mut())
         else {
             return;
         };
-        let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        record.copy_spans(&live, observed);
-        for number in &live.stretch_numbers {
+        let Some(record) = self.jobs.get_mut(&open_attempt.job) else { return };
+        record.copy_spans(&open_attempt, buffer);
+        for number in &open_attempt.stretch_numbers {
             record.drop_evicted(*number);
         }
     }
@@ -314,15 +314,15 @@ impl Records {
     /// Copies the stretches of a job's open attempts.
     pub(super) fn copy_open_spans(&self, job: JobId, into: &mut HistoryBuffer) {
         let Some(record) = self.jobs.get(&job) else { return };
-        for live in self.open_attempts.values().filter(|live| live.job == job) {
-            record.copy_spans(live, into);
+        for open_attempt in self.open_attempts.values().filter(|open_attempt| open_attempt.job == job) {
+            record.copy_spans(open_attempt, into);
         }
     }
 
     /// Passes an event of a job to the history, if there is one.
     pub(in crate::dispatch) fn push_event(&mut self, job: JobId, event: impl FnOnce() -> Event) {
-        if let Some(observed) = &mut self.history_buffer {
-            observed.push_event(job, self.now, event());
+        if let Some(buffer) = &mut self.history_buffer {
+            buffer.push_event(job, self.now, event());
         }
     }
 
@@ -334,7 +334,7 @@ impl Records {
     /// Whether the counters match the contents.
     pub(in crate::dispatch) fn is_consistent(&self) -> bool {
         let all: usize = self.jobs.values().map(|record| record.stretches.len()).sum();
-        all == self.stretches && self.jobs.values().all(Record::is_consistent)
+        all == self.total_stretches && self.jobs.values().all(Record::is_consistent)
     }
 
     /// What is recorded of a job.
@@ -350,12 +350,12 @@ impl Records {
         range: TaskRange,
         mut change: impl FnMut(&mut Stretch),
     ) {
-        let Some(live) = self.open_attempts.get_mut(&attempt) else { return };
-        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        let Some(open_attempt) = self.open_attempts.get_mut(&attempt) else { return };
+        let Some(record) = self.jobs.get_mut(&open_attempt.job) else { return };
         let mut rest = Vec::new();
         let mut moved = 0;
-        for number in &live.stretch_numbers {
-            let is_counted = *number >= record.first_number;
+        for number in &open_attempt.stretch_numbers {
+            let is_counted = *number >= record.first_stretch_number;
             let Some(stretch) = record.get_mut(*number).filter(|one| one.end_reason.is_none()) else {
                 continue;
             };
@@ -379,9 +379,9 @@ impl Records {
         }
         record.edge_count -= moved;
         if !rest.is_empty() {
-            self.stretches += rest.len();
-            live.stretch_numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
-            let job = live.job;
+            self.total_stretches += rest.len();
+            open_attempt.stretch_numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
+            let job = open_attempt.job;
             self.enforce_limits(job);
         }
     }
@@ -393,9 +393,9 @@ impl Records {
         range: TaskRange,
         mut change: impl FnMut(&mut Stretch),
     ) {
-        let Some(live) = self.open_attempts.get(&attempt) else { return };
-        let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        for number in &live.stretch_numbers {
+        let Some(open_attempt) = self.open_attempts.get(&attempt) else { return };
+        let Some(record) = self.jobs.get_mut(&open_attempt.job) else { return };
+        for number in &open_attempt.stretch_numbers {
             let stretch = record.get_mut(*number).filter(|one| one.end_reason == Some(EndReason::Ran));
             if let Some(stretch) = stretch.filter(|one| !one.range.intersection(range).is_empty()) {
                 change(stretch);
@@ -405,14 +405,14 @@ impl Records {
 
     /// Merges the stretch of `range`, which has just ended, into the one before it.
     fn merge_with_previous(&mut self, attempt: AttemptId, range: TaskRange) {
-        let Some(live) = self.open_attempts.get_mut(&attempt).filter(|live| live.merges_stretches)
+        let Some(open_attempt) = self.open_attempts.get_mut(&attempt).filter(|open_attempt| open_attempt.merges_stretches)
         else {
             return;
         };
-        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        let Some(record) = self.jobs.get_mut(&open_attempt.job) else { return };
         let mut this = None;
         let mut before = None;
-        for number in &live.stretch_numbers {
+        for number in &open_attempt.stretch_numbers {
             let plain = |one: &&mut Stretch| {
                 one.end_reason == Some(EndReason::Ran) && one.pauses.is_empty() && one.edges.is_empty()
             };
@@ -430,14 +430,14 @@ impl Records {
             before.finished_at = this.finished_at;
             before.run_us += this.run_us;
         }
-        live.stretch_numbers.retain(|other| *other != number);
+        open_attempt.stretch_numbers.retain(|other| *other != number);
         let length = record.stretches.len();
         record.drop_merged(number);
-        self.stretches -= length - record.stretches.len();
+        self.total_stretches -= length - record.stretches.len();
     }
 
     /// Removes the ready times of `range`, and returns the latest.
-    fn take_ready(&mut self, batch: BatchId, range: TaskRange) -> Option<Moment> {
+    fn take_ready_time(&mut self, batch: BatchId, range: TaskRange) -> Option<Moment> {
         if self.ready_times.is_empty() {
             return None;
         }
@@ -463,7 +463,7 @@ impl Records {
     /// Drops the ready times of a forgotten batch.
     pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
         if !self.ready_times.is_empty() {
-            self.take_ready(batch, TaskRange::new(0, u32::MAX));
+            self.take_ready_time(batch, TaskRange::new(0, u32::MAX));
         }
     }
 
@@ -472,10 +472,10 @@ impl Records {
         record.batches.entry(stretch.batch).or_insert_with(|| RecordedBatch {
             spec: Arc::clone(&batch.spec),
             parent: batch.parent(),
-            stretches: 0,
+            stretch_count: 0,
         });
         let number = record.push(stretch);
-        self.stretches += 1;
+        self.total_stretches += 1;
         number
     }
 
@@ -488,13 +488,13 @@ impl Records {
             while record.stretches.len() > STRETCHES_MAX || record.edge_count > EDGES_MAX {
                 record.drop_first(is_wanted);
             }
-            self.stretches -= before - record.stretches.len();
+            self.total_stretches -= before - record.stretches.len();
         }
         let mut from = JobId(0);
         let mut stay = 0;
-        while self.stretches > TOTAL_STRETCHES_MAX || self.jobs.len() > JOBS_MAX + stay {
+        while self.total_stretches > TOTAL_STRETCHES_MAX || self.jobs.len() > JOBS_MAX + stay {
             let Some((&id, oldest)) = self.jobs.range_mut(from..).next() else { return };
-            self.stretches -= oldest.stretches.len();
+            self.total_stretches -= oldest.stretches.len();
             while !oldest.stretches.is_empty() {
                 oldest.drop_first(is_wanted);
             }
@@ -512,7 +512,7 @@ impl Records {
 impl Record {
     /// Number of stretches that were dropped from the front.
     pub(in crate::dispatch) const fn dropped_count(&self) -> u64 {
-        self.first_number
+        self.first_stretch_number
     }
 
     /// The stretches from number `from` on, each with its number.
@@ -520,8 +520,8 @@ impl Record {
         &self,
         from: u64,
     ) -> impl Iterator<Item = (u64, &Stretch)> {
-        let skipped = usize::try_from(from.saturating_sub(self.first_number)).unwrap_or(usize::MAX);
-        let numbered = (self.first_number..).zip(&self.stretches).skip(skipped);
+        let skipped = usize::try_from(from.saturating_sub(self.first_stretch_number)).unwrap_or(usize::MAX);
+        let numbered = (self.first_stretch_number..).zip(&self.stretches).skip(skipped);
         numbered.filter(|(_, stretch)| !stretch.range.is_empty())
     }
 
@@ -536,28 +536,28 @@ impl Record {
             return true;
         }
         let edges: usize = self.stretches.iter().map(|stretch| stretch.edges.len()).sum();
-        let counted: usize = self.batches.values().map(|entry| entry.stretches).sum();
+        let counted: usize = self.batches.values().map(|entry| entry.stretch_count).sum();
         edges == self.edge_count && counted == self.stretches.len() + self.evicted.len()
     }
 
     fn get_mut(&mut self, number: u64) -> Option<&mut Stretch> {
-        match number.checked_sub(self.first_number) {
+        match number.checked_sub(self.first_stretch_number) {
             Some(place) => self.stretches.get_mut(usize::try_from(place).ok()?),
             None => self.evicted.get_mut(&number),
         }
     }
 
     /// Copies the stretches of an attempt.
-    fn copy_spans(&self, live: &OpenAttempt, into: &mut HistoryBuffer) {
-        let stretches = live.stretch_numbers.iter().filter_map(|number| {
-            match number.checked_sub(self.first_number) {
+    fn copy_spans(&self, open_attempt: &OpenAttempt, into: &mut HistoryBuffer) {
+        let stretches = open_attempt.stretch_numbers.iter().filter_map(|number| {
+            match number.checked_sub(self.first_stretch_number) {
                 Some(place) => self.stretches.get(usize::try_from(place).ok()?),
                 None => self.evicted.get(number),
             }
         });
         for stretch in stretches {
             if let Some(RecordedBatch { spec, parent, .. }) = self.batches.get(&stretch.batch) {
-                into.push_span(live.job, stretch.clone(), spec.label(), *parent, live.placement);
+                into.push_span(open_attempt.job, stretch.clone(), spec.label(), *parent, open_attempt.placement);
             }
         }
     }
@@ -565,21 +565,21 @@ impl Record {
     /// Adds a stretch of a batch that is known.
     fn push(&mut self, stretch: Stretch) -> u64 {
         if let Some(entry) = self.batches.get_mut(&stretch.batch) {
-            entry.stretches += 1;
+            entry.stretch_count += 1;
         }
         self.edge_count += stretch.edges.len();
         self.stretches.push_back(stretch);
-        self.first_number + self.stretches.len() as u64 - 1
+        self.first_stretch_number + self.stretches.len() as u64 - 1
     }
 
     fn drop_first(&mut self, is_wanted: impl Fn(AttemptId) -> bool) {
         let Some(oldest) = self.stretches.pop_front() else { return };
         self.edge_count -= oldest.edges.len();
         match !oldest.range.is_empty() && oldest.attempt.is_some_and(|(id, _)| is_wanted(id)) {
-            true => _ = self.evicted.insert(self.first_number, oldest),
+            true => _ = self.evicted.insert(self.first_stretch_number, oldest),
             false => self.release_batch_of(&oldest),
         }
-        self.first_number += 1;
+        self.first_stretch_number += 1;
     }
 
     fn drop_evicted(&mut self, number: u64) {
@@ -601,8 +601,8 @@ impl Record {
 
     fn release_batch_of(&mut self, stretch: &Stretch) {
         if let Some(entry) = self.batches.get_mut(&stretch.batch) {
-            entry.stretches -= 1;
-            if entry.stretches == 0 {
+            entry.stretch_count -= 1;
+            if entry.stretch_count == 0 {
                 self.batches.remove(&stretch.batch);
             }
         }
@@ -618,7 +618,7 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
     });
     let edges: Vec<Dependency> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
     let more_edges = all.count();
-    let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
+    let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.appended_after_ms);
     let submitted = Moment(batch.opened_at.plus_ms(argument.into()).0.saturating_mul(1000));
     let omitted_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
     Stretch { edges, omitted_edges, ..Stretch::new(id, range, submitted) }

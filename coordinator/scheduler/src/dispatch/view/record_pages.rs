@@ -16,7 +16,7 @@ use crate::dispatch::view::record::{Record, new_stretch};
 use crate::state::Batch;
 
 /// Approximate size of a stretch and its batch in a page, without dependencies and waits.
-const STRETCH_BYTES: usize = 400;
+const STRETCH_OVERHEAD_BYTES: usize = 400;
 
 /// Size of a dependency or awaited task in a page.
 const EDGE_BYTES: usize = 32;
@@ -31,10 +31,10 @@ impl Dispatcher {
         }
         let dropped_stretches = record.map_or(0, Record::dropped_count);
         let mut page =
-            Page { job, now: self.timers.moment(now), dropped_stretches, ..Page::default() };
+            Page { job, now: self.timers.cluster_time_us(now), dropped_stretches, ..Page::default() };
         let mut bytes = 0;
         for (number, stretch) in record.into_iter().flat_map(|record| record.stretches_from(from)) {
-            bytes += bytes_of(stretch);
+            bytes += estimated_bytes(stretch);
             if bytes > PAGE_BYTES_MAX && !page.stretches.is_empty() {
                 page.next_page = Some(number);
                 break;
@@ -51,9 +51,9 @@ impl Dispatcher {
             .into_iter()
             .filter_map(|id| {
                 let entry = record.and_then(|record| record.batch(id));
-                entry.map(|entry| recorded_batch(id, &entry.spec, entry.parent)).or_else(|| {
+                entry.map(|entry| to_page_batch(id, &entry.spec, entry.parent)).or_else(|| {
                     let batch = state.batches.get(&id)?;
-                    Some(recorded_batch(id, &batch.spec, batch.parent()))
+                    Some(to_page_batch(id, &batch.spec, batch.parent()))
                 })
             })
             .collect();
@@ -78,7 +78,7 @@ impl Dispatcher {
         let mut more = 0;
         let mut bytes = 0;
         for ((_, id), batch) in batches {
-            let whole = TaskRange::new(0, batch.tasks);
+            let whole = TaskRange::new(0, batch.task_count);
             let idle: Vec<TaskRange> = match self.backlog.get(&id) {
                 Some(active) => active.unassigned(whole).collect(),
                 None => batch.unfinished(whole).iter().collect(),
@@ -89,7 +89,7 @@ impl Dispatcher {
                     continue;
                 }
                 let stretch = new_stretch(id, batch, range);
-                bytes += bytes_of(&stretch);
+                bytes += estimated_bytes(&stretch);
                 let waits = self
                     .backlog
                     .get(&id)
@@ -103,11 +103,11 @@ impl Dispatcher {
     }
 }
 
-fn recorded_batch(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> PageBatch {
+fn to_page_batch(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> PageBatch {
     PageBatch { batch, function: spec.label().into(), parent }
 }
 
-fn bytes_of(stretch: &Stretch) -> usize {
+fn estimated_bytes(stretch: &Stretch) -> usize {
     let on: usize = stretch.pauses.iter().map(|pause| pause.awaited.len() + 1).sum();
-    STRETCH_BYTES + EDGE_BYTES * (stretch.edges.len() + on)
+    STRETCH_OVERHEAD_BYTES + EDGE_BYTES * (stretch.edges.len() + on)
 }

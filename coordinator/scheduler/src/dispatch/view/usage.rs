@@ -31,8 +31,8 @@ const FUNCTIONS_PER_JOB_MAX: usize = 64;
 const FUNCTIONS_SHOWN_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Usages {
-    workers: BTreeMap<WorkerId, UsageReport>,
+pub(in crate::dispatch) struct UsageTracker {
+    worker_reports: BTreeMap<WorkerId, UsageReport>,
     functions: BTreeMap<JobId, BTreeMap<String, FunctionUsage>>,
     /// The jobs whose programs were told of a straggler.
     warned_jobs: BTreeSet<JobId>,
@@ -40,23 +40,23 @@ pub(in crate::dispatch) struct Usages {
 
 #[derive(Debug)]
 struct UsageReport {
-    at: Instant,
+    received_at: Instant,
     load: Load,
     tasks: Vec<TaskSample>,
 }
 
-impl Usages {
-    pub(in crate::dispatch) fn note_running(
+impl UsageTracker {
+    pub(in crate::dispatch) fn record_worker_report(
         &mut self,
         now: Instant,
         worker: WorkerId,
         load: Load,
         tasks: Vec<TaskSample>,
     ) {
-        self.workers.insert(worker, UsageReport { at: now, load, tasks });
+        self.worker_reports.insert(worker, UsageReport { received_at: now, load, tasks });
     }
 
-    pub(in crate::dispatch) fn note_used(
+    pub(in crate::dispatch) fn add_function_usage(
         &mut self,
         state: &State,
         all: &[(JobId, String, FunctionUsage)],
@@ -81,12 +81,12 @@ impl Usages {
     pub(in crate::dispatch) fn forget_job(&mut self, now: Instant, job: JobId) {
         self.functions.remove(&job);
         self.warned_jobs.remove(&job);
-        self.workers.retain(|_, list| now < list.at + REPORT_TTL);
+        self.worker_reports.retain(|_, report| now < report.received_at + REPORT_TTL);
     }
 
     fn fresh_reports(&self, now: Instant) -> impl Iterator<Item = (WorkerId, &UsageReport)> {
-        let fresh = self.workers.iter().filter(move |(_, list)| now < list.at + REPORT_TTL);
-        fresh.map(|(id, list)| (*id, list))
+        let fresh = self.worker_reports.iter().filter(move |(_, report)| now < report.received_at + REPORT_TTL);
+        fresh.map(|(id, report)| (*id, report))
     }
 }
 
@@ -96,26 +96,26 @@ pub(in crate::dispatch) struct Straggler {
     pub(in crate::dispatch) job: JobId,
     pub(in crate::dispatch) task: TaskId,
     pub(in crate::dispatch) attempt: AttemptId,
-    pub(in crate::dispatch) call: String,
+    pub(in crate::dispatch) call_text: String,
     pub(in crate::dispatch) age_ms: u64,
     /// The mean run time of the task's peers.
-    pub(in crate::dispatch) peers_us: u64,
+    pub(in crate::dispatch) peer_mean_us: u64,
 }
 
 /// A task that a worker has reported as running, and that has not ended since.
 struct OpenTask<'a> {
     job: JobId,
     worker: WorkerId,
-    running: &'a TaskSample,
+    sample: &'a TaskSample,
     /// The age of the report that lists the task.
     report_age_ms: u64,
     /// The mean run time of the task's peers, if the task is a straggler.
-    peers_us: Option<u64>,
+    peer_mean_us: Option<u64>,
 }
 
 impl OpenTask<'_> {
     const fn age_ms(&self) -> u64 {
-        self.running.age_ms.saturating_add(self.report_age_ms)
+        self.sample.age_ms.saturating_add(self.report_age_ms)
     }
 }
 
@@ -123,7 +123,7 @@ impl Dispatcher {
     /// What workers use now, and what the functions of unfinished jobs have used.
     pub fn usage(&self, now: Instant, state: &State) -> Usage {
         let workers =
-            self.usages.fresh_reports(now).map(|(id, list)| (id, state.worker_name(id), list.load));
+            self.usages.fresh_reports(now).map(|(id, report)| (id, state.worker_name(id), report.load));
         let functions = self.usages.functions.iter().rev().flat_map(|(job, all)| {
             all.iter().map(|(function, used)| (*job, function.clone(), *used))
         });
@@ -134,37 +134,37 @@ impl Dispatcher {
     }
 
     /// What the functions of a job have used.
-    pub fn used_by(&self, job: JobId) -> Vec<(String, FunctionUsage)> {
+    pub fn function_usage(&self, job: JobId) -> Vec<(String, FunctionUsage)> {
         self.usages.functions.get(&job).cloned().into_iter().flatten().collect()
     }
 
     /// The running tasks of a job.
     pub fn running_tasks(&self, now: Instant, state: &State, job: JobId) -> RunningTasks {
         let mut all: Vec<OpenTask<'_>> =
-            self.open_tasks(now, state).filter(|one| one.job == job).collect();
-        all.sort_by_key(|one| Reverse(one.age_ms()));
-        let tasks = all.iter().take(TASKS_SHOWN_MAX).map(|one| {
-            let TaskSample { call, stack, .. } = one.running;
+            self.open_tasks(now, state).filter(|open_task| open_task.job == job).collect();
+        all.sort_by_key(|open_task| Reverse(open_task.age_ms()));
+        let tasks = all.iter().take(TASKS_SHOWN_MAX).map(|open_task| {
+            let TaskSample { call, stack, .. } = open_task.sample;
             let stack = stack
                 .clone()
-                .map(|(age_ms, text)| (age_ms.saturating_add(one.report_age_ms), text));
+                .map(|(age_ms, text)| (age_ms.saturating_add(open_task.report_age_ms), text));
             let sample = TaskSample {
                 call: truncate_text(call),
-                age_ms: one.age_ms(),
+                age_ms: open_task.age_ms(),
                 stack,
-                ..*one.running
+                ..*open_task.sample
             };
-            RunningTaskView { sample, worker: state.worker_name(one.worker), peer_run_us: one.peers_us }
+            RunningTaskView { sample, worker: state.worker_name(open_task.worker), peer_run_us: open_task.peer_mean_us }
         });
         RunningTasks { tasks: tasks.collect(), is_truncated: all.len() >= TASKS_SHOWN_MAX }
     }
 
     /// For each job with a straggler, the age of the oldest in milliseconds.
-    pub fn stragglers(&self, now: Instant, state: &State) -> BTreeMap<JobId, u64> {
+    pub fn oldest_straggler_ages(&self, now: Instant, state: &State) -> BTreeMap<JobId, u64> {
         let mut oldest = BTreeMap::new();
-        for one in self.open_tasks(now, state).filter(|one| one.peers_us.is_some()) {
-            let age_ms = oldest.entry(one.job).or_insert(0);
-            *age_ms = one.age_ms().max(*age_ms);
+        for open_task in self.open_tasks(now, state).filter(|open_task| open_task.peer_mean_us.is_some()) {
+            let age_ms = oldest.entry(open_task.job).or_insert(0);
+            *age_ms = open_task.age_ms().max(*age_ms);
         }
         oldest
     }
@@ -176,18 +176,18 @@ impl Dispatcher {
         state: &'a State,
         worker: WorkerId,
     ) -> impl Iterator<Item = Straggler> {
-        let listed = self.usages.workers.get(&worker).into_iter();
-        listed.flat_map(move |list| self.open_tasks_in(now, state, worker, list)).filter_map(
-            |one| {
-                let TaskSample { task, attempt, age_ms, .. } = *one.running;
-                let peers_us = one.peers_us?;
+        let listed = self.usages.worker_reports.get(&worker).into_iter();
+        listed.flat_map(move |report| self.open_tasks_in(now, state, worker, report)).filter_map(
+            |open_task| {
+                let TaskSample { task, attempt, age_ms, .. } = *open_task.sample;
+                let peer_mean_us = open_task.peer_mean_us?;
                 Some(Straggler {
-                    job: one.job,
+                    job: open_task.job,
                     task,
                     attempt,
-                    call: one.running.call.clone(),
+                    call_text: open_task.sample.call.clone(),
                     age_ms,
-                    peers_us,
+                    peer_mean_us,
                 })
             },
         )
@@ -195,14 +195,14 @@ impl Dispatcher {
 
     /// How many attempts of a job run a straggler. `None` if any of the job's running tasks is not
     /// a straggler.
-    pub(in crate::dispatch) fn straggling_ranges(
+    pub(in crate::dispatch) fn straggling_attempt_count(
         &self,
         now: Instant,
         state: &State,
         job: JobId,
     ) -> Option<usize> {
-        let theirs = self.open_tasks(now, state).filter(|one| one.job == job);
-        let attempts = theirs.map(|one| one.peers_us.and(Some(one.running.attempt)));
+        let theirs = self.open_tasks(now, state).filter(|open_task| open_task.job == job);
+        let attempts = theirs.map(|open_task| open_task.peer_mean_us.and(Some(open_task.sample.attempt)));
         Some(attempts.collect::<Option<BTreeSet<_>>>()?.len())
     }
 
@@ -213,7 +213,7 @@ impl Dispatcher {
     ) -> impl Iterator<Item = OpenTask<'a>> {
         self.usages
             .fresh_reports(now)
-            .flat_map(move |(worker, list)| self.open_tasks_in(now, state, worker, list))
+            .flat_map(move |(worker, report)| self.open_tasks_in(now, state, worker, report))
     }
 
     fn open_tasks_in<'a>(
@@ -221,30 +221,30 @@ impl Dispatcher {
         now: Instant,
         state: &'a State,
         worker: WorkerId,
-        list: &'a UsageReport,
+        report: &'a UsageReport,
     ) -> impl Iterator<Item = OpenTask<'a>> {
-        list.tasks.iter().filter_map(move |running| {
-            let attempt = self.attempts.get(&running.attempt).filter(|attempt| {
-                let index = running.task.index;
+        report.tasks.iter().filter_map(move |sample| {
+            let attempt = self.attempts.get(&sample.attempt).filter(|attempt| {
+                let index = sample.task.index;
                 attempt.worker == worker
                     && attempt.open.contains(index)
                     && !attempt.blocked.contains(index)
             })?;
             let batch = state.batches.get(&attempt.batch)?;
-            let measured = self.backlog.cost(state, attempt.batch, batch).task_ns;
+            let measured = self.backlog.estimated_cost(state, attempt.batch, batch).task_ns;
             // The peers may have ended under an earlier leader. Then a needless copy is better than
             // a job that hangs. A call that a task submits is a batch of its own, which does not
             // show its peers.
-            let is_inherited_single_call = batch.tasks == 1 && running.attempt.term < self.term();
+            let is_inherited_single_call = batch.task_count == 1 && sample.attempt.term < self.term();
             let may_have_peers = batch.ended_count() > 0 || is_inherited_single_call;
             let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);
-            let peers_us = measured.or(unmeasured).map(|ns| ns / 1000);
+            let peer_mean_us = measured.or(unmeasured).map(|ns| ns / 1000);
             // The report's own age does not count: the task may have ended, with its outcome on the
             // way.
             let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_FACTOR);
-            let peers_us = peers_us.filter(|us| running.age_ms >= least_ms(*us));
-            let report_age_ms = now.since(list.at).as_millis() as u64;
-            Some(OpenTask { job: attempt.job, worker, running, report_age_ms, peers_us })
+            let peer_mean_us = peer_mean_us.filter(|us| sample.age_ms >= least_ms(*us));
+            let report_age_ms = now.since(report.received_at).as_millis() as u64;
+            Some(OpenTask { job: attempt.job, worker, sample, report_age_ms, peer_mean_us })
         })
     }
 }

@@ -18,7 +18,7 @@ impl Workers {
 
     /// Notes that a worker may lack a batch's shared part.
     pub(in crate::dispatch) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
-        if let Some(is_sent) = self.by_id.get_mut(&id).and_then(|it| it.batches.get_mut(&batch)) {
+        if let Some(is_sent) = self.by_id.get_mut(&id).and_then(|it| it.held_batches.get_mut(&batch)) {
             *is_sent = false;
         }
     }
@@ -35,7 +35,7 @@ impl Workers {
         for &batch in all {
             match state.batches.contains_key(&batch) {
                 true => _ = self.add_holder(id, batch),
-                false => self.order(id, Order::Forget { batch }),
+                false => self.queue_order(id, Order::Forget { batch }),
             }
         }
     }
@@ -43,7 +43,7 @@ impl Workers {
     /// Lists a worker as a holder of a batch. Returns the flag that says whether it has the batch's
     /// shared part.
     fn add_holder(&mut self, id: WorkerId, batch: BatchId) -> Option<&mut bool> {
-        Some(self.by_id.get_mut(&id)?.batches.entry(batch).or_insert_with(|| {
+        Some(self.by_id.get_mut(&id)?.held_batches.entry(batch).or_insert_with(|| {
             self.batch_holders.entry(batch).or_default().push(id);
             false
         }))
@@ -52,7 +52,7 @@ impl Workers {
     /// Removes a worker from the holders of all batches, because its registration has ended.
     pub(super) fn remove_holder(&mut self, id: WorkerId) {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
-        for batch in core::mem::take(&mut worker.batches).keys() {
+        for batch in core::mem::take(&mut worker.held_batches).keys() {
             let Some(holders) = self.batch_holders.get_mut(batch) else { continue };
             holders.retain(|holder| *holder != id);
             if holders.is_empty() {
@@ -64,7 +64,7 @@ impl Workers {
     /// Tells workers that the client has fetched the results of `tasks`.
     pub(in crate::dispatch) fn notify_fetched(&mut self, batch: BatchId, tasks: &[TaskRange]) {
         for id in self.batch_holders.get(&batch).cloned().unwrap_or_default() {
-            self.order(id, Order::Fetched { batch, tasks: tasks.to_vec() });
+            self.queue_order(id, Order::Fetched { batch, tasks: tasks.to_vec() });
         }
     }
 
@@ -72,9 +72,9 @@ impl Workers {
     pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
         for id in self.batch_holders.remove(&batch).unwrap_or_default() {
             if let Some(worker) = self.by_id.get_mut(&id) {
-                worker.batches.remove(&batch);
+                worker.held_batches.remove(&batch);
             }
-            self.order(id, Order::Forget { batch });
+            self.queue_order(id, Order::Forget { batch });
         }
     }
 }

@@ -21,10 +21,10 @@ pub(in crate::dispatch) struct ClassId(u32);
 /// What the tasks of a class need, and which workers can ever hold one.
 #[derive(Debug)]
 pub(in crate::dispatch) struct Class {
-    pub(in crate::dispatch) need: Resources,
+    pub(in crate::dispatch) required_resources: Resources,
     pub(in crate::dispatch) program: Program,
     /// Suitable workers with their loads, least loaded first.
-    pub(in crate::dispatch) eligible: BTreeSet<(u32, WorkerId)>,
+    pub(in crate::dispatch) eligible_workers: BTreeSet<(u32, WorkerId)>,
     unplaceable_since: Option<Instant>,
 }
 
@@ -34,7 +34,7 @@ impl Class {
         &self,
         load: u32,
     ) -> impl Iterator<Item = WorkerId> + '_ {
-        self.eligible.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
+        self.eligible_workers.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
     }
 }
 
@@ -42,7 +42,7 @@ impl Class {
 #[derive(Debug, Default)]
 pub(super) struct Classes {
     pub(super) by_id: SortedMap<ClassId, Class>,
-    by_need: SortedMap<(ProgramId, Resources), ClassId>,
+    by_requirements: SortedMap<(ProgramId, Resources), ClassId>,
     next_id: u32,
 }
 
@@ -50,8 +50,8 @@ impl Classes {
     /// Adds a worker to the classes that it suits.
     pub(super) fn add_worker(&mut self, id: WorkerId, worker: &Worker) {
         for class in self.by_id.values_mut() {
-            if worker.can_run(&class.need, &class.program) {
-                class.eligible.insert((worker.load(), id));
+            if worker.can_run(&class.required_resources, &class.program) {
+                class.eligible_workers.insert((worker.load(), id));
             }
         }
     }
@@ -59,7 +59,7 @@ impl Classes {
     /// Removes a worker from all classes.
     pub(super) fn remove_worker(&mut self, worker: WorkerId, load: u32) {
         for class in self.by_id.values_mut() {
-            class.eligible.remove(&(load, worker));
+            class.eligible_workers.remove(&(load, worker));
         }
     }
 
@@ -69,8 +69,8 @@ impl Classes {
             return;
         }
         for class in self.by_id.values_mut() {
-            if class.eligible.remove(&(old, worker)) {
-                class.eligible.insert((new, worker));
+            if class.eligible_workers.remove(&(old, worker)) {
+                class.eligible_workers.insert((new, worker));
             }
         }
     }
@@ -78,26 +78,26 @@ impl Classes {
 
 impl Workers {
     /// The class of a batch's tasks. A new one gets every suitable worker.
-    pub(in crate::dispatch) fn class_of(&mut self, job: &Job, policy: &Policy) -> ClassId {
+    pub(in crate::dispatch) fn intern_class(&mut self, job: &Job, policy: &Policy) -> ClassId {
         let program = &job.program;
         let need = &policy.resources;
-        if let Some(id) = self.known_class(program, need) {
+        if let Some(id) = self.find_class(program, need) {
             return id;
         }
         let mut class = Class {
-            need: need.clone(),
+            required_resources: need.clone(),
             program: program.clone(),
-            eligible: BTreeSet::new(),
+            eligible_workers: BTreeSet::new(),
             unplaceable_since: None,
         };
         let able = self
             .by_id
             .iter()
             .filter(|(_, worker)| worker.is_usable() && worker.can_run(need, program));
-        class.eligible.extend(able.map(|(id, worker)| (worker.load(), *id)));
+        class.eligible_workers.extend(able.map(|(id, worker)| (worker.load(), *id)));
         let id = ClassId(self.classes.next_id);
         self.classes.next_id += 1;
-        self.classes.by_need.insert((program.id, need.clone()), id);
+        self.classes.by_requirements.insert((program.id, need.clone()), id);
         self.classes.by_id.insert(id, class);
         id
     }
@@ -111,7 +111,7 @@ impl Workers {
     }
 
     /// Since when tasks of a class have been queued that no present worker can run.
-    pub(in crate::dispatch) fn unplaceable_since(
+    pub(in crate::dispatch) fn unplaceable_since_mut(
         &mut self,
         id: ClassId,
     ) -> Option<&mut Option<Instant>> {
@@ -119,20 +119,20 @@ impl Workers {
     }
 
     /// The class of `need` and `program`, if it exists.
-    pub(in crate::dispatch) fn known_class(
+    pub(in crate::dispatch) fn find_class(
         &self,
         program: &Program,
         need: &Resources,
     ) -> Option<ClassId> {
-        self.classes.by_need.get(&(program.id, need.clone())).copied()
+        self.classes.by_requirements.get(&(program.id, need.clone())).copied()
     }
 
     /// Forgets the classes of programs that no job runs any more.
     pub(in crate::dispatch) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
         let gone: Vec<(ProgramId, Resources)> =
-            self.classes.by_need.keys().filter(|(program, _)| !used(program)).cloned().collect();
+            self.classes.by_requirements.keys().filter(|(program, _)| !used(program)).cloned().collect();
         for key in gone {
-            if let Some(id) = self.classes.by_need.remove(&key) {
+            if let Some(id) = self.classes.by_requirements.remove(&key) {
                 self.classes.by_id.remove(&id);
             }
         }

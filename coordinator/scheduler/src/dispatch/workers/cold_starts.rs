@@ -17,7 +17,7 @@ impl Worker {
     /// The occupied slots, without those that other jobs lend to `job`.
     pub(in crate::dispatch) fn slots_held(&self, job: Option<JobId>) -> u32 {
         let others = self.lent_slots.iter().filter(|(by, _)| job.is_some_and(|job| job != **by));
-        self.held.cpus.saturating_sub(others.map(|(_, slots)| *slots).sum())
+        self.occupied.cpus.saturating_sub(others.map(|(_, slots)| *slots).sum())
     }
 }
 
@@ -29,11 +29,11 @@ impl Workers {
         for attempt in all.iter().filter_map(|attempt| attempts.get(attempt)) {
             if attempt.worker == id && attempt.occupies_slots() {
                 let slots = lent.entry(attempt.job).or_insert(0);
-                *slots = slots.saturating_add(attempt.need.cpus).min(worker.held.cpus);
+                *slots = slots.saturating_add(attempt.required_resources.cpus).min(worker.occupied.cpus);
             }
         }
         worker.lent_slots = lent;
-        worker.starting = all.iter().copied().collect();
+        worker.starting_attempts = all.iter().copied().collect();
         self.slot_lenders.insert(id);
     }
 
@@ -42,7 +42,7 @@ impl Workers {
             && let Some(worker) = self.by_id.get_mut(&id)
         {
             worker.lent_slots.clear();
-            worker.starting.clear();
+            worker.starting_attempts.clear();
         }
     }
 
@@ -56,7 +56,7 @@ impl Workers {
 
     /// Whether an attempt waits for a start on a cold worker, while others are warm.
     pub(in crate::dispatch) fn is_cold_starting(&self, id: AttemptId, attempt: &Attempt) -> bool {
-        self.get(&attempt.worker).is_some_and(|worker| worker.starting.contains(&id))
+        self.get(&attempt.worker).is_some_and(|worker| worker.starting_attempts.contains(&id))
             && self
                 .warm_by_job
                 .get(&attempt.job)
@@ -71,7 +71,7 @@ impl Workers {
     ) -> impl Iterator<Item = WorkerId> {
         self.class(class).zip(self.warm_by_job.get(&job)).into_iter().flat_map(
             move |(class, warm)| {
-                let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
+                let is_idle = |worker: &Worker| worker.is_idle_for(&class.required_resources, None);
                 let warm = class.workers_below_load(FULL_LOAD).filter(|id| warm.contains(id));
                 warm.filter(move |id| self.get(id).is_some_and(is_idle))
             },
@@ -79,21 +79,21 @@ impl Workers {
     }
 
     /// The workers on which some job lends slots.
-    pub(in crate::dispatch) fn lenders(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
+    pub(in crate::dispatch) fn with_lent_slots(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
         self.slot_lenders
             .iter()
             .filter_map(|id| Some((*id, self.get(id).filter(|one| one.is_usable())?)))
     }
 
     /// Whether ranges of `job` wait for a start on some worker.
-    pub(in crate::dispatch) fn is_starting(&self, job: JobId) -> bool {
-        self.lenders().any(|(_, worker)| worker.lent_slots.contains_key(&job))
+    pub(in crate::dispatch) fn is_job_starting(&self, job: JobId) -> bool {
+        self.with_lent_slots().any(|(_, worker)| worker.lent_slots.contains_key(&job))
     }
 
     /// A worker that could start a task of `job` at once on lent slots.
-    pub(in crate::dispatch) fn idle_lender(&self, class: ClassId, job: JobId) -> Option<WorkerId> {
+    pub(in crate::dispatch) fn find_idle_lent_slot(&self, class: ClassId, job: JobId) -> Option<WorkerId> {
         let class = self.class(class)?;
-        let mut able = self.lenders().filter(|(_, one)| one.can_run(&class.need, &class.program));
-        able.find(|(_, worker)| worker.is_idle_for(&class.need, Some(job))).map(|(id, _)| id)
+        let mut able = self.with_lent_slots().filter(|(_, one)| one.can_run(&class.required_resources, &class.program));
+        able.find(|(_, worker)| worker.is_idle_for(&class.required_resources, Some(job))).map(|(id, _)| id)
     }
 }

@@ -27,7 +27,7 @@ const REINSTATEMENT_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct BadDisk {
     fault: DiskFault,
     /// The heartbeat with which it was last reported.
-    heartbeat: u64,
+    reported_in_heartbeat: u64,
     reinstated_until: Instant,
 }
 
@@ -45,12 +45,12 @@ impl Workers {
 
     /// Reinstates the quarantined workers that can run a class, if no other worker can. Returns
     /// whether there were any.
-    pub(in crate::dispatch) fn reinstate_for(&mut self, now: Instant, id: ClassId) -> bool {
-        let Some(class) = self.class(id).filter(|class| class.eligible.is_empty()) else {
+    pub(in crate::dispatch) fn reinstate_for_class(&mut self, now: Instant, id: ClassId) -> bool {
+        let Some(class) = self.class(id).filter(|class| class.eligible_workers.is_empty()) else {
             return false;
         };
         let helps =
-            |worker: &Worker| worker.is_quarantined && worker.can_run(&class.need, &class.program);
+            |worker: &Worker| worker.is_quarantined && worker.can_run(&class.required_resources, &class.program);
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
         for id in &all {
             self.reinstate(now, *id);
@@ -90,19 +90,19 @@ impl Dispatcher {
             let reinstated_until =
                 worker.bad_disk.as_ref().map_or(now, |disk| disk.reinstated_until);
             worker.bad_disk =
-                Some(BadDisk { fault, heartbeat: worker.last_heartbeat, reinstated_until });
+                Some(BadDisk { fault, reported_in_heartbeat: worker.last_heartbeat_number, reinstated_until });
             worker.is_quarantined = has_others && reinstated_until <= now;
         });
         if self.workers.get(&id).is_some_and(|worker| worker.is_quarantined) {
-            self.retract_from(now, state, id, None);
+            self.retract_movable_tasks(now, state, id, None);
         }
     }
 
     /// Forgets a fault that the worker has stopped reporting.
     pub(super) fn expire_disk_fault(&mut self, id: WorkerId) {
         let is_over = |worker: &Worker| {
-            let last = worker.bad_disk.as_ref().map(|disk| disk.heartbeat);
-            last.is_some_and(|last| last + FAULT_EXPIRY_HEARTBEATS < worker.last_heartbeat)
+            let last = worker.bad_disk.as_ref().map(|disk| disk.reported_in_heartbeat);
+            last.is_some_and(|last| last + FAULT_EXPIRY_HEARTBEATS < worker.last_heartbeat_number)
         };
         if self.workers.get(&id).is_some_and(is_over) {
             self.workers

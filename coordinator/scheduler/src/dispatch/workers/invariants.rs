@@ -22,9 +22,9 @@ impl Workers {
             if attempt.blocked.iter().any(|range| !attempt.open.covers(range)) {
                 return violated("what is blocked is open", format!("attempt {id}"));
             }
-            if attempt.hold != attempt.expected_hold() {
+            if attempt.resource_hold != attempt.expected_hold() {
                 let what =
-                    format!("attempt {id}: {:?}, not {:?}", attempt.hold, attempt.expected_hold());
+                    format!("attempt {id}: {:?}, not {:?}", attempt.resource_hold, attempt.expected_hold());
                 return violated("a range occupies a slot unless all of it waits", what);
             }
             let long = long.entry(attempt.worker).or_insert(0);
@@ -32,24 +32,24 @@ impl Workers {
             sums.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held_resources());
         }
         for (id, worker) in self.iter() {
-            if worker.long_ranges != long.remove(id).unwrap_or(0) {
-                let what = format!("worker {id}: books say {}", worker.long_ranges);
+            if worker.long_running_ranges != long.remove(id).unwrap_or(0) {
+                let what = format!("worker {id}: books say {}", worker.long_running_ranges);
                 return violated("a worker's long ranges are counted", what);
             }
             let sum = sums.remove(id).unwrap_or(Resources::cpus(0));
-            if without_zero_counts(&sum) != without_zero_counts(&worker.held) {
-                let what = format!("worker {id} holds {sum:?}, books say {:?}", worker.held);
+            if without_zero_counts(&sum) != without_zero_counts(&worker.occupied) {
+                let what = format!("worker {id} holds {sum:?}, books say {:?}", worker.occupied);
                 return violated("a worker's load is the sum of its ranges", what);
             }
             let custom = Resources { custom: sum.custom.clone(), ..Resources::cpus(0) };
-            if let Some((name, held, there)) = custom.missing(&worker.total) {
+            if let Some((name, held, there)) = custom.missing(&worker.capacity) {
                 let what = format!("worker {id}: {held} {name} of {there}");
                 return violated("a custom resource is not given out twice", what);
             }
             for (number, class) in self.classes() {
-                let listed = class.eligible.iter().filter(|(_, worker)| worker == id).count();
-                let able = worker.is_usable() && worker.can_run(&class.need, &class.program);
-                let there = class.eligible.contains(&(worker.load(), *id));
+                let listed = class.eligible_workers.iter().filter(|(_, worker)| worker == id).count();
+                let able = worker.is_usable() && worker.can_run(&class.required_resources, &class.program);
+                let there = class.eligible_workers.contains(&(worker.load(), *id));
                 if listed != usize::from(able) || able != there {
                     let what = format!(
                         "worker {id} in class {number:?}: {listed} times, load {}",
@@ -59,9 +59,9 @@ impl Workers {
                 }
             }
         }
-        let holds = |batch, id| self.get(id).is_some_and(|it| it.batches.contains_key(batch));
+        let holds = |batch, id| self.get(id).is_some_and(|it| it.held_batches.contains_key(batch));
         let listed: usize = self.batch_holders.values().map(|ids| ids.len()).sum();
-        if listed != self.values().map(|worker| worker.batches.len()).sum()
+        if listed != self.values().map(|worker| worker.held_batches.len()).sum()
             || self.batch_holders.iter().any(|(batch, ids)| !ids.iter().all(|id| holds(batch, id)))
         {
             return violated(
@@ -70,7 +70,7 @@ impl Workers {
             );
         }
         let slots: u32 =
-            self.values().filter(|worker| worker.is_usable()).map(|w| w.total.cpus).sum();
+            self.values().filter(|worker| worker.is_usable()).map(|w| w.capacity.cpus).sum();
         if slots != self.slots() {
             return violated(
                 "slots are those of usable workers",
@@ -78,7 +78,7 @@ impl Workers {
             );
         }
         let idle = self.values().filter(|worker| worker.is_usable());
-        let idle: u32 = idle.map(|w| w.total.cpus.saturating_sub(w.held.cpus)).sum();
+        let idle: u32 = idle.map(|w| w.capacity.cpus.saturating_sub(w.occupied.cpus)).sum();
         if idle != self.idle_slots() {
             let what = format!("{idle}, not {}", self.idle_slots());
             return violated("idle slots are what nothing occupies of usable workers", what);

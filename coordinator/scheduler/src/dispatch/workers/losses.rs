@@ -14,7 +14,7 @@ use allhands_common::wire::admin::WorkerLoss;
 use allhands_common::wire::worker::InventoryEntry;
 
 use super::Workers;
-use crate::dispatch::attempts::UNSENT;
+use crate::dispatch::attempts::NOT_YET_SENT;
 use crate::dispatch::attempts::report::ReportOrigin;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::FULL_RANGE;
@@ -22,30 +22,30 @@ use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, Command, RerunReason, State};
 
 /// Number of lost workers that are remembered for display.
-const LOST_MAX: usize = 256;
+const LOST_WORKERS_MAX: usize = 256;
 
 /// A worker that was lost and has not come back, for display.
 #[derive(Debug)]
 pub(in crate::dispatch) struct LostWorker {
     pub(in crate::dispatch) name: String,
     pub(in crate::dispatch) resources: Resources,
-    pub(in crate::dispatch) at: Instant,
+    pub(in crate::dispatch) lost_at: Instant,
     /// Whether it was still connected.
-    pub(in crate::dispatch) silent: bool,
+    pub(in crate::dispatch) was_connected: bool,
 }
 
 impl LostWorker {
     pub(in crate::dispatch) fn view(&self, now: Instant) -> WorkerLoss {
-        let ago_ms = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
-        WorkerLoss { ago_ms, silent: self.silent }
+        let ago_ms = u64::try_from(now.since(self.lost_at).as_millis()).unwrap_or(u64::MAX);
+        WorkerLoss { ago_ms, silent: self.was_connected }
     }
 }
 
 impl Workers {
     pub(super) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
         self.lost.insert(id, lost);
-        if self.lost.len() > LOST_MAX {
-            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.at).map(|(id, _)| *id);
+        if self.lost.len() > LOST_WORKERS_MAX {
+            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.lost_at).map(|(id, _)| *id);
             oldest.and_then(|id| self.lost.remove(&id));
         }
     }
@@ -75,15 +75,15 @@ impl Dispatcher {
         // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
             let name = worker.name.clone();
-            let resources = worker.total.clone();
-            self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
+            let resources = worker.capacity.clone();
+            self.workers.note_loss(id, LostWorker { name, resources, lost_at: now, was_connected: connected });
         }
-        self.workers.update(id, |worker| worker.present = false);
+        self.workers.update(id, |worker| worker.is_present = false);
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.is_declared_lost = true;
         worker.drop_orders();
         worker.outcomes_in_flight.clear();
-        for is_sent in worker.batches.values_mut() {
+        for is_sent in worker.held_batches.values_mut() {
             *is_sent = false;
         }
         out.push(Action::Propose(Command::LeaveWorker { worker: id }));
@@ -114,7 +114,7 @@ impl Dispatcher {
         if self.workers.get(&id).is_some_and(|worker| worker.is_declared_lost) {
             self.forget_worker(id);
         }
-        self.workers.update(id, |worker| worker.present = false);
+        self.workers.update(id, |worker| worker.is_present = false);
         self.blob_handler().on_replica_disconnected(id);
     }
 
@@ -132,19 +132,19 @@ impl Dispatcher {
         worker.is_declared_lost = false;
         out.push(Action::Propose(Command::JoinWorker {
             worker: id,
-            boot: worker.boot,
+            boot: worker.boot_id,
             name: worker.name.clone(),
-            resources: worker.total.clone(),
+            resources: worker.capacity.clone(),
         }));
-        self.workers.update(id, |worker| worker.present = true);
+        self.workers.update(id, |worker| worker.is_present = true);
         self.workers.flush_delayed_orders(id);
-        self.timers.set(now + self.config.worker_timeout, Timer::Worker(id));
+        self.timers.set(now + self.config.worker_timeout, Timer::WorkerTimeout(id));
         // The worker has already reported its unacknowledged outcomes, and will not repeat them.
         let open: Vec<InventoryEntry> = held
             .iter()
             .map(|held| InventoryEntry { unacknowledged: Vec::new(), ..held.clone() })
             .collect();
-        self.attempt_handler(now, state).adopt(id, &open);
+        self.attempt_handler(now, state).adopt_reported_attempts(id, &open);
         self.blob_handler().reinstate_store(id, out);
         self.clients.announce_slots(self.workers.slots(), out);
     }
@@ -153,10 +153,10 @@ impl Dispatcher {
 impl AttemptHandler<'_> {
     /// Gives up an attempt. Outcomes that it has already reported are still committed.
     fn abandon_attempt(&mut self, id: AttemptId, out: &mut Vec<Action>) {
-        self.forget_originals(id, FULL_RANGE);
+        self.forget_original_runs(id, FULL_RANGE);
         let Some(attempt) = self.attempts.get(&id) else { return };
         let origin = ReportOrigin { batch: attempt.batch, attempt: id, worker: attempt.worker };
-        let unsent = attempt.sent_in_message == UNSENT;
+        let unsent = attempt.sent_in_message == NOT_YET_SENT;
         let blocked = attempt.blocked.clone();
         let mut open: Vec<TaskRange> = blocked.iter().collect();
         for range in attempt.open.iter() {
@@ -164,22 +164,22 @@ impl AttemptHandler<'_> {
         }
         let unreported: Vec<TaskRange> = attempt.unreported.iter().collect();
         for range in open.iter().chain(&unreported) {
-            self.withdraw(id, *range, false);
+            self.remove_from_attempt(id, *range, false);
         }
         self.workers.remove_attempt(origin.worker, id);
-        let Some(batch) = self.state.batches.get(&origin.batch).filter(|b| b.stopped().is_none())
+        let Some(batch) = self.state.batches.get(&origin.batch).filter(|b| b.stop_reason().is_none())
         else {
             return;
         };
         if unsent {
             for range in &open {
-                self.put_back_unstarted(origin, *range, out);
+                self.requeue_unstarted(origin, *range, out);
             }
             return;
         }
         if !batch.spec.policy.idempotent {
             for range in open.iter().chain(&unreported) {
-                self.fail(origin, *range, Cause::Abandoned, out);
+                self.propose_failure(origin, *range, Cause::Abandoned, out);
             }
             return;
         }
@@ -196,7 +196,7 @@ impl AttemptHandler<'_> {
         // Only a running task can have caused the loss. The range's progress is unknown, so its
         // first task is charged.
         if let Some(first) = rest.next() {
-            self.charge_loss(origin, first.start, out);
+            self.count_loss_against_task(origin, first.start, out);
             self.task_handler()
                 .return_to_pending(origin.batch, TaskRange::new(first.start + 1, first.end));
         }
@@ -205,14 +205,14 @@ impl AttemptHandler<'_> {
         }
     }
 
-    fn charge_loss(&mut self, origin: ReportOrigin, index: u32, out: &mut Vec<Action>) {
+    fn count_loss_against_task(&mut self, origin: ReportOrigin, index: u32, out: &mut Vec<Action>) {
         let batch_state = self.state.batches.get(&origin.batch);
-        let losses = batch_state.map_or(0, |batch| batch.try_counts(index).losses);
+        let losses = batch_state.map_or(0, |batch| batch.try_counts(index).worker_losses);
         if losses + 1 > WORKER_LOSSES_MAX {
             let range = TaskRange::new(index, index + 1);
-            self.fail(origin, range, Cause::Lost { workers: losses + 1 }, out);
+            self.propose_failure(origin, range, Cause::Lost { workers: losses + 1 }, out);
         } else {
-            self.charge(origin, index, RerunReason::WorkerLost, 0, out);
+            self.propose_retry(origin, index, RerunReason::WorkerLost, 0, out);
         }
     }
 }

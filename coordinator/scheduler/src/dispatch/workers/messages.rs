@@ -11,11 +11,11 @@ use allhands_common::wire::worker::{FromWorker, InventoryEntry};
 
 use crate::dispatch::attempts::cancel;
 use crate::dispatch::clients::refusal_reason;
-use crate::dispatch::{Dispatcher, cancelled};
+use crate::dispatch::{Dispatcher, cancellation_error};
 use crate::{Action, Command, Requester, State};
 
 impl Dispatcher {
-    pub(in crate::dispatch) fn handle_worker(
+    pub(in crate::dispatch) fn handle_worker_message(
         &mut self,
         now: Instant,
         state: &State,
@@ -87,18 +87,18 @@ impl Dispatcher {
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
                         Measurement::Disk(fault) => self.note_disk_fault(now, state, id, fault),
                         Measurement::Paths(paths) => {
-                            self.workers.update(id, |worker| worker.paths = Some(paths));
+                            self.workers.update(id, |worker| worker.path_mode = Some(paths));
                         }
                         Measurement::Slots(slots) => {
-                            self.workers.update_capabilities(id, |it| it.total.cpus = slots.max(1));
+                            self.workers.update_capabilities(id, |it| it.capacity.cpus = slots.max(1));
                             self.clients.announce_slots(self.workers.slots(), out);
                         }
                         Measurement::MemoryNeeds(needs) => {
                             self.record_memory_needs(now, id, &needs);
                         }
-                        Measurement::ResourcesUsed(used) => self.usages.note_used(state, &used),
+                        Measurement::ResourcesUsed(used) => self.usages.add_function_usage(state, &used),
                         Measurement::Running(load, tasks) => {
-                            self.usages.note_running(now, id, load, tasks);
+                            self.usages.record_worker_report(now, id, load, tasks);
                             self.handle_stragglers(now, state, id);
                         }
                     }
@@ -121,7 +121,7 @@ impl Dispatcher {
                 cancel::cancel_tasks(state, &owner, batch, tasks, out);
             }
             FromWorker::CancelJob { job, group, reason } => {
-                let failed = cancelled(reason);
+                let failed = cancellation_error(reason);
                 out.push(Action::Propose(match group {
                     Some(group) => Command::CancelGroup { job, group, failed },
                     None => Command::StopJob { job, remaining_failure: failed },
@@ -168,13 +168,13 @@ impl Dispatcher {
         number: u64,
         processed: u64,
     ) -> bool {
-        let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat)
+        let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat_number)
         else {
             return false;
         };
-        worker.last_heartbeat = number;
+        worker.last_heartbeat_number = number;
         if processed
-            < core::mem::replace(&mut worker.last_message_at_heartbeat, worker.last_message)
+            < core::mem::replace(&mut worker.sent_number_at_heartbeat, worker.last_sent_number)
         {
             // The last message may have been lost. An empty one reveals the gap.
             self.workers.mark_for_flush(id);
@@ -204,7 +204,7 @@ impl Dispatcher {
         self.attempt_handler(now, state).stop_all_cancelled(id);
         let has_drained = held.is_empty() && self.workers.is_draining(id);
         if has_drained
-            && state.allows_residents()
+            && state.supports_resident_values()
             && !self.values.holds_unstored_value(&self.workers, id)
         {
             out.push(Action::MayLeave { worker: id });

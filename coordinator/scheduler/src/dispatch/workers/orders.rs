@@ -21,7 +21,7 @@ const ORDER_DELAY: Duration = Duration::from_millis(5);
 const DELAYED_ORDERS_MAX: usize = 64;
 
 /// Weighted size of a short order, whose header takes about 60 bytes. See [`Workers::order_sized`].
-const ORDER_BYTES: usize = 4 * 60;
+const SMALL_ORDER_BYTES: usize = 4 * 60;
 
 /// Whether an order stays queued while its worker is absent. Orders that release data are never
 /// repeated, and must not overtake an order to keep it.
@@ -34,26 +34,26 @@ const fn is_kept_for_absent_worker(order: &Order) -> bool {
 
 impl Workers {
     /// Adds an order to the message that this step sends to a worker.
-    pub(in crate::dispatch) fn order(&mut self, id: WorkerId, order: Order) {
-        self.order_sized(id, order, ORDER_BYTES);
+    pub(in crate::dispatch) fn queue_order(&mut self, id: WorkerId, order: Order) {
+        self.queue_sized_order(id, order, SMALL_ORDER_BYTES);
     }
 
     /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the
     /// head count four times, because a message's head may be only a quarter of its bulk.
-    pub(in crate::dispatch) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
+    pub(in crate::dispatch) fn queue_sized_order(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let worker = self.by_id.get_mut(&id);
         let Some(worker) =
-            worker.filter(|worker| worker.present || is_kept_for_absent_worker(&order))
+            worker.filter(|worker| worker.is_present || is_kept_for_absent_worker(&order))
         else {
             return;
         };
-        if worker.bundle_bytes + bytes > BUNDLE_BYTES_MAX && worker.bundle_bytes > 0 {
-            worker.message_boundaries.push(worker.orders.len());
-            worker.bundle_bytes = 0;
+        if worker.current_message_bytes + bytes > BUNDLE_BYTES_MAX && worker.current_message_bytes > 0 {
+            worker.message_boundaries.push(worker.unsent_orders.len());
+            worker.current_message_bytes = 0;
         }
-        worker.bundle_bytes += bytes;
-        worker.orders.push(order);
-        if !worker.to_flush {
+        worker.current_message_bytes += bytes;
+        worker.unsent_orders.push(order);
+        if !worker.needs_flush {
             self.mark_for_flush(id);
         }
     }
@@ -61,7 +61,7 @@ impl Workers {
     /// Marks a worker so that its orders are flushed at the end of this step.
     pub(super) fn mark_for_flush(&mut self, id: WorkerId) {
         if let Some(worker) = self.by_id.get_mut(&id)
-            && !core::mem::replace(&mut worker.to_flush, true)
+            && !core::mem::replace(&mut worker.needs_flush, true)
         {
             self.to_flush.push(id);
         }
@@ -77,8 +77,8 @@ impl Workers {
     ) {
         for id in self.to_flush.drain(..) {
             let Some(worker) = self.by_id.get_mut(&id) else { continue };
-            worker.to_flush = false;
-            if !worker.present {
+            worker.needs_flush = false;
+            if !worker.is_present {
                 continue;
             }
             let is_deferrable = |order: &Order| {
@@ -87,27 +87,27 @@ impl Workers {
                     Order::Committed { .. } | Order::Forget { .. } | Order::Fetched { .. }
                 )
             };
-            let may_wait = !worker.orders.is_empty()
-                && worker.orders.len() < DELAYED_ORDERS_MAX
-                && worker.orders.iter().all(is_deferrable);
-            let due = *worker.orders_due.get_or_insert(now + ORDER_DELAY);
+            let may_wait = !worker.unsent_orders.is_empty()
+                && worker.unsent_orders.len() < DELAYED_ORDERS_MAX
+                && worker.unsent_orders.iter().all(is_deferrable);
+            let due = *worker.orders_due_at.get_or_insert(now + ORDER_DELAY);
             if may_wait && now < due {
-                timers.set(due, Timer::Orders(id));
+                timers.set(due, Timer::DelayedOrders(id));
                 continue;
             }
-            worker.orders_due = None;
-            worker.bundle_bytes = 0;
-            let mut orders = core::mem::take(&mut worker.orders);
+            worker.orders_due_at = None;
+            worker.current_message_bytes = 0;
+            let mut orders = core::mem::take(&mut worker.unsent_orders);
             let mut begun = 0;
             for cut in core::mem::take(&mut worker.message_boundaries) {
                 let rest = orders.split_off(cut - begun);
-                worker.last_message += 1;
-                out.push(Action::Order { worker: id, number: worker.last_message, orders });
+                worker.last_sent_number += 1;
+                out.push(Action::Order { worker: id, message_number: worker.last_sent_number, orders });
                 orders = rest;
                 begun = cut;
             }
-            worker.last_message += 1;
-            out.push(Action::Order { worker: id, number: worker.last_message, orders });
+            worker.last_sent_number += 1;
+            out.push(Action::Order { worker: id, message_number: worker.last_sent_number, orders });
         }
     }
 
@@ -131,7 +131,7 @@ impl Workers {
     /// Records that the order that was added last carries the outcome `of`. Does nothing for an
     /// absent worker, to which nothing is sent.
     pub(in crate::dispatch) fn note_outcome_sent(&mut self, id: WorkerId, of: Awaited) {
-        if let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.present) {
+        if let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.is_present) {
             worker.outcomes_in_flight.insert(of, worker.current_message_number());
         }
     }
@@ -139,7 +139,7 @@ impl Workers {
     /// Marks a worker for flushing if it still has delayed orders. Otherwise it would get an empty
     /// message.
     pub(in crate::dispatch) fn flush_delayed_orders(&mut self, id: WorkerId) {
-        if self.get(&id).is_some_and(|worker| !worker.orders.is_empty()) {
+        if self.get(&id).is_some_and(|worker| !worker.unsent_orders.is_empty()) {
             self.mark_for_flush(id);
         }
     }
@@ -148,14 +148,14 @@ impl Workers {
 impl Worker {
     /// Drops the unsent orders of a worker that is given up, except those that wait for its return.
     pub(super) fn drop_orders(&mut self) {
-        self.orders.retain(is_kept_for_absent_worker);
+        self.unsent_orders.retain(is_kept_for_absent_worker);
         // Their sizes are not known any more, so each ends a message.
-        self.message_boundaries = (1..=self.orders.len()).collect();
-        self.bundle_bytes = 0;
+        self.message_boundaries = (1..=self.unsent_orders.len()).collect();
+        self.current_message_bytes = 0;
     }
 
     /// Number of the message that carries the order that was added last.
     pub(in crate::dispatch) const fn current_message_number(&self) -> u64 {
-        self.last_message + 1 + self.message_boundaries.len() as u64
+        self.last_sent_number + 1 + self.message_boundaries.len() as u64
     }
 }

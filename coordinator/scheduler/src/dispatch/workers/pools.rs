@@ -34,7 +34,7 @@ impl Workers {
     ) -> bool {
         self.pools.iter().any(|((offer, arch), until)| {
             let mut able =
-                self.values().filter(|worker| worker.is_usable() && need.fits(&worker.total));
+                self.values().filter(|worker| worker.is_usable() && need.fits(&worker.capacity));
             now < *until
                 && need.fits(offer)
                 && arch.as_ref().is_none_or(|arch| platform.runs_on(arch))

@@ -15,7 +15,7 @@ use crate::{Action, Command, State};
 impl Dispatcher {
     /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be
     /// ignored: they are late, or two daemons share an identity.
-    pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
+    pub fn is_stale_boot(&self, worker: WorkerId, boot: BootId) -> bool {
         self.workers
             .get(&worker)
             .is_some_and(|worker_state| worker_state.earlier_boots.contains(&boot))
@@ -30,7 +30,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let id = new.worker;
-        let (earlier, has_restarted) = self.workers.boots_before(id, new.boot);
+        let (earlier, has_restarted) = self.workers.boot_history(id, new.boot);
         if has_restarted {
             self.declare_worker_lost(now, state, id, out);
         }
@@ -45,7 +45,7 @@ impl Dispatcher {
             }));
         }
         self.workers.register(now, &new, earlier);
-        self.timers.set(now + self.config.worker_timeout, Timer::Worker(id));
+        self.timers.set(now + self.config.worker_timeout, Timer::WorkerTimeout(id));
         out.push(Action::Welcome { worker: id });
         let results = core::mem::take(&mut new.store_info.result_batches);
         // Orders to keep blobs come before those that release results.
@@ -54,7 +54,7 @@ impl Dispatcher {
         if let Some(worker) = self.workers.get(&id) {
             self.attempts.on_worker_registered(worker);
         }
-        self.attempt_handler(now, state).adopt(id, &new.inventory);
+        self.attempt_handler(now, state).adopt_reported_attempts(id, &new.inventory);
         self.attempt_handler(now, state).reconcile(id, None, &new.inventory, out);
         if let Some(awaited) = &mut self.workers.awaiting_registration {
             awaited.remove(&id);
@@ -82,7 +82,7 @@ impl Dispatcher {
         // A worker of the roster may not have registered with this leader yet.
         let last_seen = worker.map_or_else(|| self.timers.started_at(), |worker| worker.last_seen);
         match SilenceCheck::evaluate(last_seen + allowed, at, now, allowed) {
-            SilenceCheck::RecheckAt(then) => self.timers.set(then, Timer::Worker(id)),
+            SilenceCheck::RecheckAt(then) => self.timers.set(then, Timer::WorkerTimeout(id)),
             SilenceCheck::TimedOut if worker.is_some() => {
                 self.declare_worker_lost(now, state, id, out);
             }
@@ -90,7 +90,7 @@ impl Dispatcher {
                 let Some(record) = state.workers.get(&id) else { return };
                 let name = record.name.clone();
                 let resources = record.resources.clone();
-                self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: false });
+                self.workers.note_loss(id, LostWorker { name, resources, lost_at: now, was_connected: false });
                 out.push(Action::Propose(Command::LeaveWorker { worker: id }));
             }
         }
@@ -109,7 +109,7 @@ impl Dispatcher {
         self.blob_handler().plan_under_replicated();
         self.attempt_handler(now, state).fail_abandoned(out);
         self.attempt_handler(now, state).supersede_all(out);
-        self.single_flight.look_up_adopted(&self.attempts, state);
+        self.single_flight.queue_lookups_for_running(&self.attempts, state);
     }
 
     /// Handles a worker's addition to the roster, or its removal.
@@ -122,15 +122,15 @@ impl Dispatcher {
     ) {
         match self.workers.get(&worker) {
             None if present => {
-                self.timers.set(now + self.config.worker_timeout, Timer::Worker(worker));
+                self.timers.set(now + self.config.worker_timeout, Timer::WorkerTimeout(worker));
             }
             // It came back while its `LeaveWorker` entry was being committed.
             Some(worker_state) if !present && !worker_state.is_declared_lost => {
                 out.push(Action::Propose(Command::JoinWorker {
                     worker,
-                    boot: worker_state.boot,
+                    boot: worker_state.boot_id,
                     name: worker_state.name.clone(),
-                    resources: worker_state.total.clone(),
+                    resources: worker_state.capacity.clone(),
                 }));
             }
             Some(_) | None => {}

@@ -34,7 +34,7 @@ fn opened() -> Vec<Command> {
             session: CLIENT,
             batch: BATCH,
             sequence: 0,
-            call: 0,
+            call_number: 0,
             job: JobId(0),
             spec: spec.into(),
             context: Bytes::new().into(),
@@ -84,7 +84,7 @@ fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
     rig.shell.run_action(too_long());
     let entry = rig.shell.proposals.take(ClusterTime(1)).unwrap();
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
-    let stop = rig.shell.state.batches[&BATCH].stopped().unwrap();
+    let stop = rig.shell.state.batches[&BATCH].stop_reason().unwrap();
     let Cause::Cancelled { reason } = &stop.failure.cause else { panic!("{stop:?}") };
     assert!(reason.contains("more than the limit of"), "{reason}");
 }

@@ -168,7 +168,7 @@ impl Rig {
     }
 
     fn apply(&mut self, command: Command) {
-        let index = LogIndex(self.shell.state.applied.0 + 1);
+        let index = LogIndex(self.shell.state.last_applied.0 + 1);
         self.shell
             .apply(index, Entry { at: ClusterTime(0), commands: vec![command] }, &|_| None)
             .unwrap();

@@ -169,7 +169,7 @@ fn worker_that_recreates_a_blob_lost_during_replication_is_told_to_keep_it() {
 #[test]
 fn argument_blob_of_a_child_task_in_a_detached_job_is_retained_by_a_worker() {
     let (mut leader, parent) = with_parent(1, Some(60_000));
-    assert_eq!(leader.state.holder_for(JobId(0)), None);
+    assert_eq!(leader.state.array_holder(JobId(0)), None);
     offer(&mut leader);
     let called = leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     assert_eq!((held(&called), words(&called)), (vec![], vec![(1, true)]));

@@ -101,7 +101,7 @@ impl Fleet {
 
     /// The tasks that have ended without a value.
     pub(crate) fn failed(&self) -> u32 {
-        self.leader.state.batches[&batch(0)].progress().unwrap().failed
+        self.leader.state.batches[&batch(0)].progress().unwrap().failed_count
     }
 
     /// The calls that run now, on all workers.

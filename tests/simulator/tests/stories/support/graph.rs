@@ -176,7 +176,7 @@ impl Leader {
 
     /// Why a kept task ended without a value, as whoever waits for it is told.
     pub(crate) fn cause(&self, task: TaskId) -> Option<Cause> {
-        match self.state.locate(of(task), None) {
+        match self.state.locate_outcome(of(task), None) {
             OutcomeLocation::Failed(failed) => Some(failed.cause),
             OutcomeLocation::Row { segment, row } => {
                 let segment = Segment::parse(self.segments[&segment].clone()).unwrap();

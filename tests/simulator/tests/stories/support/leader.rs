@@ -100,7 +100,7 @@ impl Leader {
     /// Applies commands as one entry, without telling the dispatcher.
     pub(crate) fn apply(&mut self, commands: Vec<Command>) -> Vec<Effect> {
         let at = self.dispatcher.cluster_time(self.now);
-        let index = LogIndex(self.state.applied.0 + 1);
+        let index = LogIndex(self.state.last_applied.0 + 1);
         let mut effects = Vec::new();
         self.state.apply(index, Entry { at, commands }, &mut effects);
         self.state.check().unwrap();
@@ -307,7 +307,7 @@ impl Leader {
         let outcome = progress.outcomes.iter().find(|outcome| outcome.tasks.contains(index));
         let outcome = outcome.expect("the task has ended");
         let segment = Segment::parse(self.segments[&outcome.segment].clone()).unwrap();
-        let (tag, text) = segment.tag_and_value(index - outcome.first).unwrap();
+        let (tag, text) = segment.tag_and_value(index - outcome.first_task).unwrap();
         assert_eq!(tag, ERROR, "task {index} ended without a value");
         allhands_common::codec::decode(text).unwrap()
     }
@@ -350,7 +350,7 @@ pub(crate) fn runs(actions: &[Action]) -> Vec<(u64, AttemptId, TaskRange)> {
 /// What `actions` deliver: place in the order of commit, and tasks.
 pub(crate) fn delivered(actions: &[Action]) -> Vec<(u32, TaskRange)> {
     let delivered = actions.iter().filter_map(|action| match action {
-        Action::Deliver { sequence, outcome, .. } => Some((*sequence, outcome.tasks)),
+        Action::DeliverOutcomes { sequence, outcome, .. } => Some((*sequence, outcome.tasks)),
         _ => None,
     });
     delivered.collect()

@@ -92,8 +92,8 @@ impl TestWorker {
     /// Hears what `actions` say to this worker, and does nothing about it.
     pub(crate) fn take(&mut self, leader: &Leader, actions: Vec<Action>) {
         for action in actions {
-            if let Action::Order { number, orders, .. } = action {
-                self.obey(leader, number, orders);
+            if let Action::Order { message_number, orders, .. } = action {
+                self.obey(leader, message_number, orders);
             }
         }
     }
@@ -123,7 +123,7 @@ impl TestWorker {
                     let term = leader.dispatcher.term();
                     self.step(leader.now, AgentEvent::Leader(ToWorker::Registered { term }));
                 }
-                Some(Action::Order { number, orders, .. }) => self.obey(leader, number, orders),
+                Some(Action::Order { message_number, orders, .. }) => self.obey(leader, message_number, orders),
                 Some(other) => others.push(other),
                 None if self.run_one(leader.now) => {}
                 None => return others,

@@ -17,13 +17,13 @@ fn batch(job: u64) -> Batch {
     Batch {
         job: JobId(job),
         sequence: 0,
-        call: 0,
-        tasks: 100,
+        call_number: 0,
+        task_count: 100,
         spec: BatchSpec { name, functions, policy, options }.into(),
         opened_at: ClusterTime(0),
         arguments: SmallVec::new(),
         sealed: true,
-        kept: false,
+        keeps_outcomes: false,
         progress: None,
     }
 }
@@ -51,11 +51,11 @@ fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
         }
     }
     let kept: usize = records.jobs.values().map(|record| record.stretches.len()).sum();
-    assert_eq!((kept, records.stretches), (TOTAL_STRETCHES_MAX, TOTAL_STRETCHES_MAX));
+    assert_eq!((kept, records.total_stretches), (TOTAL_STRETCHES_MAX, TOTAL_STRETCHES_MAX));
     let newest = records.get(JobId(jobs.end - 1)).unwrap();
     assert_eq!((newest.stretches.len(), newest.dropped_count()), (STRETCHES_MAX, 5));
     // What is not there any more ends without a trace.
-    records.close(AttemptId { term: Term(1), number: 0 });
+    records.close_attempt(AttemptId { term: Term(1), number: 0 });
 }
 
 #[test]
@@ -63,9 +63,9 @@ fn recorded_ready_time_is_removed_only_for_the_requested_range_of_tasks() {
     let mut records = Records::default();
     records.note_ready(BATCH, TaskRange::new(0, 10), Moment(5));
     records.note_ready(BATCH, TaskRange::new(20, 30), Moment(7));
-    assert_eq!(records.take_ready(BATCH, TaskRange::new(12, 20)), None);
-    assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), Some(Moment(7)));
-    assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), None, "it is given out");
+    assert_eq!(records.take_ready_time(BATCH, TaskRange::new(12, 20)), None);
+    assert_eq!(records.take_ready_time(BATCH, TaskRange::new(4, 22)), Some(Moment(7)));
+    assert_eq!(records.take_ready_time(BATCH, TaskRange::new(4, 22)), None, "it is given out");
     let at = [0, 3, 4, 10, 21, 22, 29, 30].map(|index| records.ready_at(BATCH, index));
     let five = Some(Moment(5));
     let seven = Some(Moment(7));
@@ -87,10 +87,10 @@ fn slow_task_is_recorded_in_the_job_history_even_after_many_newer_tasks_have_end
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
     for (job, number) in jobs.zip(1..) {
         let short = assign(&mut records, job, TaskRange::new(2, 3), number);
-        records.close(short);
+        records.close_attempt(short);
     }
     records.note_ended(long, TaskRange::new(0, 1), EndReason::Ran, 7, 1);
-    records.close(long);
+    records.close_attempt(long);
     assert!(records.is_consistent());
     let spans = records.history_buffer.unwrap().into_details().flat_map(|details| details.spans);
     let theirs = spans.map(|span| span.stretch).filter(|one| one.range.start < 2);
