@@ -20,7 +20,7 @@ use allhands_common::net::host_port::{
 };
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::Gateway;
-use allhands_server::cache::has_results;
+use allhands_server::cache::has_table;
 use anyhow::{Context, ensure};
 
 use crate::args::{QueryArgs, CacheArgs};
@@ -82,7 +82,7 @@ impl CacheArgs {
             None => cache_directory(),
         };
         ensure!(
-            has_results(&directory),
+            has_table(&directory),
             "there is no local result cache in {}: name another directory as --dir, or a cluster \
              as --cluster or ALLHANDS_CLUSTER",
             directory.display()

@@ -23,15 +23,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct HistoryRecorder(pub(crate) History);
 
 impl Recorder for HistoryRecorder {
-    fn summary(&self, summary: Summary) {
+    fn record_summary(&self, summary: Summary) {
         self.0.add_summary(summary);
     }
 
-    fn report(&self, job: JobId, report: Report) {
+    fn record_report(&self, job: JobId, report: Report) {
         self.0.add_report(job, report);
     }
 
-    fn details(&self, details: Vec<Details>) {
+    fn record_details(&self, details: Vec<Details>) {
         self.0.add_details(details);
     }
 }

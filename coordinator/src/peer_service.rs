@@ -64,7 +64,7 @@ impl PeerService {
                     PeerResponseFrame::Program(read.await.ok().flatten().map(Bulk::from))
                 }
                 PeerFrame::Results { from } => {
-                    let results = self.server.cache_page(from).await;
+                    let results = self.server.read_cache_page(from).await;
                     PeerResponseFrame::Results(
                         results.map(|(applied, page)| (applied, page.into())),
                     )

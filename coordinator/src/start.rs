@@ -168,10 +168,10 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let parts = ClusteredConfig {
         id: config.id,
         segments: segments.clone(),
-        programs: programs_dir.clone(),
+        programs_dir: programs_dir.clone(),
         others: OtherCoordinators { peers: Arc::clone(&peers) as Arc<dyn Peers>, ids },
         identity: config.identity.clone(),
-        issuing: issuing.clone(),
+        issuer: issuing.clone(),
         data_listen: config.data_listen,
         advertised_ip: advertised_ip(&config).await,
         cache: cache::Config {

@@ -56,7 +56,7 @@ use allhands_store::table::OpenError;
 use bytes::Bytes;
 use tokio::sync::{mpsc as answers, oneshot};
 
-use entry::Head;
+use entry::ResultHeader;
 pub use lookup::{CacheHit, Lookup};
 use refresh::{PendingRefresh, UnwrittenKeys};
 use service::Service;
@@ -66,9 +66,9 @@ pub(crate) use table::{Page, Table};
 #[derive(Debug)]
 pub(crate) struct CopiedPage {
     /// The page starts after this key.
-    pub(crate) from: Bound<CacheKey>,
+    pub(crate) start_after: Bound<CacheKey>,
     /// The last entry that the sender had applied.
-    pub(crate) applied: LogIndex,
+    pub(crate) applied_index: LogIndex,
     pub(crate) page: Page,
 }
 
@@ -124,14 +124,14 @@ impl Owner {
 
     /// Converts the owner's key to the key in the table.
     pub(crate) fn table_key(self, key: &CacheKey) -> CacheKey {
-        let mut own = *key;
-        own.0[..8].copy_from_slice(&self.0);
-        own
+        let mut table_key = *key;
+        table_key.0[..8].copy_from_slice(&self.0);
+        table_key
     }
 }
 
 /// Tolerated clock skew between machines, or after a clock correction, in milliseconds.
-const SKEW_MS: u64 = 10_000;
+const CLOCK_SKEW_MS: u64 = 10_000;
 
 /// Wall-clock time in milliseconds. Results outlive the cluster, so they cannot use the cluster's
 /// time.
@@ -143,9 +143,9 @@ pub(crate) fn wall_clock_ms() -> u64 {
 
 /// Whether a result is within `max_age_ms`. A result from the future is not: a clock was set back,
 /// so its age is unknown.
-fn is_young_enough(caching: &Caching, head: &Head, now_ms: u64) -> bool {
-    let is_known = head.at_ms <= now_ms.saturating_add(SKEW_MS);
-    let age = now_ms.saturating_sub(head.at_ms);
+fn is_young_enough(caching: &Caching, head: &ResultHeader, now_ms: u64) -> bool {
+    let is_known = head.computed_at_ms <= now_ms.saturating_add(CLOCK_SKEW_MS);
+    let age = now_ms.saturating_sub(head.computed_at_ms);
     caching.max_age_ms.is_none_or(|most| is_known && age <= most)
 }
 
@@ -155,7 +155,7 @@ pub(crate) struct Rows {
     pub(crate) segment: Segment,
     pub(crate) rows: TaskRange,
     /// The task of the first row.
-    pub(crate) first: u32,
+    pub(crate) first_task: u32,
 }
 
 /// A request to the service thread.
@@ -191,7 +191,7 @@ pub(crate) enum Request {
         /// Where the log has the segment of the outcomes.
         extent: Option<Extent>,
         /// Blobs that the outcomes need, held in the embedded worker's store.
-        held: Vec<Blob>,
+        held_blobs: Vec<Blob>,
         /// Set if the table may have older results for these keys.
         pending_refresh: Option<Arc<PendingRefresh>>,
         owner: String,
@@ -215,7 +215,7 @@ pub(crate) enum Request {
         selection: CacheSelection,
         limits: CacheLimits,
         now_ms: u64,
-        since: SegmentId,
+        next_segment: SegmentId,
         responder: Option<Responder>,
     },
     /// Let the executors of an embedded cluster [spool](allhands_store::spool) the results of a
@@ -278,7 +278,7 @@ pub(crate) struct LookupResult {
     /// The tasks that were looked up: a prefix of the requested range.
     pub(crate) range: TaskRange,
     /// The tasks that remain to be looked up.
-    pub(crate) rest: TaskRange,
+    pub(crate) remaining: TaskRange,
     /// The key of each task in `range`, if it has one.
     pub(crate) keys: Vec<Option<CacheKey>>,
     pub(crate) hits: RangeSet,
@@ -315,7 +315,7 @@ pub(crate) struct Cache {
     /// Blobs held for each batch in the embedded worker's store.
     held_blobs: BTreeMap<BatchId, Vec<Blob>>,
     /// Batches that have a spool.
-    spooled: BTreeSet<BatchId>,
+    spooled_batches: BTreeSet<BatchId>,
     /// Callers waiting for the result of a `ReduceCache` entry, by its number.
     pub(crate) pending_reductions: BTreeMap<u64, Responder>,
     /// Number of `ReduceCache` entries that this coordinator has proposed.
@@ -337,7 +337,7 @@ impl Cache {
             queued_lookups: VecDeque::new(),
             lookups_in_flight: 0,
             held_blobs: BTreeMap::new(),
-            spooled: BTreeSet::new(),
+            spooled_batches: BTreeSet::new(),
             pending_reductions: BTreeMap::new(),
             reductions_proposed: 0,
             expected_hits: BTreeSet::new(),
@@ -346,8 +346,8 @@ impl Cache {
 
     /// Queues a range for lookup. `first` puts it at the front, which is for the rest of a partly
     /// answered lookup.
-    pub(crate) fn queue_lookup(&mut self, batch: BatchId, range: TaskRange, first: bool) {
-        match first {
+    pub(crate) fn queue_lookup(&mut self, batch: BatchId, range: TaskRange, at_front: bool) {
+        match at_front {
             true => self.queued_lookups.push_front((batch, range)),
             false => self.queued_lookups.push_back((batch, range)),
         }
@@ -394,7 +394,7 @@ impl Cache {
 
     /// Marks the keys of these calls as being refreshed, if older results may exist. The embedded
     /// program does not read those until the new ones are written.
-    pub(crate) fn note_refresh(
+    pub(crate) fn mark_pending_refresh(
         &self,
         arguments: &Rows,
         owner: &str,
@@ -403,7 +403,7 @@ impl Cache {
         let local_store = self.config.local_store.as_ref()?;
         let may_be_there = caching.refresh || caching.max_age_ms.is_some();
         may_be_there.then(|| {
-            Arc::new(PendingRefresh::new(keys_for(owner, arguments), &local_store.unwritten))
+            Arc::new(PendingRefresh::new(table_keys(owner, arguments), &local_store.unwritten))
         })
     }
 
@@ -415,7 +415,7 @@ impl Cache {
     }
 
     /// Releases the blobs held for a batch.
-    pub(crate) fn forget(&mut self, batch: &BatchId) {
+    pub(crate) fn forget_batch(&mut self, batch: &BatchId) {
         drop(self.held_blobs.remove(batch));
         self.end_spool(*batch);
     }
@@ -424,7 +424,7 @@ impl Cache {
     /// start of the tasks.
     fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
         let is_embedded = self.config.local_store.is_some();
-        if is_embedded && caching.namespace.starts_with(RUN_PREFIX) && self.spooled.insert(batch) {
+        if is_embedded && caching.namespace.starts_with(RUN_PREFIX) && self.spooled_batches.insert(batch) {
             self.send(Request::BeginSpool { batch, owner: owner.into(), caching: caching.clone() });
         }
     }
@@ -432,7 +432,7 @@ impl Cache {
     /// Removes the spool of a batch that is over. Results of its cancelled tasks must not be
     /// recovered.
     pub(crate) fn end_spool(&mut self, batch: BatchId) {
-        if self.spooled.remove(&batch) {
+        if self.spooled_batches.remove(&batch) {
             self.send(Request::EndSpool { batch });
         }
     }
@@ -482,7 +482,7 @@ impl Cache {
         }
         let results = outcomes.rows.len();
         tracing::warn!(results, "the result cache's disk is too slow; results were not cached");
-        let keys = if caching.refresh { keys_for(owner, arguments) } else { Vec::new() };
+        let keys = if caching.refresh { table_keys(owner, arguments) } else { Vec::new() };
         let argument_segment = *argument_segment;
         match request {
             Request::Publish { pending_refresh, .. } => {
@@ -511,13 +511,13 @@ impl Drop for Cache {
 }
 
 /// The table keys of these calls.
-fn keys_for(owner: &str, arguments: &Rows) -> Vec<CacheKey> {
+fn table_keys(owner: &str, arguments: &Rows) -> Vec<CacheKey> {
     let whose = Owner::from_name(owner);
-    service::keys_of(arguments).map(|(_, key)| whose.table_key(&key)).collect()
+    service::task_keys(arguments).map(|(_, key)| whose.table_key(&key)).collect()
 }
 
 /// Whether `directory` has a table of results, even an empty one.
-pub fn has_results(directory: &Path) -> bool {
+pub fn has_table(directory: &Path) -> bool {
     Table::path(directory).is_dir()
 }
 
@@ -545,14 +545,14 @@ pub fn query_directory(
             cache.send(Request::Statistics { owner: None, now_ms, responder });
         }
         CacheRequest::Reduce { selection, limits } => {
-            let since = SegmentId(0);
+            let next_segment = SegmentId(0);
             let responder = Some(responder);
             cache.send(Request::Reduce {
                 owner: None,
                 selection,
                 limits,
                 now_ms,
-                since,
+                next_segment,
                 responder,
             });
         }

@@ -10,7 +10,7 @@ pub enum Durability {
 }
 
 impl Durability {
-    pub fn syncs(self) -> bool {
+    pub fn requires_fsync(self) -> bool {
         self == Self::Disk
     }
 }

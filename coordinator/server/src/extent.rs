@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Shorter parts of an entry are copied, because a file holds them in whole pages.
-const PART_BYTES_MIN: usize = 8 << 10;
+const EXTENT_BYTES_MIN: usize = 8 << 10;
 
 /// A hard link to a file of the log. It stays as long as an [`Extent`] refers to it.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,8 +33,8 @@ impl Extent {
     /// this extent.
     pub fn part(&self, whole: &[u8], part: &[u8]) -> Option<Self> {
         let start = part.as_ptr().addr().checked_sub(whole.as_ptr().addr())?;
-        let counts = part.len() >= PART_BYTES_MIN && start + part.len() <= whole.len();
-        counts.then(|| Self { file: Arc::clone(&self.file), offset: self.offset + start as u64 })
+        let is_eligible = part.len() >= EXTENT_BYTES_MIN && start + part.len() <= whole.len();
+        is_eligible.then(|| Self { file: Arc::clone(&self.file), offset: self.offset + start as u64 })
     }
 
     pub(crate) fn read(&self, length: usize) -> io::Result<Vec<u8>> {

@@ -54,12 +54,12 @@ impl<Out, In> From<Channel<Out, In>> for Transport<Out, In> {
 #[derive(Debug, Clone)]
 pub struct ServerHandle {
     link_events: mpsc::Sender<LinkEvent>,
-    next_link: Arc<AtomicU64>,
+    next_link_id: Arc<AtomicU64>,
 }
 
 impl ServerHandle {
     pub(crate) fn new(link_events: mpsc::Sender<LinkEvent>) -> Self {
-        Self { link_events, next_link: Arc::default() }
+        Self { link_events, next_link_id: Arc::default() }
     }
 
     /// Serves a client until its link ends.
@@ -87,7 +87,7 @@ impl ServerHandle {
         link: Transport<Out, In>,
         convert: impl Fn(LinkId, Event<Out, In>) -> LinkEvent,
     ) {
-        let id = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
+        let id = LinkId(self.next_link_id.fetch_add(1, Ordering::Relaxed));
         let forward = |event| {
             let event = convert(id, event);
             async { self.link_events.send(event).await.is_ok() }
@@ -146,7 +146,7 @@ impl ServerHandle {
 
     /// An encoded page of cached results after `from`, with the last entry applied before it;
     /// `None` if it cannot be read.
-    pub async fn cache_page(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
+    pub async fn read_cache_page(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
         let (to, table) = oneshot::channel();
         self.link_events.send(LinkEvent::ExportCache { to }).await.ok()?;
         let (applied, table) = table.await.ok()?;

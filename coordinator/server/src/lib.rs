@@ -30,6 +30,6 @@ pub use durability::Durability;
 pub use handle::{ServerHandle, Transport};
 pub use requester::Requester;
 pub use shell::history::Recorder;
-pub use shell::programs::serve as piece_of_program;
+pub use shell::programs::read_piece as piece_of_program;
 pub use shell::trust::encode_revocation;
 pub use start::{ClusteredConfig, StartError, clustered, embedded};

@@ -19,7 +19,7 @@ pub trait Peers: Debug + Send + Sync {
     /// Fetches a piece of a program.
     fn fetch_program(
         &self,
-        of: CoordinatorId,
+        coordinator: CoordinatorId,
         program: ProgramId,
         piece: Piece,
     ) -> PeerResponse<'_, Bytes>;
@@ -28,7 +28,7 @@ pub trait Peers: Debug + Send + Sync {
     /// [`ServerHandle::cache_page`](crate::ServerHandle::cache_page).
     fn fetch_cache_page(
         &self,
-        of: CoordinatorId,
+        coordinator: CoordinatorId,
         from: Bound<CacheKey>,
     ) -> PeerResponse<'_, (LogIndex, Bytes)>;
 }

@@ -45,7 +45,7 @@ use logged::LoggedSegments;
 use unwritten::UnwrittenSegments;
 
 /// A file is closed at this size.
-pub const FILE_BYTES: u64 = 64 << 20;
+pub const SEGMENT_FILE_BYTES: u64 = 64 << 20;
 /// Default budget for segment bytes in RAM.
 pub const CACHE_BYTES: usize = 256 << 20;
 /// The maximum size of a segment, which must fit into one entry of the log.
@@ -63,7 +63,7 @@ struct Shared {
     dir: PathBuf,
     disk: Arc<dyn Disk>,
     durability: Durability,
-    file_bytes: u64,
+    file_bytes_max: u64,
     state: Mutex<State>,
 }
 
@@ -71,16 +71,16 @@ struct Shared {
 struct State {
     index: Index,
     cache: Cache,
-    unwritten: UnwrittenSegments,
-    logged: LoggedSegments,
+    ram_only: UnwrittenSegments,
+    in_log_files: LoggedSegments,
     /// Set by the first failed write or sync: the kernel may have dropped what it did not write.
     is_poisoned: bool,
 }
 
 impl State {
     /// Whether a file has the segment.
-    fn has(&self, id: SegmentId) -> bool {
-        self.index.get(id).is_some() || self.logged.get(id).is_some()
+    fn is_in_file(&self, id: SegmentId) -> bool {
+        self.index.get(id).is_some() || self.in_log_files.get(id).is_some()
     }
 }
 
@@ -91,7 +91,7 @@ impl Segments {
         durability: Durability,
         cache_bytes: usize,
     ) -> Result<Self, OpenSegmentsError> {
-        Self::open_on(Arc::new(RealDisk), dir, durability, cache_bytes, FILE_BYTES)
+        Self::open_with_disk(Arc::new(RealDisk), dir, durability, cache_bytes, SEGMENT_FILE_BYTES)
     }
 
     /// A store that ends with its process. Most large segments are discarded at once, so they reach
@@ -103,15 +103,15 @@ impl Segments {
     ) -> Result<Self, OpenSegmentsError> {
         let disk = Arc::new(RealDisk);
         let half = ram_bytes / 2;
-        let segments = Self::open_on(disk, dir, Durability::Process, half, file_bytes)?;
+        let segments = Self::open_with_disk(disk, dir, Durability::Process, half, file_bytes)?;
         if let Some(mut state) = segments.lock() {
-            state.unwritten = UnwrittenSegments::new(half);
+            state.ram_only = UnwrittenSegments::new(half);
         }
         Ok(segments)
     }
 
     /// [`Segments::open`] on another disk, with files of another size: for tests and simulations.
-    pub fn open_on(
+    pub fn open_with_disk(
         disk: Arc<dyn Disk>,
         dir: &Path,
         durability: Durability,
@@ -122,19 +122,19 @@ impl Segments {
             .map_err(|source| OpenSegmentsError::Io { dir: dir.to_owned(), source })?;
         let index = Index::scan(&*disk, dir)?;
         let cache = Cache::new(cache_bytes);
-        let unwritten = UnwrittenSegments::new(0);
+        let ram_only = UnwrittenSegments::new(0);
         let state = State {
             index,
             cache,
-            unwritten,
-            logged: LoggedSegments::default(),
+            ram_only,
+            in_log_files: LoggedSegments::default(),
             is_poisoned: false,
         };
         let dir = dir.to_owned();
         let state = Mutex::new(state);
         // The index stores offsets in 32 bits.
-        let file_bytes = file_bytes.min(u64::from(u32::MAX));
-        Ok(Self { shared: Arc::new(Shared { dir, disk, durability, file_bytes, state }) })
+        let file_bytes_max = file_bytes.min(u64::from(u32::MAX));
+        Ok(Self { shared: Arc::new(Shared { dir, disk, durability, file_bytes_max, state }) })
     }
 
     /// Stores a segment in RAM and the page cache. It is durable after [`Segments::sync`].
@@ -147,25 +147,25 @@ impl Segments {
         if let Some(mut state) = self.lock()
             && state.index.get(id).is_none()
         {
-            match state.unwritten.hold(id, bytes) {
+            match state.ram_only.try_insert(id, bytes) {
                 Some(held) if ptr::eq(&**held, &**bytes) || held == bytes => return Ok(()),
                 Some(_) => return Err(AppendError::Conflict { id }),
                 None => {}
             }
         }
-        let head = SegmentHead::of(id, bytes);
+        let head = SegmentHead::compute(id, bytes);
         let mut state = self.lock().ok_or(AppendError::Poisoned)?;
         if state.is_poisoned {
             return Err(AppendError::Poisoned);
         }
-        if let Some(logged) = state.logged.get(id) {
+        if let Some(logged) = state.in_log_files.get(id) {
             return if logged.head == head { Ok(()) } else { Err(AppendError::Conflict { id }) };
         }
         if let Some(location) = state.index.get(id) {
             // A copy found by the scan at start may be torn. Keep it only if it is intact.
             let stored = match location.is_verified {
                 true => self.read_head(&state, id, location).map(|place| place.head),
-                false => self.read_located(&state, id, location).map(|(head, _)| head),
+                false => self.read_at_location(&state, id, location).map(|(head, _)| head),
             };
             match stored {
                 Ok(stored) if stored == head => {
@@ -180,7 +180,7 @@ impl Segments {
         let written = state.index.write(
             &*self.shared.disk,
             &self.shared.dir,
-            self.shared.file_bytes,
+            self.shared.file_bytes_max,
             head,
             bytes,
         );
@@ -202,11 +202,11 @@ impl Segments {
 
     /// Stores a segment without writing it, as its bytes are already at `extent`. Any other copy is
     /// discarded.
-    pub fn adopt(&self, head: SegmentHead, extent: Extent) -> Result<(), AppendError> {
+    pub fn register_extent(&self, head: SegmentHead, extent: Extent) -> Result<(), AppendError> {
         let mut state =
             self.lock().filter(|state| !state.is_poisoned).ok_or(AppendError::Poisoned)?;
         self.remove(&mut state, head.id);
-        state.logged.insert(head, extent);
+        state.in_log_files.insert(head, extent);
         Ok(())
     }
 
@@ -215,7 +215,7 @@ impl Segments {
     pub(crate) fn cache_in_ram(&self, id: SegmentId, bytes: &Bytes) {
         if Cache::is_worth_caching(bytes.len())
             && let Some(mut state) = self.lock()
-            && state.has(id)
+            && state.is_in_file(id)
         {
             state.cache.insert(id, bytes.clone());
         }
@@ -224,10 +224,10 @@ impl Segments {
     /// The bytes of a segment: from RAM, else from its file, checked.
     pub fn read(&self, id: SegmentId) -> Result<Bytes, ReadError> {
         let mut state = self.lock().ok_or(ReadError::Unknown { id })?;
-        if let Some(bytes) = state.unwritten.get(id).or_else(|| state.cache.get(id)) {
+        if let Some(bytes) = state.ram_only.get(id).or_else(|| state.cache.get(id)) {
             return Ok(bytes);
         }
-        let bytes = if let Some(logged) = state.logged.get(id).cloned() {
+        let bytes = if let Some(logged) = state.in_log_files.get(id).cloned() {
             drop(state);
             logged.read()?
         } else {
@@ -249,7 +249,7 @@ impl Segments {
 
     /// Bytes of segments that are in RAM.
     pub fn cached_bytes(&self) -> usize {
-        self.lock().map_or(0, |state| state.cache.held_bytes() + state.unwritten.held_bytes())
+        self.lock().map_or(0, |state| state.cache.held_bytes() + state.ram_only.held_bytes())
     }
 
     /// Bytes in segment files, and how many of them are live.
@@ -259,8 +259,8 @@ impl Segments {
 
     fn remove(&self, state: &mut State, id: SegmentId) {
         state.cache.remove(id);
-        state.unwritten.remove(id);
-        state.logged.remove(id);
+        state.ram_only.remove(id);
+        state.in_log_files.remove(id);
         let Some(empty) = state.index.remove(id) else {
             return;
         };
@@ -281,7 +281,7 @@ impl Segments {
         source.read_head(&self.shared.dir, id, location)
     }
 
-    fn read_located(
+    fn read_at_location(
         &self,
         state: &State,
         id: SegmentId,
@@ -298,7 +298,7 @@ impl Segments {
 }
 
 /// Reads a segment from the linked copy of its file in a snapshot's `dir`.
-pub fn read_linked(dir: &Path, place: SegmentPlace) -> Result<Bytes, ReadError> {
+pub fn read_from_snapshot(dir: &Path, place: SegmentPlace) -> Result<Bytes, ReadError> {
     let path = format::file_path(dir, place.file);
     let SegmentPlace { head, offset, .. } = place;
     let io = |source| ReadError::Io { id: head.id, path: path.clone(), source };

@@ -65,7 +65,7 @@ const LINK_EVENTS_PER_STEP_MAX: usize = 256;
 
 /// After working this long, the loop yields to Raft. Links on another thread could otherwise keep
 /// it busy indefinitely.
-const BUSY_MAX: Duration = Duration::from_millis(2);
+const BUSY_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// Capacity of the action buffer that is kept between steps.
 const ACTIONS_CAPACITY: usize = 1024;
@@ -130,14 +130,14 @@ pub(crate) struct Shell {
     pub(crate) members: Members,
     /// The leader whose entries were last applied.
     applied_leader: Option<Leader>,
-    in_flight: FuturesUnordered<InFlight>,
+    entries_in_flight: FuturesUnordered<InFlight>,
     /// The last term in which this node led, and its next attempt number, so that no number is used
     /// twice.
     next_attempt: (Term, u64),
     /// Events collected for the current step.
     pub(crate) events: Vec<Event>,
     actions: Vec<Action>,
-    started: Clock,
+    started_at: Clock,
 }
 
 /// A proposed entry that is not decided yet.
@@ -164,7 +164,7 @@ impl Future for InFlight {
 #[derive(Debug)]
 pub(crate) struct Channels {
     pub(crate) link_events: mpsc::Receiver<LinkEvent>,
-    pub(crate) core: mpsc::Receiver<CoreRequest>,
+    pub(crate) log_requests: mpsc::Receiver<CoreRequest>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) members: watch::Receiver<Members>,
 }
@@ -195,11 +195,11 @@ impl Shell {
             leadership: Leadership::NONE,
             members: Members::default(),
             applied_leader: None,
-            in_flight: FuturesUnordered::new(),
+            entries_in_flight: FuturesUnordered::new(),
             next_attempt: (Term(0), 0),
             events: Vec::new(),
             actions: Vec::new(),
-            started: Clock::now(),
+            started_at: Clock::now(),
         }
     }
 
@@ -216,7 +216,7 @@ impl Shell {
     }
 
     pub(crate) fn now(&self) -> Instant {
-        Instant(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Instant(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
     /// Runs until all senders of incoming messages are dropped, or a request of the log fails.
@@ -229,16 +229,16 @@ impl Shell {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
             // While too many entries are in flight, due proposals wait for a decision, not for the
             // clock. A deadline in the past would keep this loop from sleeping.
-            let due = self.proposals.due().filter(|_| self.can_propose());
-            let deadline = deadline.into_iter().chain(due).chain(self.recording.due).min();
+            let due = self.proposals.deadline().filter(|_| self.can_propose());
+            let deadline = deadline.into_iter().chain(due).chain(self.recording.next_flush_at).min();
             let wait = deadline.map(|at| at.since(self.now()));
             // When the loop woke up. Only the branches that may do much work set it.
             let mut woken = None;
             tokio::select! {
                 biased;
-                Some(request) = channels.core.recv() => {
+                Some(request) = channels.log_requests.recv() => {
                     woken = Some(Clock::now());
-                    if self.serve_log(request).await.is_break() {
+                    if self.handle_log_request(request).await.is_break() {
                         return Ok(());
                     }
                 }
@@ -250,7 +250,7 @@ impl Shell {
                     let members = channels.members.borrow_and_update().clone();
                     self.on_members_changed(members);
                 }
-                Some(outcome) = self.in_flight.next() => self.on_proposal_result(outcome),
+                Some(outcome) = self.entries_in_flight.next() => self.on_proposal_result(outcome),
                 Some(done) = self.programs.next_completed() => self.handle_program_work_done(done),
                 Some(response) = self.cache.next_event() => self.handle_cache_response(response),
                 Some(copied) = catch_up::next_page(&mut self.catch_up) => self.on_cache_page(copied),
@@ -266,13 +266,13 @@ impl Shell {
                     }
                 }
                 // The step below handles expired deadlines.
-                () = sleep(wait) => {}
+                () = sleep_or_forever(wait) => {}
             }
             let woken = woken.unwrap_or_else(Clock::now);
-            self.take_lead();
+            self.try_start_leading();
             loop {
                 self.step();
-                self.propose_waiting().await?;
+                self.propose_queued_commands().await?;
                 // Proposing may have made room for more cache lookups.
                 if !self.start_queued_lookups() {
                     break;
@@ -280,7 +280,7 @@ impl Shell {
             }
             self.flush_history_if_due();
             busy += woken.elapsed();
-            if busy >= BUSY_MAX && matches!(self.log, Log::Replicated(_)) {
+            if busy >= BUSY_TIME_MAX && matches!(self.log, Log::Replicated(_)) {
                 busy = Duration::ZERO;
                 tokio::task::yield_now().await;
             }
@@ -291,22 +291,22 @@ impl Shell {
     /// is `up`.
     pub(crate) async fn run_in_cluster(
         mut self,
-        mut core: mpsc::Receiver<CoreRequest>,
+        mut log_requests: mpsc::Receiver<CoreRequest>,
         link_events: mpsc::Receiver<LinkEvent>,
-        mut up: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
+        mut log_ready: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
     ) {
         let log = loop {
             tokio::select! {
                 biased;
-                request = core.recv() => match request {
+                request = log_requests.recv() => match request {
                     Some(request) => {
-                        if self.serve_log(request).await.is_break() {
+                        if self.handle_log_request(request).await.is_break() {
                             return;
                         }
                     }
                     None => return,
                 },
-                log = &mut up => match log {
+                log = &mut log_ready => match log {
                     Ok(log) => break log,
                     Err(_) => return,
                 },
@@ -319,8 +319,8 @@ impl Shell {
         self.on_members_changed(current);
         self.log = Log::Replicated(log);
         self.on_leadership_changed();
-        self.catch_up(false);
-        if let Err(error) = self.run(Channels { link_events, core, leadership, members }).await {
+        self.start_cache_catch_up(false);
+        if let Err(error) = self.run(Channels { link_events, log_requests, leadership, members }).await {
             tracing::error!(error = chain(&error), "coordinator stopping after an error");
         }
     }
@@ -355,11 +355,11 @@ impl Shell {
 
     /// Whether another entry may be in flight.
     fn can_propose(&self) -> bool {
-        self.in_flight.len() < ENTRIES_IN_FLIGHT_MAX
+        self.entries_in_flight.len() < ENTRIES_IN_FLIGHT_MAX
     }
 
     /// Turns waiting commands into entries, and proposes them or applies them directly.
-    async fn propose_waiting(&mut self) -> Result<(), AppendError> {
+    async fn propose_queued_commands(&mut self) -> Result<(), AppendError> {
         loop {
             if !self.can_propose() || !self.proposals.should_propose(self.now()) {
                 return Ok(());
@@ -368,7 +368,7 @@ impl Shell {
                 self.proposals.clear();
                 return Ok(());
             };
-            let Some(entry) = self.proposals.take(dispatcher.cluster_time(self.now())) else {
+            let Some(entry) = self.proposals.take_entry(dispatcher.cluster_time(self.now())) else {
                 return Ok(());
             };
             match &self.log {
@@ -389,9 +389,9 @@ impl Shell {
                             continue;
                         }
                     };
-                    self.proposals.replicated_at = Some(self.now());
+                    self.proposals.last_proposed_at = Some(self.now());
                     match log.propose(encoded, fence).await {
-                        Ok(decision) => self.in_flight.push(InFlight(decision)),
+                        Ok(decision) => self.entries_in_flight.push(InFlight(decision)),
                         Err(error) => self.on_proposal_result(Err(error)),
                     }
                 }
@@ -405,7 +405,7 @@ impl Shell {
         if let Err(error) = outcome {
             tracing::debug!(%error, "cannot append to the Raft log; stepping down as leader");
             self.step_down();
-        } else if self.in_flight.is_empty() {
+        } else if self.entries_in_flight.is_empty() {
             self.proposals.record_commit(self.now());
         }
     }
@@ -422,7 +422,7 @@ impl Shell {
     fn announce_leader(&self, send: impl FnOnce(Term, CoordinatorId)) {
         match (&self.log, self.leadership.leader) {
             (Log::Direct, _) => send(Term(1), self.id),
-            (Log::Replicated(_), Some(leader)) => send(term_of(leader), leader.id),
+            (Log::Replicated(_), Some(leader)) => send(dispatcher_term(leader), leader.id),
             (Log::Replicated(_), None) => {}
         }
     }
@@ -438,14 +438,14 @@ impl Shell {
         if let Some(catch_up) = &mut self.catch_up {
             catch_up.others.ids.clone_from(&ids);
         }
-        if let Some(others) = &mut self.programs.others {
+        if let Some(others) = &mut self.programs.other_coordinators {
             Arc::make_mut(others).ids = ids;
         }
         for link in self.links.clients.values() {
-            let _ = link.out.send(ToClient::Members(members.clone()));
+            let _ = link.outgoing.send(ToClient::Members(members.clone()));
         }
         for link in self.links.workers.values() {
-            let _ = link.out.send(ToWorker::Members(members.clone()));
+            let _ = link.outgoing.send(ToWorker::Members(members.clone()));
         }
         self.members = members;
     }
@@ -453,25 +453,25 @@ impl Shell {
     /// Tells all peers who leads, and takes the lead or steps down.
     fn on_leadership_changed(&mut self) {
         if let Some(leader) = self.leadership.leader {
-            let term = term_of(leader);
+            let term = dispatcher_term(leader);
             let leader = leader.id;
             for link in self.links.clients.values() {
-                let _ = link.out.send(ToClient::Leader { term, leader });
+                let _ = link.outgoing.send(ToClient::Leader { term, leader });
             }
             for link in self.links.workers.values() {
-                let _ = link.out.send(ToWorker::Leader { term, leader });
+                let _ = link.outgoing.send(ToWorker::Leader { term, leader });
             }
         }
         let leads = self.leadership.leader.filter(|_| self.leadership.am_leader);
-        if self.dispatcher.is_some() && leads.map(term_of) != self.term() {
+        if self.dispatcher.is_some() && leads.map(dispatcher_term) != self.term() {
             self.step_down();
         }
-        self.take_lead();
+        self.try_start_leading();
     }
 
     /// Starts to lead once all entries of earlier leaders are applied, which the first entry of
     /// this leader's term proves.
-    fn take_lead(&mut self) {
+    fn try_start_leading(&mut self) {
         let Some(leader) = self.leadership.leader.filter(|_| self.leadership.am_leader) else {
             return;
         };
@@ -480,11 +480,11 @@ impl Shell {
         }
         // A node that has lost its quorum briefly leads again in the same term. It first waits for
         // its entries in flight, which a new dispatcher would not expect.
-        if self.next_attempt.0 == term_of(leader) && !self.in_flight.is_empty() {
+        if self.next_attempt.0 == dispatcher_term(leader) && !self.entries_in_flight.is_empty() {
             return;
         }
         tracing::info!(term = leader.term, "became the leader");
-        let mut config = CoreConfig::new(self.id, term_of(leader));
+        let mut config = CoreConfig::new(self.id, dispatcher_term(leader));
         if self.next_attempt.0 == config.term {
             config.first_attempt = self.next_attempt.1;
         }
@@ -520,23 +520,23 @@ impl Shell {
 
     /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped.
     /// The unanswered request then stops the node.
-    async fn serve_log(&mut self, request: CoreRequest) -> ControlFlow<()> {
+    async fn handle_log_request(&mut self, request: CoreRequest) -> ControlFlow<()> {
         match request {
             CoreRequest::Apply { entries, done } => {
                 for entry in entries {
-                    if self.apply_one(entry).is_err() {
+                    if self.decode_and_apply(entry).is_err() {
                         return ControlFlow::Break(());
                     }
                 }
                 let _ = done.send(());
-                self.take_lead();
+                self.try_start_leading();
             }
             CoreRequest::Snapshot { reply } => _ = reply.send(self.snapshot().await?),
             CoreRequest::Install { image, leader, is_from_leader, done } => {
-                self.install(image).await?;
-                self.distrust_revoked();
+                self.install_snapshot(image).await?;
+                self.load_revocations();
                 if is_from_leader {
-                    self.catch_up(true);
+                    self.start_cache_catch_up(true);
                 }
                 self.applied_leader = leader;
                 let _ = done.send(());
@@ -545,7 +545,7 @@ impl Shell {
         ControlFlow::Continue(())
     }
 
-    fn apply_one(&mut self, applied: AppliedEntry) -> Result<(), ()> {
+    fn decode_and_apply(&mut self, applied: AppliedEntry) -> Result<(), ()> {
         self.applied_leader = Some(applied.leader);
         let index = LogIndex(applied.index);
         let Some(bytes) = applied.proposal else { return Ok(()) };
@@ -590,7 +590,7 @@ impl Shell {
                         outcomes,
                         extent: extent_of(&outcomes.0),
                         task_us: *task_us,
-                        at_ms: *at_ms,
+                        finished_at_ms: *at_ms,
                     });
                 }
                 Effect::ReduceCache { owner, selection, limits, request_id, first_later_segment } => {
@@ -602,20 +602,20 @@ impl Shell {
                         *first_later_segment,
                     );
                     if let Some(catch_up) = &mut self.catch_up {
-                        catch_up.note_removal(index);
+                        catch_up.record_removal(index);
                     }
                 }
                 Effect::JobEnded(summary) => {
-                    self.record_end(summary);
-                    let workers = self.links.registered.keys().copied();
+                    self.record_job_end(summary);
+                    let workers = self.links.registered_workers.keys().copied();
                     self.links.send_jobs(workers, self.state.jobs.keys());
                 }
                 Effect::SessionClosed { session } => {
-                    self.retry_programs();
+                    self.retry_program_requests();
                     self.recording.reports.forget_session(*session);
                 }
                 Effect::BatchEnded { batch } => self.cache.end_spool(*batch),
-                Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
+                Effect::BatchForgotten { batch, .. } => self.cache.forget_batch(batch),
                 Effect::TrustChangeDecided { change, refused } => {
                     self.handle_trust_change(change, refused.as_ref());
                 }
@@ -632,7 +632,7 @@ impl Shell {
         extent: Option<Extent>,
     ) -> Result<(), AppendError> {
         let Some(extent) = extent else { return self.segments.append(id, bytes) };
-        self.segments.adopt(SegmentHead::of(id, bytes), extent)?;
+        self.segments.register_extent(SegmentHead::compute(id, bytes), extent)?;
         // Only a leader will send the segment soon, so only it keeps a copy in RAM.
         if self.is_leader() {
             self.segments.cache_in_ram(id, &Bytes::copy_from_slice(bytes));
@@ -641,21 +641,21 @@ impl Shell {
     }
 
     pub(crate) fn is_worker_registered(&self, worker: WorkerId) -> bool {
-        self.links.registered.contains_key(&worker)
+        self.links.registered_workers.contains_key(&worker)
     }
 }
 
 /// Low bits of a dispatcher's term that hold the leader's id.
-const LEADER_BITS: u32 = 16;
+const LEADER_ID_BITS: u32 = 16;
 
 /// The dispatcher's term for a leader. One raft term may have several leaders in succession (votes
 /// are ordered by term, then by coordinator). Attempt numbers, workers and clients need one leader
 /// per term. The order is that of the log.
-fn term_of(leader: Leader) -> Term {
-    Term(leader.term << LEADER_BITS | leader.id.0)
+fn dispatcher_term(leader: Leader) -> Term {
+    Term(leader.term << LEADER_ID_BITS | leader.id.0)
 }
 
-async fn sleep(wait: Option<Duration>) {
+async fn sleep_or_forever(wait: Option<Duration>) {
     match wait {
         Some(wait) => tokio::time::sleep(wait).await,
         None => std::future::pending().await,

@@ -15,7 +15,7 @@ use crate::cache::{self, Cache};
 use crate::handle::ServerHandle;
 use crate::log::{CoreRequest, Leadership, ReplicatedLog};
 use crate::peers::OtherCoordinators;
-use crate::segments::{AppendError, CACHE_BYTES, FILE_BYTES, OpenSegmentsError, Segments};
+use crate::segments::{AppendError, CACHE_BYTES, SEGMENT_FILE_BYTES, OpenSegmentsError, Segments};
 use crate::shell::catch_up::CatchUp;
 use crate::shell::history::Recorder;
 use crate::shell::programs::Programs;
@@ -53,17 +53,17 @@ pub fn embedded(
     // Large results may fill the disk except for this reserve, so that segments have space on a
     // small disk too.
     let room = reserved_bytes(scratch).map_err(unusable)?;
-    let segments = Segments::temporary(scratch, CACHE_BYTES, FILE_BYTES.min(room / 4))?;
+    let segments = Segments::temporary(scratch, CACHE_BYTES, SEGMENT_FILE_BYTES.min(room / 4))?;
     let programs = Programs::open(None, None).map_err(unusable)?;
     let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
-    let (_, core) = mpsc::channel(1);
+    let (_, log_requests) = mpsc::channel(1);
     let (_, leadership) = watch::channel(Leadership::NONE);
     let (_, members) = watch::channel(Members::default());
     let mut shell =
         Shell::new(CoordinatorId(1), segments, programs, Cache::new(cache), Log::Direct);
     shell.recording.recorder = recorder;
     shell.lead_alone(room / 4);
-    let channels = Channels { link_events: link_events_received, core, leadership, members };
+    let channels = Channels { link_events: link_events_received, log_requests, leadership, members };
     Ok((ServerHandle::new(link_events), async { Ok(shell.run(channels).await?) }))
 }
 
@@ -74,13 +74,13 @@ pub struct ClusteredConfig {
     /// The bytes that its log refers to.
     pub segments: Segments,
     /// The directory of its programs.
-    pub programs: PathBuf,
+    pub programs_dir: PathBuf,
     /// The other coordinators.
     pub others: OtherCoordinators,
     /// The identity of all its endpoints.
     pub identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
-    pub issuing: Option<Arc<IntermediateAuthority>>,
+    pub issuer: Option<Arc<IntermediateAuthority>>,
     /// The address of the relay; port 0 is any.
     pub data_listen: SocketAddr,
     /// Where others reach this machine.
@@ -101,15 +101,15 @@ pub fn clustered(
     core: mpsc::Receiver<CoreRequest>,
     log_ready: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
 ) -> Result<(ServerHandle, impl Future<Output = ()> + Send + use<>), StartError> {
-    let ClusteredConfig { id, segments, programs, others, identity, issuing, .. } = parts;
-    let opened = Programs::open(Some(programs.clone()), Some(others.clone()));
-    let opened = opened.map_err(|source| StartError::Programs { dir: programs.clone(), source })?;
+    let ClusteredConfig { id, segments, programs_dir, others, identity, issuer, .. } = parts;
+    let opened = Programs::open(Some(programs_dir.clone()), Some(others.clone()));
+    let opened = opened.map_err(|source| StartError::Programs { dir: programs_dir.clone(), source })?;
     let mut shell = Shell::new(id, segments, opened, Cache::new(parts.cache), Log::Direct);
     shell.relay =
-        Some(Relay::new(identity.clone(), parts.data_listen, parts.advertised_ip, programs));
+        Some(Relay::new(identity.clone(), parts.data_listen, parts.advertised_ip, programs_dir));
     shell.catch_up = Some(CatchUp::new(others));
     shell.recording.recorder = Some(parts.recorder);
-    shell.credentials = Some(Credentials { identity, issuing });
+    shell.credentials = Some(Credentials { identity, issuer });
     let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
     Ok((
         ServerHandle::new(link_events),

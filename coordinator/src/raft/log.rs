@@ -159,7 +159,7 @@ impl LogStore {
     fn start_flush(&self, listener: FlushListener) -> io::Result<()> {
         let synced =
             FlushCallback { listener: Some(listener), failure: self.files.failure().clone() };
-        let syncs = self.durability.syncs();
+        let syncs = self.durability.requires_fsync();
         self.files.write(0, move |content| content.log.flush(syncs, Some(synced)))
     }
 }

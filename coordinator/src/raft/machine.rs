@@ -13,7 +13,7 @@ use allhands_server::extent::Extent;
 use allhands_server::log::{
     APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, AppliedEntry, CoreRequest, SnapshotImage,
 };
-use allhands_server::segments::{CheckDepth, LinkedFiles, Segments, read_linked};
+use allhands_server::segments::{CheckDepth, LinkedFiles, Segments, read_from_snapshot};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -276,16 +276,16 @@ fn import_snapshot(
             place.log_file(&handle.dir).and_then(|(number, link)| extents.link_chunk(number, &link))
         {
             segments
-                .adopt(place.head, Extent { file, offset: place.offset })
+                .register_extent(place.head, Extent { file, offset: place.offset })
                 .map_err(io::Error::other)?;
         }
     }
     let heads: Vec<_> = file.segment_places.iter().map(|place| place.head).collect();
     let check = if snapshots.is_published(handle) { CheckDepth::Header } else { CheckDepth::Bytes };
     let missing: BTreeSet<_> =
-        segments.missing(&heads, check).map_err(io::Error::other)?.into_iter().collect();
+        segments.find_missing(&heads, check).map_err(io::Error::other)?.into_iter().collect();
     for place in file.segment_places.iter().filter(|place| missing.contains(&place.head.id)) {
-        let bytes = read_linked(&handle.dir, *place).map_err(io::Error::other)?;
+        let bytes = read_from_snapshot(&handle.dir, *place).map_err(io::Error::other)?;
         segments.append(place.head.id, &bytes).map_err(io::Error::other)?;
     }
     let ids: Vec<_> = heads.iter().map(|head| head.id).collect();

@@ -109,7 +109,7 @@ impl SnapshotReceiver {
         let heads = self.segment_heads(active_transfer(&mut current)?).await?;
         let segments = self.segments.clone();
         let missing =
-            run_blocking(move || segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other));
+            run_blocking(move || segments.find_missing(&heads, CheckDepth::Bytes).map_err(io::Error::other));
         let mut missing = missing.await?;
         missing.truncate(MISSING_SEGMENTS_MAX);
         Ok(PeerReply::Missing(missing))
@@ -167,7 +167,7 @@ impl SnapshotReceiver {
         let segments = self.segments.clone();
         let read = handle.clone();
         let checked = run_blocking(move || {
-            let missing = segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)?;
+            let missing = segments.find_missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)?;
             Ok((missing.is_empty(), read.read()?.meta))
         });
         let (complete, meta) = checked.await?;

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use allhands_common::id::SegmentId;
-use allhands_server::segments::{ReadError, SegmentHead, SegmentPlace, read_linked};
+use allhands_server::segments::{ReadError, SegmentHead, SegmentPlace, read_from_snapshot};
 use bytes::Bytes;
 use openraft::StorageError;
 use openraft::errors::{NetworkError, StreamingError};
@@ -136,7 +136,7 @@ async fn send_segments<T: PeerTransport>(
     let dir = snapshot.dir.clone();
     let read = run_blocking(move || {
         let parts: Result<Vec<_>, _> =
-            batch.into_iter().map(|place| read_linked(&dir, place)).collect();
+            batch.into_iter().map(|place| read_from_snapshot(&dir, place)).collect();
         Ok(message::concat_buffers(parts.map_err(ReadError::into_io)?))
     });
     let bulk = read.await?;

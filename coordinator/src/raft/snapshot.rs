@@ -133,7 +133,7 @@ impl Snapshots {
     ) -> io::Result<SnapshotHandle> {
         let mut file = File::create_new(scratch.join(STATE_FILE))?;
         write_state_file(&mut file, &meta, state, places)?;
-        if self.durability.syncs() {
+        if self.durability.requires_fsync() {
             file.sync_all()?;
             File::open(scratch)?.sync_all()?;
         }
@@ -141,7 +141,7 @@ impl Snapshots {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let handle = SnapshotHandle { dir: self.root.join(directory_name(index, self.next_sequence())) };
         fs::rename(scratch, &handle.dir)?;
-        if self.durability.syncs() {
+        if self.durability.requires_fsync() {
             File::open(&self.root)?.sync_all()?;
         }
         let mut latest = self.lock_latest();

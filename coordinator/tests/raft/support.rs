@@ -70,7 +70,7 @@ impl Book {
                 let id = SegmentId(index);
                 let text = line.slice(1..);
                 match extent.and_then(|extent| extent.part(&line, &text)) {
-                    Some(extent) => segments.adopt(SegmentHead::of(id, &text), extent).unwrap(),
+                    Some(extent) => segments.register_extent(SegmentHead::compute(id, &text), extent).unwrap(),
                     None => segments.append(id, &text).unwrap(),
                 }
                 self.segments.insert(index);

@@ -37,7 +37,7 @@ pub(super) fn corpus_of_state_files() -> Vec<Vec<u8>> {
         let last_membership = StoredMembershipOf::<TypeConfig>::new(id, members(count));
         let meta = SnapshotMetaOf::<TypeConfig> { last_log_id: id, last_membership };
         let place = |id| {
-            let head = SegmentHead::of(SegmentId(id), &segment(id));
+            let head = SegmentHead::compute(SegmentId(id), &segment(id));
             SegmentPlace { head, file: 0, offset: 100 * id }
         };
         let segment_places = (1..count).map(place).collect();

@@ -129,19 +129,19 @@ impl History {
 }
 
 impl Recorder for History {
-    fn summary(&self, summary: Summary) {
+    fn record_summary(&self, summary: Summary) {
         if summary.job == OWN_JOB {
             self.queue_record(Record::Summary(summary));
         }
     }
 
-    fn report(&self, job: JobId, report: Report) {
+    fn record_report(&self, job: JobId, report: Report) {
         if job == OWN_JOB {
             self.queue_record(Record::Report(report));
         }
     }
 
-    fn details(&self, details: Vec<Details>) {
+    fn record_details(&self, details: Vec<Details>) {
         let own = details.into_iter().filter(|details| details.job == OWN_JOB);
         for details in own {
             self.queue_record(Record::Details(details));

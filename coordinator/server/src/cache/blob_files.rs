@@ -47,16 +47,16 @@ impl BlobFiles {
 
     /// An unused path in this process's directory.
     pub(super) fn new_private_path(&self) -> io::Result<PathBuf> {
-        let mut own = self.private_directory.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = match &*own {
-            Some(own) => own,
-            None => own.insert(Directory::temporary_in(&self.root)?),
+        let mut directory = self.private_directory.lock().unwrap_or_else(PoisonError::into_inner);
+        let directory = match &*directory {
+            Some(directory) => directory,
+            None => directory.insert(Directory::temporary_in(&self.root)?),
         };
-        Ok(own.path().join(self.next_file_number.fetch_add(1, Ordering::Relaxed).to_string()))
+        Ok(directory.path().join(self.next_file_number.fetch_add(1, Ordering::Relaxed).to_string()))
     }
 
     /// Whether the blob's file exists with this length. Somebody may have truncated or removed it.
-    pub(super) fn has(&self, blob: &BlobId, bytes: u64) -> bool {
+    pub(super) fn has_file_of_size(&self, blob: &BlobId, bytes: u64) -> bool {
         std::fs::metadata(self.path(blob)).is_ok_and(|file| file.len() == bytes)
     }
 
@@ -67,7 +67,7 @@ impl BlobFiles {
     }
 
     /// Links a blob's file into this process's directory.
-    pub(super) fn link(&self, blob: &BlobId) -> io::Result<PathBuf> {
+    pub(super) fn link_privately(&self, blob: &BlobId) -> io::Result<PathBuf> {
         let name = self.new_private_path()?;
         link_or_copy(&self.path(blob), &name)?;
         Ok(name)

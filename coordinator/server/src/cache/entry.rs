@@ -15,21 +15,21 @@ use allhands_common::result_refs::required_blobs;
 use allhands_common::segment::SegmentBuilder;
 
 /// Bytes before the names and the value.
-const HEAD_BYTES: usize = 36;
+const HEADER_BYTES: usize = 36;
 
 /// Leading bytes that the check does not cover. They include `with_last_use`, which changes.
 const UNCHECKED_BYTES: usize = 28;
-const LOGGED_FLAG_OFFSET: usize = HEAD_BYTES - 1;
+const LOGGED_FLAG_OFFSET: usize = HEADER_BYTES - 1;
 
 const HOUR_MS: u64 = 3_600_000;
 
 /// Metadata of a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct ResultHeader {
     /// When it was computed, in milliseconds of the cache's clock.
-    pub(super) at_ms: u64,
+    pub(super) computed_at_ms: u64,
     /// A hash of the function's names.
-    pub(super) function: u64,
+    pub(super) function_id: u64,
     /// When it was last used, in hours of the same clock. Coarse, so that a use rarely causes a
     /// write.
     pub(super) last_used_hour: u32,
@@ -45,25 +45,25 @@ pub(super) struct Outcome<'a> {
     pub(super) value: &'a [u8],
     /// The encoded list of the blobs that the value refers to, if any. A large result, stored as a
     /// blob, has such a list too.
-    pub(super) names: &'a [u8],
+    pub(super) blob_refs: &'a [u8],
 }
 
 impl Outcome<'_> {
     /// Appends the outcome to `segment` as a row.
     pub(super) fn push_to(self, segment: &mut SegmentBuilder) {
-        let strings = [self.value, self.names];
-        let arity = 1 + usize::from(!self.names.is_empty());
+        let strings = [self.value, self.blob_refs];
+        let arity = 1 + usize::from(!self.blob_refs.is_empty());
         segment.push(self.tag, strings[..arity].iter().copied());
     }
 
     /// Length of value and names, without blobs.
     pub(super) const fn inline_bytes(self) -> u64 {
-        (self.value.len() + self.names.len()) as u64
+        (self.value.len() + self.blob_refs.len()) as u64
     }
 
     /// The blobs that the outcome needs; `None` if it cannot be cached.
     pub(super) fn blobs(self) -> Option<Vec<BlobRef>> {
-        match self.names {
+        match self.blob_refs {
             [] => required_blobs(self.tag, &[self.value]),
             names => required_blobs(self.tag, &[self.value, names]),
         }
@@ -102,35 +102,35 @@ pub(super) fn hour_of(at_ms: u64) -> u32 {
 }
 
 /// Encodes a result for the table.
-pub(super) fn encode(key: &CacheKey, head: &Head, outcome: Outcome<'_>) -> Vec<u8> {
-    encode_with(key, head, outcome, outcome.value)
+pub(super) fn encode(key: &CacheKey, head: &ResultHeader, outcome: Outcome<'_>) -> Vec<u8> {
+    encode_with_tail(key, head, outcome, outcome.value)
 }
 
 /// Encodes a result whose value stays at `place`.
-pub(super) fn encode_logged(
+pub(super) fn encode_with_log_location(
     key: &CacheKey,
-    head: &Head,
+    head: &ResultHeader,
     outcome: Outcome<'_>,
-    place: LogLocation,
+    location: LogLocation,
 ) -> Vec<u8> {
-    let mut bytes = encode_with(key, head, outcome, &place.to_bytes());
+    let mut bytes = encode_with_tail(key, head, outcome, &location.to_bytes());
     bytes[LOGGED_FLAG_OFFSET] = 1;
     bytes
 }
 
-fn encode_with(key: &CacheKey, head: &Head, outcome: Outcome<'_>, tail: &[u8]) -> Vec<u8> {
-    let Outcome { tag, codec, value, names } = outcome;
-    let mut bytes = Vec::with_capacity(HEAD_BYTES + names.len() + tail.len());
-    bytes.extend_from_slice(&head.at_ms.to_le_bytes());
-    bytes.extend_from_slice(&head.function.to_le_bytes());
+fn encode_with_tail(key: &CacheKey, head: &ResultHeader, outcome: Outcome<'_>, tail: &[u8]) -> Vec<u8> {
+    let Outcome { tag, codec, value, blob_refs } = outcome;
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + blob_refs.len() + tail.len());
+    bytes.extend_from_slice(&head.computed_at_ms.to_le_bytes());
+    bytes.extend_from_slice(&head.function_id.to_le_bytes());
     bytes.extend_from_slice(&head.last_used_hour.to_le_bytes());
     bytes.extend_from_slice(&head.task_us.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
     // The length fits: the names come from a segment.
-    bytes.extend_from_slice(&u32::try_from(names.len()).unwrap_or(u32::MAX).to_le_bytes());
+    bytes.extend_from_slice(&u32::try_from(blob_refs.len()).unwrap_or(u32::MAX).to_le_bytes());
     bytes.extend_from_slice(&tag.to_le_bytes());
     bytes.extend_from_slice(&[codec, 0]);
-    bytes.extend_from_slice(names);
+    bytes.extend_from_slice(blob_refs);
     let check = checksum(key, &bytes, value);
     bytes.extend_from_slice(tail);
     bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES].copy_from_slice(&check);
@@ -144,12 +144,12 @@ pub(super) fn log_location(bytes: &[u8]) -> Option<LogLocation> {
 
 /// Copies a result that has a [`log_location`] into `whole`. Returns the slice into which its value
 /// must be read.
-pub(super) fn expand<'a>(bytes: &[u8], place: LogLocation, whole: &'a mut Vec<u8>) -> &'a mut [u8] {
-    let start = bytes.len() - place.to_bytes().len();
-    whole.resize(start + place.length as usize, 0);
-    whole[..start].copy_from_slice(&bytes[..start]);
-    whole[LOGGED_FLAG_OFFSET] = 0;
-    &mut whole[start..]
+pub(super) fn prepare_inline_copy<'a>(bytes: &[u8], location: LogLocation, buffer: &'a mut Vec<u8>) -> &'a mut [u8] {
+    let start = bytes.len() - location.to_bytes().len();
+    buffer.resize(start + location.length as usize, 0);
+    buffer[..start].copy_from_slice(&bytes[..start]);
+    buffer[LOGGED_FLAG_OFFSET] = 0;
+    &mut buffer[start..]
 }
 
 /// Copies an encoded result, with `hour` as its last use.
@@ -162,22 +162,22 @@ pub(super) fn with_last_use(bytes: &[u8], hour: u32) -> Vec<u8> {
 }
 
 /// Decodes a result; `None` if the check fails.
-pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(Head, Outcome<'a>)> {
-    let head = decode_head(bytes)?;
+pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(ResultHeader, Outcome<'a>)> {
+    let head = decode_header(bytes)?;
     let outcome = decode_outcome(bytes)?;
     (bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES] == checksum(key, bytes, &[]))
         .then_some((head, outcome))
 }
 
 /// Decodes only the head, without the check.
-pub(super) fn decode_head(bytes: &[u8]) -> Option<Head> {
-    let (head, _) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+pub(super) fn decode_header(bytes: &[u8]) -> Option<ResultHeader> {
+    let (head, _) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [a, b, c, d, e, f, g, h, rest @ ..] = head;
     let [i, j, k, l, m, n, o, p, rest @ ..] = rest;
     let [q, r, s, t, u, v, w, x, ..] = rest;
-    Some(Head {
-        at_ms: u64::from_le_bytes([*a, *b, *c, *d, *e, *f, *g, *h]),
-        function: u64::from_le_bytes([*i, *j, *k, *l, *m, *n, *o, *p]),
+    Some(ResultHeader {
+        computed_at_ms: u64::from_le_bytes([*a, *b, *c, *d, *e, *f, *g, *h]),
+        function_id: u64::from_le_bytes([*i, *j, *k, *l, *m, *n, *o, *p]),
         last_used_hour: u32::from_le_bytes([*q, *r, *s, *t]),
         task_us: u32::from_le_bytes([*u, *v, *w, *x]),
     })
@@ -185,11 +185,11 @@ pub(super) fn decode_head(bytes: &[u8]) -> Option<Head> {
 
 /// Decodes only the outcome, without the check.
 pub(super) fn decode_outcome(bytes: &[u8]) -> Option<Outcome<'_>> {
-    let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+    let (head, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let [a, b, c, d, e, f, codec, _] = *head.last_chunk::<8>()?;
     let names = usize::try_from(u32::from_le_bytes([a, b, c, d])).ok()?;
-    let (names, value) = rest.split_at_checked(names)?;
-    Some(Outcome { tag: u16::from_le_bytes([e, f]), codec, value, names })
+    let (blob_refs, value) = rest.split_at_checked(names)?;
+    Some(Outcome { tag: u16::from_le_bytes([e, f]), codec, value, blob_refs })
 }
 
 fn checksum(key: &CacheKey, bytes: &[u8], rest: &[u8]) -> [u8; 4] {
@@ -203,8 +203,8 @@ fn checksum(key: &CacheKey, bytes: &[u8], rest: &[u8]) -> [u8; 4] {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head { at_ms: 7_200_001, function: 9, last_used_hour: 2, task_us: 5 };
-    const OUTCOME: Outcome<'_> = Outcome { tag: 3, codec: 1, value: b"value", names: b"names!" };
+    const HEAD: ResultHeader = ResultHeader { computed_at_ms: 7_200_001, function_id: 9, last_used_hour: 2, task_us: 5 };
+    const OUTCOME: Outcome<'_> = Outcome { tag: 3, codec: 1, value: b"value", blob_refs: b"names!" };
 
     #[test]
     fn binary_format_of_a_cache_entry_is_stable() {
@@ -217,8 +217,8 @@ mod tests {
         assert_eq!(bytes[..24], head.concat());
         assert_eq!(bytes[28..], *b"\x06\0\0\0\x03\0\x01\0names!value");
         assert_eq!(decode(&key, &bytes), Some((HEAD, OUTCOME)));
-        assert_eq!(hour_of(HEAD.at_ms), HEAD.last_used_hour);
-        let later = Head { last_used_hour: 77, ..HEAD };
+        assert_eq!(hour_of(HEAD.computed_at_ms), HEAD.last_used_hour);
+        let later = ResultHeader { last_used_hour: 77, ..HEAD };
         assert_eq!(decode(&key, &with_last_use(&bytes, 77)), Some((later, OUTCOME)));
     }
 
@@ -232,6 +232,6 @@ mod tests {
             assert_eq!(decode(&key, &spoilt), None, "bit {bit}");
         }
         assert_eq!(decode(&CacheKey([8; 32]), &bytes), None, "another's");
-        assert_eq!(decode(&key, &bytes[..HEAD_BYTES - 1]), None, "cut");
+        assert_eq!(decode(&key, &bytes[..HEADER_BYTES - 1]), None, "cut");
     }
 }

@@ -10,7 +10,7 @@ use allhands_common::id::BlobId;
 use allhands_store::table::heed;
 
 use super::Config;
-use super::entry::Head;
+use super::entry::ResultHeader;
 use super::table::Table;
 
 /// Eviction goes down to this percentage of the limit. Otherwise every new result would cause a
@@ -24,10 +24,10 @@ pub(super) fn result_bytes_max(config: &Config) -> u64 {
 
 /// Evicts the least recently used results from namespaces over their limit, then from the whole
 /// cache. Returns the blobs that are no longer needed. Calls `between` every few milliseconds.
-pub(super) fn make_room(
+pub(super) fn evict_to_limits(
     table: &Table,
     config: &Config,
-    between: &mut dyn FnMut(),
+    between_steps: &mut dyn FnMut(),
 ) -> Result<Vec<BlobId>, heed::Error> {
     let functions = table.functions()?;
     let mut spaces: BTreeMap<(&str, &str), u64> = BTreeMap::new();
@@ -38,21 +38,21 @@ pub(super) fn make_room(
         let bytes = most / 100 * EVICTION_TARGET_PERCENT;
         CacheLimits { bytes: Some(bytes), ..CacheLimits::default() }
     };
-    let mut all = spaces.values().sum::<u64>();
-    let mut gone = Vec::new();
+    let mut total_bytes = spaces.values().sum::<u64>();
+    let mut released = Vec::new();
     let most = config.namespace_bytes_max;
     for (space, bytes) in spaces.into_iter().filter(|(_, bytes)| *bytes > most) {
-        let theirs = |id| {
+        let is_in_namespace = |id| {
             let function = functions.get(&id);
             function.is_some_and(|f| (&*f.owner, &*f.namespace) == space)
         };
-        gone.extend(table.reduce(theirs, room(most), 0, between)?.blobs);
-        all -= bytes - most;
+        released.extend(table.reduce_to_limits(is_in_namespace, room(most), 0, between_steps)?.released_blobs);
+        total_bytes -= bytes - most;
     }
-    if all > config.bytes_max {
-        gone.extend(table.reduce(|_| true, room(config.bytes_max), 0, between)?.blobs);
+    if total_bytes > config.bytes_max {
+        released.extend(table.reduce_to_limits(|_| true, room(config.bytes_max), 0, between_steps)?.released_blobs);
     }
-    Ok(gone)
+    Ok(released)
 }
 
 /// Number and bytes of results, by hour of last use.
@@ -63,55 +63,55 @@ pub(super) struct UsageByHour(BTreeMap<u32, (u64, u64)>);
 #[derive(Debug)]
 pub(super) struct EvictionPlan {
     /// Results computed before this time are evicted.
-    oldest_ms: u64,
+    computed_cutoff_ms: u64,
     /// Results last used after this hour stay. Those used before it are evicted.
     cutoff_hour: u32,
     /// Remaining budget for results last used in `cutoff_hour`, in results and in bytes.
-    results: u64,
-    bytes: u64,
+    results_left: u64,
+    bytes_left: u64,
 }
 
 impl UsageByHour {
     /// Counts a result of this size.
-    pub(super) fn add(&mut self, head: &Head, bytes: u64) {
+    pub(super) fn add(&mut self, head: &ResultHeader, bytes: u64) {
         let hour = self.0.entry(head.last_used_hour).or_default();
         *hour = (hour.0 + 1, hour.1 + bytes);
     }
 
     /// Plans which results stay within `room`.
-    pub(super) fn plan(self, room: CacheLimits, now_ms: u64) -> EvictionPlan {
+    pub(super) fn plan(self, limits: CacheLimits, now_ms: u64) -> EvictionPlan {
         let mut plan = EvictionPlan {
-            oldest_ms: room.age_ms.map_or(0, |age| now_ms.saturating_sub(age)),
+            computed_cutoff_ms: limits.age_ms.map_or(0, |age| now_ms.saturating_sub(age)),
             cutoff_hour: 0,
-            results: room.results.unwrap_or(u64::MAX),
-            bytes: room.bytes.unwrap_or(u64::MAX),
+            results_left: limits.results.unwrap_or(u64::MAX),
+            bytes_left: limits.bytes.unwrap_or(u64::MAX),
         };
         for (hour, (results, bytes)) in self.0.into_iter().rev() {
             plan.cutoff_hour = hour;
-            if results > plan.results || bytes > plan.bytes {
+            if results > plan.results_left || bytes > plan.bytes_left {
                 return plan;
             }
-            plan.results -= results;
-            plan.bytes -= bytes;
+            plan.results_left -= results;
+            plan.bytes_left -= bytes;
         }
         // All of them fit.
-        EvictionPlan { cutoff_hour: 0, results: u64::MAX, bytes: u64::MAX, ..plan }
+        EvictionPlan { cutoff_hour: 0, results_left: u64::MAX, bytes_left: u64::MAX, ..plan }
     }
 }
 
 impl EvictionPlan {
     /// Whether a result stays.
-    pub(super) fn keeps(&mut self, head: &Head, bytes: u64) -> bool {
-        if head.at_ms < self.oldest_ms || head.last_used_hour < self.cutoff_hour {
+    pub(super) fn keeps(&mut self, head: &ResultHeader, bytes: u64) -> bool {
+        if head.computed_at_ms < self.computed_cutoff_ms || head.last_used_hour < self.cutoff_hour {
             return false;
         }
         if head.last_used_hour > self.cutoff_hour {
             return true;
         }
-        let fits = self.results > 0 && bytes <= self.bytes;
+        let fits = self.results_left > 0 && bytes <= self.bytes_left;
         if fits {
-            self.results -= 1;
-            self.bytes -= bytes;
+            self.results_left -= 1;
+            self.bytes_left -= bytes;
         }
         fits
     }
@@ -123,8 +123,8 @@ mod tests {
 
     use super::*;
 
-    fn head(last_used_hour: u32, at_ms: u64) -> Head {
-        Head { at_ms, function: 0, last_used_hour, task_us: 0 }
+    fn head(last_used_hour: u32, computed_at_ms: u64) -> ResultHeader {
+        ResultHeader { computed_at_ms, function_id: 0, last_used_hour, task_us: 0 }
     }
 
     fn kept(there: &[(u32, u64)], room: CacheLimits) -> Vec<(u32, u64)> {

@@ -25,7 +25,7 @@ const PENDING_BYTES_MAX: u64 = 1 << 30;
 #[derive(Debug, Clone)]
 pub(super) struct PendingResult {
     /// The encoded result.
-    pub(super) bytes: Vec<u8>,
+    pub(super) encoded: Vec<u8>,
     /// The blobs that it needs, held in the program's store.
     pub(super) blobs: Vec<Blob>,
     /// Hides an older result in the table until this one is written.
@@ -36,19 +36,19 @@ type PendingByKey = HashMap<CacheKey, PendingResult>;
 
 /// The pending large results, and the thread that writes them.
 #[derive(Debug, Default)]
-pub(super) struct LargeResults {
+pub(super) struct LargeResultWriter {
     pending: Arc<Mutex<PendingByKey>>,
-    writer: Option<(Sender<Import>, JoinHandle<()>)>,
+    writer: Option<(Sender<ImportJob>, JoinHandle<()>)>,
 }
 
 /// One result to import, with its function.
-struct Import {
+struct ImportJob {
     key: CacheKey,
     result: PendingResult,
     function: (u64, CachedFunction),
 }
 
-impl LargeResults {
+impl LargeResultWriter {
     /// Locks the pending results.
     pub(super) fn pending(&self) -> MutexGuard<'_, PendingByKey> {
         lock(&self.pending)
@@ -56,7 +56,7 @@ impl LargeResults {
 
     /// Queues a result for import. Returns `false` if too much is pending, or no thread can be
     /// started.
-    pub(super) fn import(
+    pub(super) fn queue_import(
         &mut self,
         table: &Arc<Table>,
         config: &Config,
@@ -78,7 +78,7 @@ impl LargeResults {
         }
         self.pending().insert(key, result.clone());
         if self.writer.is_none() {
-            let (jobs, receiver) = mpsc::channel::<Import>();
+            let (jobs, receiver) = mpsc::channel::<ImportJob>();
             let table = Arc::clone(table);
             let config = config.clone();
             let pending = Arc::clone(&self.pending);
@@ -101,13 +101,13 @@ impl LargeResults {
         }
         if let Some((jobs, _)) = &self.writer {
             // The thread runs until this sender is dropped.
-            _ = jobs.send(Import { key, result, function });
+            _ = jobs.send(ImportJob { key, result, function });
         }
         true
     }
 
     /// Waits until all pending results are written.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn wait_until_written(&mut self) {
         if let Some((jobs, thread)) = self.writer.take() {
             drop(jobs);
             _ = thread.join();
@@ -123,10 +123,10 @@ fn lock(pending: &Mutex<PendingByKey>) -> MutexGuard<'_, PendingByKey> {
 fn write_result(
     table: &Table,
     key: &CacheKey,
-    PendingResult { bytes, blobs, .. }: &PendingResult,
+    PendingResult { encoded, blobs, .. }: &PendingResult,
     function: (u64, CachedFunction),
 ) -> bool {
-    let imported = match table.import(key, blobs) {
+    let imported = match table.import_blobs(key, blobs) {
         Ok(imported) => imported,
         Err(error) => {
             let error = chain(&error);
@@ -137,7 +137,7 @@ fn write_result(
             return false;
         }
     };
-    let results = HashMap::from([(*key, Some(bytes.clone()))]);
+    let results = HashMap::from([(*key, Some(encoded.clone()))]);
     let changes = Changes { results, ..Changes::default() };
     let kept = table.write_with_blobs(&changes, &BTreeMap::from([function]), imported);
     match &kept {
@@ -152,8 +152,8 @@ fn write_result(
     kept.unwrap_or(false)
 }
 
-fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job: Import) {
-    let Import { key, result, function } = job;
+fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job: ImportJob) {
+    let ImportJob { key, result, function } = job;
     if !write_result(table, &key, &result, function)
         // The result that it should have replaced is outdated.
         && let Err(error) = table.remove(&[key])
@@ -161,11 +161,11 @@ fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job
         tracing::warn!(target: LOG_TARGET, %error, "cannot remove stale results from the cache");
     }
     // Remove the pending result, unless a newer one has replaced it.
-    let is_it =
-        |of: &CacheKey, pending: &mut PendingResult| *of == key && pending.bytes == result.bytes;
-    lock(pending).extract_if(is_it).for_each(drop);
+    let is_this_result =
+        |of: &CacheKey, pending: &mut PendingResult| *of == key && pending.encoded == result.encoded;
+    lock(pending).extract_if(is_this_result).for_each(drop);
     drop(result);
-    if let Err(error) = evict::make_room(table, config, &mut || {}) {
+    if let Err(error) = evict::evict_to_limits(table, config, &mut || {}) {
         tracing::warn!(target: LOG_TARGET, %error, "cannot shrink the result cache");
     }
 }

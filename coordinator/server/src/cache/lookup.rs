@@ -11,7 +11,7 @@ use allhands_common::chain::chain;
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
-use super::entry::{Head, hour_of};
+use super::entry::{ResultHeader, hour_of};
 use super::table::{Changes, Table};
 use super::{LocalStore, Owner, is_young_enough, wall_clock_ms};
 
@@ -73,7 +73,7 @@ impl Lookup {
         if self.last_flush_hour.swap(hour_of(now_ms), Ordering::Relaxed) != hour_of(now_ms) {
             self.flush_hits();
         }
-        if self.local_store.unwritten.has(&key) {
+        if self.local_store.unwritten.contains(&key) {
             return None;
         }
         let reader = table.as_ref().ok()?.read().ok()?;
@@ -97,12 +97,12 @@ impl Lookup {
     }
 
     /// Counts a use.
-    fn record_hit(&self, key: CacheKey, head: Head, now_ms: u64) {
+    fn record_hit(&self, key: CacheKey, head: ResultHeader, now_ms: u64) {
         let mut used = self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = used.counts.entry(head.function).or_default();
+        let count = used.statistics_deltas.entry(head.function_id).or_default();
         count.hits += 1;
         count.saved_us += u64::from(head.task_us);
-        count.used_ms = now_ms;
+        count.last_used_ms = now_ms;
         if head.last_used_hour < hour_of(now_ms) {
             used.last_used.insert(key, hour_of(now_ms));
         }

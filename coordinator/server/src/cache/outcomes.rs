@@ -15,9 +15,9 @@ use super::entry::Outcome;
 pub(super) struct HitsBuilder {
     hits: RangeSet,
     /// The segment being built, with its tasks.
-    open: Option<(TaskRange, SegmentBuilder)>,
-    done: Vec<(TaskRange, bytes::Bytes)>,
-    pub(super) bytes: usize,
+    current_segment: Option<(TaskRange, SegmentBuilder)>,
+    finished_segments: Vec<(TaskRange, bytes::Bytes)>,
+    pub(super) total_bytes: usize,
     pub(super) needed_blobs: Vec<(u32, Vec<BlobId>)>,
     pub(super) held_blobs: Vec<Blob>,
 }
@@ -26,8 +26,8 @@ impl HitsBuilder {
     /// Adds the outcome of task `index`. Indexes must ascend.
     pub(super) fn push(&mut self, index: u32, outcome: Outcome<'_>) {
         let bytes = outcome.inline_bytes() as usize;
-        self.bytes += bytes;
-        let goes_on = self.open.as_ref().is_some_and(|(tasks, open)| {
+        self.total_bytes += bytes;
+        let goes_on = self.current_segment.as_ref().is_some_and(|(tasks, open)| {
             tasks.end == index
                 && open.codec() == outcome.codec
                 && open.estimated_bytes() + bytes <= SEGMENT_BYTES_TARGET
@@ -36,15 +36,15 @@ impl HitsBuilder {
             self.finish_segment();
         }
         let begin = || (TaskRange::new(index, index), SegmentBuilder::new(outcome.codec));
-        let (tasks, open) = self.open.get_or_insert_with(begin);
+        let (tasks, open) = self.current_segment.get_or_insert_with(begin);
         outcome.push_to(open);
         tasks.end += 1;
     }
 
     fn finish_segment(&mut self) {
-        if let Some((tasks, mut open)) = self.open.take() {
+        if let Some((tasks, mut open)) = self.current_segment.take() {
             self.hits.insert(tasks);
-            self.done.push((tasks, open.finish()));
+            self.finished_segments.push((tasks, open.finish()));
         }
     }
 
@@ -55,11 +55,11 @@ impl HitsBuilder {
         keys: Vec<Option<CacheKey>>,
     ) -> LookupResult {
         self.finish_segment();
-        let Self { hits, done: outcomes, needed_blobs, held_blobs, .. } = self;
+        let Self { hits, finished_segments: outcomes, needed_blobs, held_blobs, .. } = self;
         // `keys` has one item for each task that was looked up.
         let until = range.start + keys.len() as u32;
-        let rest = TaskRange::new(until, range.end);
+        let remaining = TaskRange::new(until, range.end);
         let range = TaskRange::new(range.start, until);
-        LookupResult { batch, range, rest, keys, hits, outcomes, needed_blobs, held_blobs }
+        LookupResult { batch, range, remaining, keys, hits, outcomes, needed_blobs, held_blobs }
     }
 }

@@ -16,7 +16,7 @@ impl UnwrittenKeys {
     }
 
     /// Whether the table may have an outdated result for `key`. Call this before reading the table.
-    pub(super) fn has(&self, key: &CacheKey) -> bool {
+    pub(super) fn contains(&self, key: &CacheKey) -> bool {
         let keys = self.keys();
         !keys.is_empty() && keys.contains_key(key)
     }

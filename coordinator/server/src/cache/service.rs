@@ -29,8 +29,8 @@ use allhands_store::blobs::Blob;
 use allhands_store::spool::Spool;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::entry::{self, Head, Outcome, hour_of};
-use super::large_results::{LargeResults, PendingResult};
+use super::entry::{self, ResultHeader, Outcome, hour_of};
+use super::large_results::{LargeResultWriter, PendingResult};
 use super::outcomes::HitsBuilder;
 use super::refresh::PendingRefresh;
 use super::stale::StaleCalls;
@@ -44,8 +44,8 @@ const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Published results are written once there are this many, or `FLUSH_BYTES` of them. That blocks
 /// requests for about 10 ms.
-const FLUSH_RESULTS: usize = 2048;
-const FLUSH_BYTES: usize = 4 << 20;
+const FLUSH_THRESHOLD_RESULTS: usize = 2048;
+const FLUSH_THRESHOLD_BYTES: usize = 4 << 20;
 
 /// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they
 /// are in the log.
@@ -75,11 +75,11 @@ pub(super) struct Service {
     /// Functions that this process has seen, by id.
     functions: BTreeMap<u64, CachedFunction>,
     /// Calls whose results are not kept.
-    stale: StaleCalls,
+    stale_calls: StaleCalls,
     /// Large results of an embedded cluster.
-    large_results: LargeResults,
+    large_results: LargeResultWriter,
     spools: BTreeMap<BatchId, Spool>,
-    links: log_links::LogLinks,
+    log_links: log_links::LogLinks,
     unpublished_bytes: Arc<AtomicUsize>,
     events: UnboundedSender<ServiceEvent>,
 }
@@ -90,7 +90,7 @@ struct Publication<'a> {
     arguments: &'a Rows,
     outcomes: &'a Rows,
     extent: Option<&'a Extent>,
-    held: &'a [Blob],
+    held_blobs: &'a [Blob],
     argument_segment: SegmentId,
     at_ms: u64,
     task_us: u32,
@@ -126,10 +126,10 @@ impl Service {
             oldest_result_at: None,
             oldest_statistics_at: None,
             functions: BTreeMap::new(),
-            stale: StaleCalls::default(),
-            large_results: LargeResults::default(),
+            stale_calls: StaleCalls::default(),
+            large_results: LargeResultWriter::default(),
             spools: BTreeMap::new(),
-            links: log_links::LogLinks::default(),
+            log_links: log_links::LogLinks::default(),
             unpublished_bytes,
             events,
         }
@@ -146,7 +146,7 @@ impl Service {
                 // Nothing to write: wait for a request.
                 (None, None) => Duration::MAX,
             };
-            let trim_wait = self.links.time_until_trim();
+            let trim_wait = self.log_links.time_until_trim();
             let next = self.deferred_request.take().map(Ok);
             match next.unwrap_or_else(|| self.requests.recv_timeout(wait.min(trim_wait))) {
                 Ok(request) => self.handle_catching_panics(request),
@@ -167,7 +167,7 @@ impl Service {
 
     fn is_buffer_full(&self) -> bool {
         let is_much =
-            self.buffered.results.len() >= FLUSH_RESULTS || self.buffered_bytes >= FLUSH_BYTES;
+            self.buffered.results.len() >= FLUSH_THRESHOLD_RESULTS || self.buffered_bytes >= FLUSH_THRESHOLD_BYTES;
         self.oldest_result_at.is_some() && is_much
     }
 
@@ -247,9 +247,9 @@ impl Service {
             }
             Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
                 // Do not count these hits: the regular lookup counts them.
-                let counts = std::mem::take(&mut self.buffered.counts);
+                let counts = std::mem::take(&mut self.buffered.statistics_deltas);
                 let (_, found) = self.look_up(range, false, &[arguments], &owner, &caching, now_ms);
-                self.buffered.counts = counts;
+                self.buffered.statistics_deltas = counts;
                 let found = found.finish(batch, range, Vec::new());
                 let all = found.hits.covers(range);
                 if all_hits.swap(all, Ordering::Relaxed) && !all {
@@ -264,7 +264,7 @@ impl Service {
                 arguments,
                 outcomes,
                 extent,
-                held,
+                held_blobs,
                 pending_refresh,
                 owner,
                 caching,
@@ -276,7 +276,7 @@ impl Service {
                     arguments: &arguments,
                     outcomes: &outcomes,
                     extent: extent.as_ref(),
-                    held: &held,
+                    held_blobs: &held_blobs,
                     argument_segment,
                     at_ms,
                     task_us,
@@ -290,9 +290,9 @@ impl Service {
             }
             Request::Invalidate { keys, argument_segment, pending_refresh } => {
                 for key in keys {
-                    if !self.stale.is_stale(&key, argument_segment) {
-                        self.stale.invalidate_before(key, argument_segment);
-                        self.add(key, None);
+                    if !self.stale_calls.is_stale(&key, argument_segment) {
+                        self.stale_calls.invalidate_before(key, argument_segment);
+                        self.buffer_result(key, None);
                     }
                 }
                 self.pending_refresh.extend(pending_refresh);
@@ -306,11 +306,11 @@ impl Service {
                 let needed = self.table().map(|table| table.needed_blobs().unwrap_or_default());
                 self.report_blob_changes(needed.unwrap_or_default(), Vec::new());
             }
-            Request::Reduce { owner, selection, limits, now_ms, since, responder } => {
+            Request::Reduce { owner, selection, limits, now_ms, next_segment, responder } => {
                 if let CacheSelection::Call { key, .. } = &selection {
-                    self.stale.invalidate_before(*key, since);
+                    self.stale_calls.invalidate_before(*key, next_segment);
                 }
-                let gone = self.reduce(owner.as_deref(), &selection, limits, now_ms);
+                let gone = self.reduce_to_limits(owner.as_deref(), &selection, limits, now_ms);
                 if let Some(responder) = responder {
                     let failed = |cause| CacheResponse::Failed { cause };
                     responder.respond(gone.map_or_else(failed, CacheResponse::Evicted));
@@ -328,18 +328,18 @@ impl Service {
                 });
             }
             Request::Find { owner, keys, now_ms, responder } => {
-                let whose = Owner::from_name(&owner);
+                let key_owner = Owner::from_name(&owner);
                 let table = self.table();
                 let reader = table.as_ref().and_then(|table| table.read().ok());
                 let pending = self.large_results.pending();
                 let find = |key| {
                     let mut buffer = Vec::new();
                     let found =
-                        self.find(reader.as_ref(), &pending, &whose.table_key(key), &mut buffer);
+                        self.find(reader.as_ref(), &pending, &key_owner.table_key(key), &mut buffer);
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
-                        age_ms: now_ms.saturating_sub(head.at_ms),
+                        age_ms: now_ms.saturating_sub(head.computed_at_ms),
                         task_us: head.task_us.into(),
                         bytes: outcome.inline_bytes()
                             + blobs.iter().map(|blob| blob.bytes).sum::<u64>(),
@@ -352,8 +352,8 @@ impl Service {
             Request::CatchUp { missed } => {
                 if missed {
                     self.save_catch_up_cursor(Some(Bound::Unbounded));
-                    // `reduce` logs its own errors.
-                    _ = self.reduce(None, &CacheSelection::All, CacheLimits::NONE, 0);
+                    // `reduce_to_limits` logs its own errors.
+                    _ = self.reduce_to_limits(None, &CacheSelection::All, CacheLimits::NONE, 0);
                 }
                 self.report_catch_up_cursor();
             }
@@ -375,7 +375,7 @@ impl Service {
         pending: &'a HashMap<CacheKey, PendingResult>,
         key: &CacheKey,
         buffer: &'a mut Vec<u8>,
-    ) -> Option<(Head, Outcome<'a>)> {
+    ) -> Option<(ResultHeader, Outcome<'a>)> {
         if let Some(fresh) = self.buffered.results.get(key) {
             return match reader {
                 Some(reader) => reader.decode(key, fresh.as_ref()?, buffer),
@@ -383,7 +383,7 @@ impl Service {
             };
         }
         match pending.get(key) {
-            Some(PendingResult { bytes, .. }) => entry::decode(key, bytes),
+            Some(PendingResult { encoded, .. }) => entry::decode(key, encoded),
             None => reader?.get(key, buffer),
         }
     }
@@ -415,7 +415,7 @@ impl Service {
         let table = self.table();
         let reader = table.as_ref().and_then(|table| table.read().ok());
         let pending = self.large_results.pending();
-        let whose = Owner::from_name(owner);
+        let key_owner = Owner::from_name(owner);
         let mut keys = vec![None; range.len() as usize];
         let mut found = HitsBuilder::default();
         let mut used = Vec::new();
@@ -423,12 +423,12 @@ impl Service {
         let mut hits = 0;
         let mut misses = 0;
         let mut saved_us = 0;
-        for (index, key) in arguments.iter().flat_map(keys_of) {
-            if found.bytes >= HIT_BYTES_MAX {
+        for (index, key) in arguments.iter().flat_map(task_keys) {
+            if found.total_bytes >= HIT_BYTES_MAX {
                 keys.truncate((index - range.start) as usize);
                 break;
             }
-            let key = whose.table_key(&key);
+            let key = key_owner.table_key(&key);
             if let Some(slot) = keys.get_mut((index - range.start) as usize) {
                 *slot = Some(key);
             }
@@ -452,11 +452,11 @@ impl Service {
             }
         }
         drop(pending);
-        let count = self.buffered.counts.entry(id).or_default();
+        let count = self.buffered.statistics_deltas.entry(id).or_default();
         count.hits += hits;
         count.misses += misses;
         count.saved_us += saved_us;
-        count.used_ms = count.used_ms.max(now_ms);
+        count.last_used_ms = count.last_used_ms.max(now_ms);
         self.buffered.last_used.extend(used.into_iter().map(|key| (key, hour_of(now_ms))));
         self.oldest_statistics_at.get_or_insert_with(Instant::now);
         (keys, found)
@@ -486,41 +486,41 @@ impl Service {
         owner: &str,
         caching: &Caching,
     ) {
-        let Publication { arguments, outcomes, extent, held, argument_segment, at_ms, task_us } =
+        let Publication { arguments, outcomes, extent, held_blobs, argument_segment, at_ms: computed_at_ms, task_us } =
             publication;
-        let function = self.register_function(owner, caching);
+        let function_id = self.register_function(owner, caching);
         // Publishing counts as a use too, because a follower sees no lookups.
-        let count = self.buffered.counts.entry(function).or_default();
-        count.used_ms = count.used_ms.max(at_ms);
+        let count = self.buffered.statistics_deltas.entry(function_id).or_default();
+        count.last_used_ms = count.last_used_ms.max(computed_at_ms);
         let codec = outcomes.segment.codec();
-        let head = Head { at_ms, function, last_used_hour: hour_of(at_ms), task_us };
-        let whose = Owner::from_name(owner);
+        let head = ResultHeader { computed_at_ms, function_id, last_used_hour: hour_of(computed_at_ms), task_us };
+        let key_owner = Owner::from_name(owner);
         let mut needed = Vec::new();
         let mut strings = [&[][..]; ARITY_MAX];
-        for (index, key) in keys_of(arguments) {
-            let row = index - outcomes.first + outcomes.rows.start;
+        for (index, key) in task_keys(arguments) {
+            let row = index - outcomes.first_task + outcomes.rows.start;
             let Some((tag, arity)) = outcomes.segment.row(row, &mut strings) else { continue };
             let value = strings[0];
-            let names = if arity == 2 { strings[1] } else { &[] };
-            let outcome = Outcome { tag, codec, value, names };
+            let blob_refs = if arity == 2 { strings[1] } else { &[] };
+            let outcome = Outcome { tag, codec, value, blob_refs };
             // Cache only values, and none that refer to data that only their program has.
             let Some(needs) = outcome.blobs() else { continue };
-            let key = whose.table_key(&key);
-            if self.stale.is_stale(&key, argument_segment) {
+            let key = key_owner.table_key(&key);
+            if self.stale_calls.is_stale(&key, argument_segment) {
                 continue;
             }
             if caching.refresh {
-                self.stale.invalidate_before(key, argument_segment);
+                self.stale_calls.invalidate_before(key, argument_segment);
             }
             if needs.is_empty() {
                 let extent = extent
-                    .filter(|_| names.is_empty())
+                    .filter(|_| blob_refs.is_empty())
                     .and_then(|it| it.part(outcomes.segment.bytes(), value));
-                let bytes = match extent.and_then(|extent| self.link(&extent, value.len())) {
-                    Some(place) => entry::encode_logged(&key, &head, outcome, place),
+                let bytes = match extent.and_then(|extent| self.link_extent(&extent, value.len())) {
+                    Some(place) => entry::encode_with_log_location(&key, &head, outcome, place),
                     None => entry::encode(&key, &head, outcome),
                 };
-                self.add(key, Some(bytes));
+                self.buffer_result(key, Some(bytes));
                 continue;
             }
             let bytes: u64 = needs.iter().map(|blob| blob.bytes).sum();
@@ -530,16 +530,16 @@ impl Service {
                     bytes,
                     "a result is too large for the cache; it will be computed again"
                 );
-                self.add(key, None);
+                self.buffer_result(key, None);
                 continue;
             }
-            let names = without_worker(names);
-            let bytes = entry::encode(&key, &head, Outcome { names: &names, ..outcome });
+            let names = strip_worker_id(blob_refs);
+            let bytes = entry::encode(&key, &head, Outcome { blob_refs: &names, ..outcome });
             if self.config.local_store.is_none() {
-                self.add(key, Some(bytes));
+                self.buffer_result(key, Some(bytes));
                 needed.extend(needs);
-            } else if !self.import(key, bytes, pending_refresh.cloned(), &needs, held) {
-                self.add(key, None);
+            } else if !self.import_large_result(key, bytes, pending_refresh.cloned(), &needs, held_blobs) {
+                self.buffer_result(key, None);
             }
         }
         self.report_blob_changes(needed, Vec::new());
@@ -547,10 +547,10 @@ impl Service {
 
     /// Queues a result for writing. `None` removes the old result, which is outdated if the new one
     /// cannot be stored.
-    fn add(&mut self, key: CacheKey, bytes: Option<Vec<u8>>) {
+    fn buffer_result(&mut self, key: CacheKey, bytes: Option<Vec<u8>>) {
         if self.large_results.pending().contains_key(&key) {
             // An older large result is pending, and would overwrite this one.
-            self.large_results.finish();
+            self.large_results.wait_until_written();
         }
         self.buffered_bytes += bytes.as_ref().map_or(0, Vec::len);
         self.buffered.results.insert(key, bytes);
@@ -559,26 +559,26 @@ impl Service {
 
     /// Queues a large result of an embedded cluster for import. Returns `false` if it cannot be
     /// stored.
-    fn import(
+    fn import_large_result(
         &mut self,
         key: CacheKey,
-        bytes: Vec<u8>,
+        encoded: Vec<u8>,
         pending_refresh: Option<Arc<PendingRefresh>>,
         needs: &[BlobRef],
         held: &[Blob],
     ) -> bool {
         let hold = |need: &BlobRef| held.iter().find(|blob| blob.id() == need.id).cloned();
         let Some(blobs) = needs.iter().map(hold).collect() else { return false };
-        let function = entry::decode_head(&bytes)
-            .and_then(|head| Some((head.function, self.functions.get(&head.function)?.clone())));
+        let function = entry::decode_header(&encoded)
+            .and_then(|head| Some((head.function_id, self.functions.get(&head.function_id)?.clone())));
         let (Some(table), Some(function)) = (self.table(), function) else { return false };
         if self.buffered.results.contains_key(&key) {
             self.flush();
             // If that write failed, the older result is still in `buffered`.
             self.buffered.results.remove(&key);
         }
-        let result = PendingResult { bytes, blobs, _pending_refresh: pending_refresh };
-        self.large_results.import(&table, &self.config, key, result, function)
+        let result = PendingResult { encoded, blobs, _pending_refresh: pending_refresh };
+        self.large_results.queue_import(&table, &self.config, key, result, function)
     }
 
     /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
@@ -592,7 +592,7 @@ impl Service {
     /// Writes everything, including pending large results.
     fn flush_all(&mut self) {
         self.flush_and_evict();
-        self.large_results.finish();
+        self.large_results.wait_until_written();
     }
 
     /// Writes `buffered`, then evicts if the cache is over its limits.
@@ -602,7 +602,7 @@ impl Service {
         if let Some(table) = self.table().filter(|_| is_new && !self.is_evicting) {
             let config = self.config.clone();
             self.is_evicting = true;
-            match evict::make_room(&table, &config, &mut || self.serve_during_eviction()) {
+            match evict::evict_to_limits(&table, &config, &mut || self.serve_during_eviction()) {
                 Ok(gone) => self.report_blob_changes(Vec::new(), gone),
                 Err(error) => tracing::warn!(%error, "cannot shrink the result cache"),
             }
@@ -640,7 +640,7 @@ impl Service {
         tracing::warn!(error, "cannot remove stale results from the cache");
         let reader = table.read();
         let is_there =
-            |key: &CacheKey| reader.as_ref().map_or(true, |reader| reader.head(key).is_some());
+            |key: &CacheKey| reader.as_ref().map_or(true, |reader| reader.header(key).is_some());
         let mut results = std::mem::take(&mut self.buffered.results);
         results.retain(|key, _| is_there(key));
         self.buffered = Changes { results, ..Changes::default() };
@@ -657,44 +657,44 @@ impl Service {
     ///
     /// # Errors
     /// The disk failed. Some of the results may remain.
-    fn reduce(
+    fn reduce_to_limits(
         &mut self,
         owner: Option<&str>,
-        which: &CacheSelection,
-        room: CacheLimits,
+        selection: &CacheSelection,
+        limits: CacheLimits,
         now_ms: u64,
     ) -> Result<u64, String> {
-        self.empty_spools(which);
+        self.clear_spools(selection);
         self.flush_all();
         let table = self.try_table()?;
-        let gone = match which {
+        let gone = match selection {
             CacheSelection::Call { key, .. } => table.remove(&[*key]),
             _ => table.functions().and_then(|functions| {
                 let theirs = |id| {
                     functions.get(&id).is_some_and(|function| {
                         owner.is_none_or(|owner| owner == function.owner)
-                            && which.includes(&function.namespace, &function.function)
+                            && selection.includes(&function.namespace, &function.function)
                     })
                 };
                 self.is_evicting = true;
-                let gone = table.reduce(theirs, room, now_ms, &mut || self.serve_during_eviction());
+                let gone = table.reduce_to_limits(theirs, limits, now_ms, &mut || self.serve_during_eviction());
                 self.is_evicting = false;
                 gone
             }),
         };
-        let Removal { results, blobs } = gone.map_err(|error| {
+        let Removal { result_count, released_blobs } = gone.map_err(|error| {
             let error = chain(&error);
             tracing::warn!(error, "cannot remove results from the cache");
             error
         })?;
-        self.report_blob_changes(Vec::new(), blobs);
-        Ok(results)
+        self.report_blob_changes(Vec::new(), released_blobs);
+        Ok(result_count)
     }
 }
 
 /// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from
 /// now on.
-fn without_worker(names: &[u8]) -> Vec<u8> {
+fn strip_worker_id(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
     if let Ok((names, outputs)) = ResultRefs::decode_with_outputs(names) {
         // Encoding numbers cannot fail.
@@ -705,8 +705,8 @@ fn without_worker(names: &[u8]) -> Vec<u8> {
 }
 
 /// Index and key of each task whose arguments have a key.
-pub(super) fn keys_of(rows: &Rows) -> impl Iterator<Item = (u32, CacheKey)> + '_ {
-    (rows.first..).zip(rows.rows.start..rows.rows.end).filter_map(|(index, row)| {
+pub(super) fn task_keys(rows: &Rows) -> impl Iterator<Item = (u32, CacheKey)> + '_ {
+    (rows.first_task..).zip(rows.rows.start..rows.rows.end).filter_map(|(index, row)| {
         let mut strings = [&[][..]; ARITY_MAX];
         let (_, arity) = rows.segment.row(row, &mut strings)?;
         Some((index, key_of(&strings[..arity])?))

@@ -24,18 +24,18 @@ use allhands_store::table::heed::{self, Database, Env, MdbError, RoTxn, RwTxn, W
 use allhands_store::table::{self, OpenError};
 
 use super::blob_files::BlobFiles;
-use super::entry::{self, Head, Outcome};
+use super::entry::{self, ResultHeader, Outcome};
 use super::evict::UsageByHour;
 
 mod blobs;
 mod copy;
 mod logged_values;
 
-use blobs::manifest_of;
+use blobs::decode_manifest;
 pub(crate) use copy::Page;
 
 /// Approximate overhead of a result: its key, and its share of the branch pages.
-const OVERHEAD_BYTES: u64 = 64;
+const RESULT_OVERHEAD_BYTES: u64 = 64;
 
 /// From this length on, LMDB gives a value its own overflow pages, which begin with a header.
 const OVERFLOW_BYTES_MIN: u64 = 1_999;
@@ -64,8 +64,8 @@ pub(crate) struct Table {
     /// chunks.
     blobs: Database<Bytes, Bytes>,
     metadata: Database<Bytes, Bytes>,
-    files: BlobFiles,
-    logged: logged_values::LoggedValues,
+    blob_files: BlobFiles,
+    logged_values: logged_values::LoggedValues,
     /// Number of writes that must still fail.
     #[cfg(test)]
     pub(super) writes_to_fail: std::sync::atomic::AtomicU32,
@@ -93,12 +93,12 @@ pub(super) struct Changes {
     /// The hour in which each result was last used.
     pub(super) last_used: HashMap<CacheKey, u32>,
     /// Changes to the statistics, by function id.
-    pub(super) counts: BTreeMap<u64, StatisticsDelta>,
+    pub(super) statistics_deltas: BTreeMap<u64, StatisticsDelta>,
 }
 
 impl Changes {
     pub(super) fn is_empty(&self) -> bool {
-        self.results.is_empty() && self.last_used.is_empty() && self.counts.is_empty()
+        self.results.is_empty() && self.last_used.is_empty() && self.statistics_deltas.is_empty()
     }
 }
 
@@ -108,14 +108,14 @@ pub(super) struct StatisticsDelta {
     pub(super) hits: u64,
     pub(super) misses: u64,
     pub(super) saved_us: u64,
-    pub(super) used_ms: u64,
+    pub(super) last_used_ms: u64,
     results: i64,
     bytes: i64,
 }
 
 impl StatisticsDelta {
     /// Counts an encoded result as added (`sign` 1) or removed (-1).
-    fn count_result(&mut self, bytes: &[u8], sign: i64) {
+    fn adjust_for_result(&mut self, bytes: &[u8], sign: i64) {
         self.results += sign;
         self.bytes += sign * i64::try_from(stored_bytes(bytes)).unwrap_or(i64::MAX);
     }
@@ -126,7 +126,7 @@ impl StatisticsDelta {
         function.hits += self.hits;
         function.misses += self.misses;
         function.saved_us = function.saved_us.saturating_add(self.saved_us);
-        function.used_ms = function.used_ms.max(self.used_ms);
+        function.used_ms = function.used_ms.max(self.last_used_ms);
     }
 }
 
@@ -139,7 +139,7 @@ fn stored_bytes(bytes: &[u8]) -> u64 {
         true => (bytes + PAGE_HEADER_BYTES).next_multiple_of(PAGE_BYTES),
         false => bytes,
     };
-    written + OVERHEAD_BYTES + blobs
+    written + RESULT_OVERHEAD_BYTES + blobs
 }
 
 /// The blobs that an encoded result needs.
@@ -154,9 +154,9 @@ type RefCountDeltas = BTreeMap<BlobRef, i64>;
 #[derive(Debug, Default)]
 pub(super) struct Removal {
     /// Number of results.
-    pub(super) results: u64,
+    pub(super) result_count: u64,
     /// Blobs that no result needs any more.
-    pub(super) blobs: Vec<BlobId>,
+    pub(super) released_blobs: Vec<BlobId>,
 }
 
 /// A blob saved in this process's directory, ready to be moved into `blobs/`.
@@ -184,7 +184,7 @@ impl Reader<'_> {
         &'a self,
         key: &CacheKey,
         buffer: &'a mut Vec<u8>,
-    ) -> Option<(Head, Outcome<'a>)> {
+    ) -> Option<(ResultHeader, Outcome<'a>)> {
         self.decode(key, self.table.results.get(&self.txn, &key.0).ok()??, buffer)
     }
 
@@ -194,12 +194,12 @@ impl Reader<'_> {
         key: &CacheKey,
         bytes: &'a [u8],
         buffer: &'a mut Vec<u8>,
-    ) -> Option<(Head, Outcome<'a>)> {
-        entry::decode(key, self.table.logged.with_value(bytes, buffer)?)
+    ) -> Option<(ResultHeader, Outcome<'a>)> {
+        entry::decode(key, self.table.logged_values.with_inline_value(bytes, buffer)?)
     }
 
     /// The head of a result that passes its check.
-    pub(super) fn head(&self, key: &CacheKey) -> Option<Head> {
+    pub(super) fn header(&self, key: &CacheKey) -> Option<ResultHeader> {
         self.get(key, &mut Vec::new()).map(|(head, _)| head)
     }
 
@@ -210,8 +210,8 @@ impl Reader<'_> {
             let there = store.get(&blob.id).filter(Blob::is_complete);
             there.or_else(|| {
                 let row = self.table.blobs.get(&self.txn, &blob.id.0).ok()??;
-                let manifest = manifest_of(row).filter(|manifest| manifest.id() == blob.id)?;
-                store.add_external(manifest, self.table.files.link(&blob.id).ok()?)
+                let manifest = decode_manifest(row).filter(|manifest| manifest.id() == blob.id)?;
+                store.add_external(manifest, self.table.blob_files.link_privately(&blob.id).ok()?)
             })
         };
         blobs.iter().map(lend).collect()
@@ -282,15 +282,15 @@ impl Table {
         // Readers that were killed prevent old pages from being reused.
         env.clear_stale_readers().map_err(failed)?;
         let (results, functions, blobs, metadata, places) = make().map_err(failed)?;
-        let files = BlobFiles::new(place.parent().unwrap_or(place).to_owned());
+        let blob_files = BlobFiles::new(place.parent().unwrap_or(place).to_owned());
         Ok(Self {
             env,
             results,
             functions,
             blobs,
             metadata,
-            files,
-            logged: logged_values::LoggedValues::new(place.with_file_name("logged"), places),
+            blob_files,
+            logged_values: logged_values::LoggedValues::new(place.with_file_name("logged"), places),
             #[cfg(test)]
             writes_to_fail: std::sync::atomic::AtomicU32::new(0),
         })
@@ -318,11 +318,11 @@ impl Table {
     pub(super) fn write(
         &self,
         changes: &Changes,
-        names: &BTreeMap<u64, CachedFunction>,
+        known_functions: &BTreeMap<u64, CachedFunction>,
     ) -> Result<Vec<BlobId>, heed::Error> {
         let write = || {
             let mut txn = self.write_txn()?;
-            let gone = self.apply_changes(&mut txn, changes, names)?;
+            let gone = self.apply_changes(&mut txn, changes, known_functions)?;
             txn.commit()?;
             Ok(gone)
         };
@@ -333,58 +333,58 @@ impl Table {
         &self,
         txn: &mut RwTxn<'_>,
         changes: &Changes,
-        names: &BTreeMap<u64, CachedFunction>,
+        known_functions: &BTreeMap<u64, CachedFunction>,
     ) -> Result<Vec<BlobId>, heed::Error> {
-        let mut counts = changes.counts.clone();
-        let mut needs = RefCountDeltas::new();
+        let mut counts = changes.statistics_deltas.clone();
+        let mut ref_counts = RefCountDeltas::new();
         // Write in key order: neighbours share a page.
         let mut results: Vec<_> = changes.results.iter().collect();
         results.sort_unstable_by_key(|(key, _)| **key);
         for (key, bytes) in results {
-            self.subtract(txn, &mut counts, &mut needs, key)?;
+            self.subtract_result(txn, &mut counts, &mut ref_counts, key)?;
             let Some(bytes) = bytes else {
                 self.results.delete(txn, &key.0)?;
                 continue;
             };
-            if let Some(head) = entry::decode_head(bytes) {
-                counts.entry(head.function).or_default().count_result(bytes, 1);
+            if let Some(head) = entry::decode_header(bytes) {
+                counts.entry(head.function_id).or_default().adjust_for_result(bytes, 1);
                 for blob in blobs_of(bytes) {
-                    *needs.entry(blob).or_default() += 1;
+                    *ref_counts.entry(blob).or_default() += 1;
                 }
             }
             if let Some(place) = entry::log_location(bytes) {
-                self.logged.add(txn, place, &key.0)?;
+                self.logged_values.add(txn, place, &key.0)?;
             }
             self.results.put(txn, &key.0, bytes)?;
         }
         for (key, hour) in &changes.last_used {
             let Some(bytes) = self.results.get(txn, &key.0)? else { continue };
-            let Some(head) = entry::decode_head(bytes) else { continue };
+            let Some(head) = entry::decode_header(bytes) else { continue };
             let used = entry::with_last_use(bytes, head.last_used_hour.max(*hour));
             self.results.put(txn, &key.0, &used)?;
         }
-        self.update_statistics(txn, counts, names)?;
-        self.update_ref_counts(txn, needs)
+        self.update_statistics(txn, counts, known_functions)?;
+        self.update_ref_counts(txn, ref_counts)
     }
 
     /// Subtracts the result at `key` from `counts`, `needs` and the places, before it is replaced
     /// or removed.
-    fn subtract(
+    fn subtract_result(
         &self,
         txn: &mut RwTxn<'_>,
         counts: &mut BTreeMap<u64, StatisticsDelta>,
-        needs: &mut RefCountDeltas,
+        ref_counts: &mut RefCountDeltas,
         key: &CacheKey,
     ) -> Result<(), heed::Error> {
         if let Some(old) = self.results.get(txn, &key.0)?
-            && let Some(head) = entry::decode_head(old)
+            && let Some(head) = entry::decode_header(old)
         {
-            counts.entry(head.function).or_default().count_result(old, -1);
+            counts.entry(head.function_id).or_default().adjust_for_result(old, -1);
             for blob in blobs_of(old) {
-                *needs.entry(blob).or_default() -= 1;
+                *ref_counts.entry(blob).or_default() -= 1;
             }
             if let Some(place) = entry::log_location(old) {
-                self.logged.remove(txn, place, &key.0)?;
+                self.logged_values.remove(txn, place, &key.0)?;
             }
         }
         Ok(())
@@ -395,10 +395,10 @@ impl Table {
     fn update_ref_counts(
         &self,
         txn: &mut RwTxn<'_>,
-        needs: RefCountDeltas,
+        ref_counts: RefCountDeltas,
     ) -> Result<Vec<BlobId>, heed::Error> {
         let mut gone = Vec::new();
-        for (blob, change) in needs {
+        for (blob, change) in ref_counts {
             let stored = self.blobs.get(txn, &blob.id.0)?.and_then(<[u8]>::split_first_chunk);
             let (uses, rest) = match stored {
                 Some((uses, rest)) => (u64::from_le_bytes(*uses), rest.to_vec()),
@@ -407,7 +407,7 @@ impl Table {
             match uses.saturating_add_signed(change) {
                 0 => {
                     self.blobs.delete(txn, &blob.id.0)?;
-                    self.files.remove(&blob.id);
+                    self.blob_files.remove(&blob.id);
                     gone.push(blob.id);
                 }
                 uses => {
@@ -423,11 +423,11 @@ impl Table {
         &self,
         txn: &mut RwTxn<'_>,
         counts: BTreeMap<u64, StatisticsDelta>,
-        names: &BTreeMap<u64, CachedFunction>,
+        known_functions: &BTreeMap<u64, CachedFunction>,
     ) -> Result<(), heed::Error> {
         for (id, count) in counts {
-            let stored = self.functions.get(txn, &id.to_le_bytes())?.and_then(read_function);
-            let Some(mut function) = stored.or_else(|| names.get(&id).cloned()) else { continue };
+            let stored = self.functions.get(txn, &id.to_le_bytes())?.and_then(decode_function);
+            let Some(mut function) = stored.or_else(|| known_functions.get(&id).cloned()) else { continue };
             count.apply(&mut function);
             self.put_function(txn, id, &function)?;
         }
@@ -453,7 +453,7 @@ impl Table {
         let mut empty = Vec::new();
         for row in self.functions.iter(&txn)? {
             let (id, bytes) = row?;
-            let (Ok(id), Some(function)) = (id.try_into(), read_function(bytes)) else { continue };
+            let (Ok(id), Some(function)) = (id.try_into(), decode_function(bytes)) else { continue };
             let id = u64::from_le_bytes(id);
             if function.results == 0 && !function.function.is_empty() && is_selected(id) {
                 empty.push((id, function));
@@ -461,12 +461,12 @@ impl Table {
         }
         for (id, function) in empty {
             self.functions.delete(&mut txn, &id.to_le_bytes())?;
-            let CachedFunction { owner, namespace, hits, misses, saved_us, used_ms, .. } = function;
+            let CachedFunction { owner, namespace, hits, misses, saved_us, used_ms: last_used_ms, .. } = function;
             let all = hash_names([&owner, &namespace, "", ""]);
-            let stored = self.functions.get(&txn, &all.to_le_bytes())?.and_then(read_function);
+            let stored = self.functions.get(&txn, &all.to_le_bytes())?.and_then(decode_function);
             let unnamed = || CachedFunction { owner, namespace, ..CachedFunction::default() };
             let mut gone = stored.unwrap_or_else(unnamed);
-            StatisticsDelta { hits, misses, saved_us, used_ms, ..StatisticsDelta::default() }
+            StatisticsDelta { hits, misses, saved_us, last_used_ms, ..StatisticsDelta::default() }
                 .apply(&mut gone);
             self.put_function(&mut txn, all, &gone)?;
         }
@@ -479,7 +479,7 @@ impl Table {
         let mut all = BTreeMap::new();
         for row in self.functions.iter(&txn)? {
             let (id, bytes) = row?;
-            if let (Ok(id), Some(function)) = (id.try_into(), read_function(bytes)) {
+            if let (Ok(id), Some(function)) = (id.try_into(), decode_function(bytes)) {
                 all.insert(u64::from_le_bytes(id), function);
             }
         }
@@ -488,19 +488,19 @@ impl Table {
 
     /// Removes results of the selected functions until the rest fits `limits`. This can take long,
     /// so it calls `between` every few milliseconds.
-    pub(super) fn reduce(
+    pub(super) fn reduce_to_limits(
         &self,
         is_selected: impl Fn(u64) -> bool,
         limits: CacheLimits,
         now_ms: u64,
-        between: &mut dyn FnMut(),
+        between_steps: &mut dyn FnMut(),
     ) -> Result<Removal, heed::Error> {
         let mut hours = UsageByHour::default();
         let mut from = Bound::Unbounded;
         loop {
             let mut seen = 0;
             let last = self.scan(from, |_, head, bytes| {
-                if is_selected(head.function) {
+                if is_selected(head.function_id) {
                     hours.add(&head, bytes);
                 }
                 seen += 1;
@@ -508,7 +508,7 @@ impl Table {
             })?;
             let Some(last) = last else { break };
             from = Bound::Excluded(last);
-            between();
+            between_steps();
         }
         let mut plan = hours.plan(limits, now_ms);
         let mut from = Bound::Unbounded;
@@ -517,18 +517,18 @@ impl Table {
             let mut evicted = Vec::new();
             let mut seen = 0;
             let last = self.scan(from, |key, head, bytes| {
-                if is_selected(head.function) && !plan.keeps(&head, bytes) {
+                if is_selected(head.function_id) && !plan.keeps(&head, bytes) {
                     evicted.push(key);
                 }
                 seen += 1;
                 evicted.len() < EVICTION_BATCH_SIZE && seen < SCAN_BATCH_SIZE
             })?;
             let more = self.remove(&evicted)?;
-            gone.results += more.results;
-            gone.blobs.extend(more.blobs);
+            gone.result_count += more.result_count;
+            gone.released_blobs.extend(more.released_blobs);
             let Some(last) = last else { break };
             from = Bound::Excluded(last);
-            between();
+            between_steps();
         }
         self.remove_empty_functions(is_selected)?;
         Ok(gone)
@@ -539,13 +539,13 @@ impl Table {
     fn scan(
         &self,
         from: Bound<CacheKey>,
-        mut visit: impl FnMut(CacheKey, Head, u64) -> bool,
+        mut visit: impl FnMut(CacheKey, ResultHeader, u64) -> bool,
     ) -> Result<Option<CacheKey>, heed::Error> {
         let txn = self.env.read_txn()?;
         let from = from.as_ref().map(|key| &key.0[..]);
         for row in self.results.range(&txn, &(from, Bound::Unbounded))? {
             let (key, bytes) = row?;
-            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(bytes)) else {
+            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_header(bytes)) else {
                 continue;
             };
             if !visit(CacheKey(key), head, stored_bytes(bytes)) {
@@ -562,19 +562,19 @@ impl Table {
         }
         let mut txn = self.write_txn()?;
         let mut counts = BTreeMap::new();
-        let mut needs = RefCountDeltas::new();
-        let mut results = 0;
+        let mut ref_counts = RefCountDeltas::new();
+        let mut result_count = 0;
         for key in keys {
-            self.subtract(&mut txn, &mut counts, &mut needs, key)?;
-            results += u64::from(self.results.delete(&mut txn, &key.0)?);
+            self.subtract_result(&mut txn, &mut counts, &mut ref_counts, key)?;
+            result_count += u64::from(self.results.delete(&mut txn, &key.0)?);
         }
         self.update_statistics(&mut txn, counts, &BTreeMap::new())?;
-        let blobs = self.update_ref_counts(&mut txn, needs)?;
+        let released_blobs = self.update_ref_counts(&mut txn, ref_counts)?;
         txn.commit()?;
-        Ok(Removal { results, blobs })
+        Ok(Removal { result_count, released_blobs })
     }
 }
 
-fn read_function(bytes: &[u8]) -> Option<CachedFunction> {
+fn decode_function(bytes: &[u8]) -> Option<CachedFunction> {
     codec::decode(bytes).ok()
 }

@@ -61,7 +61,7 @@ fn arguments(numbers: &[u32]) -> Rows {
 fn rows(builder: &mut SegmentBuilder) -> Rows {
     let segment = Segment::parse(builder.finish()).unwrap();
     let rows = TaskRange::new(0, segment.task_count());
-    Rows { segment, rows, first: 10 }
+    Rows { segment, rows, first_task: 10 }
 }
 
 /// Publishes values of `bytes` bytes, each its number.
@@ -75,12 +75,12 @@ fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms:
     let owner = owner.to_owned();
     let caching = caching("f");
     let task_us = 1000;
-    let held = cache.hold_blobs(&outcomes);
+    let held_blobs = cache.hold_blobs(&outcomes);
     cache.send(Request::Publish {
         extent: None,
         arguments,
         outcomes,
-        held,
+        held_blobs,
         pending_refresh: None,
         owner,
         caching,
@@ -172,16 +172,16 @@ fn large_lookup_is_answered_in_parts() {
     let mut found = Vec::new();
     while !range.is_empty() {
         let rest = numbers[(range.start - 10) as usize..].to_vec();
-        let arguments = vec![Rows { first: range.start, ..arguments(&rest) }];
+        let arguments = vec![Rows { first_task: range.start, ..arguments(&rest) }];
         let batch = BATCH;
         let owner = "ann".to_owned();
         let caching = caching("f");
         cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
         let response = next(&mut cache);
-        assert_eq!(response.range, TaskRange::new(range.start, response.rest.start));
+        assert_eq!(response.range, TaskRange::new(range.start, response.remaining.start));
         assert_eq!(response.keys.len(), response.range.len() as usize);
         found.push(response.hits.len());
-        range = response.rest;
+        range = response.remaining;
     }
     assert_eq!(found, [4, 4, 2]);
 }
@@ -192,7 +192,7 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2], 1, 0);
     // Of four tasks the first and the third have ended.
-    let arguments = [(1, 11), (2, 13)].map(|(n, first)| Rows { first, ..arguments(&[n]) }).to_vec();
+    let arguments = [(1, 11), (2, 13)].map(|(n, first_task)| Rows { first_task, ..arguments(&[n]) }).to_vec();
     let batch = BATCH;
     let range = TaskRange::new(10, 14);
     let owner = "ann".to_owned();
@@ -225,7 +225,7 @@ fn only_successful_results_are_cached() {
         extent: None,
         arguments,
         outcomes,
-        held: Vec::new(),
+        held_blobs: Vec::new(),
         pending_refresh: None,
         owner,
         caching: caching_of,
@@ -270,7 +270,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
         builder.push(STORED, strings.iter().map(Vec::as_slice));
         let arguments = arguments(&[key]);
         let outcomes = rows(&mut builder);
-        let held = Vec::new();
+        let held_blobs = Vec::new();
         let owner = "ann".to_owned();
         let caching = caching("f");
         let task_us = 0;
@@ -278,7 +278,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
             extent: None,
             arguments,
             outcomes,
-            held,
+            held_blobs,
             pending_refresh: None,
             owner,
             caching,
@@ -346,7 +346,7 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
             selection,
             limits,
             now_ms: 0,
-            since: SegmentId(1),
+            next_segment: SegmentId(1),
             responder: Some(responder),
         }
     };
@@ -381,12 +381,12 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
     let outcomes = rows(&mut builder);
     let owner = "ann".to_owned();
     let caching = Caching { refresh: true, ..caching("f") };
-    let pending_refresh = cache.note_refresh(&arguments, &owner, &caching);
+    let pending_refresh = cache.mark_pending_refresh(&arguments, &owner, &caching);
     cache.send(Request::Publish {
         extent: None,
         arguments,
         outcomes,
-        held: Vec::new(),
+        held_blobs: Vec::new(),
         pending_refresh,
         owner,
         caching,
@@ -408,7 +408,7 @@ fn lookup_never_returns_a_result_that_is_being_replaced() {
     functions(&mut cache);
     assert_eq!(find(), Some(vec![1]));
     let caching = Caching { refresh: true, ..caching("f") };
-    let pending_refresh = cache.note_refresh(&arguments(&[1, 2]), "ann", &caching);
+    let pending_refresh = cache.mark_pending_refresh(&arguments(&[1, 2]), "ann", &caching);
     assert_eq!(find(), None);
     drop(pending_refresh);
     assert_eq!(find(), Some(vec![1]), "nothing came of it");
@@ -461,7 +461,7 @@ fn clearing_the_cache_reports_a_disk_failure() {
         selection: CacheSelection::All,
         limits: CacheLimits::NONE,
         now_ms: 0,
-        since: SegmentId(1),
+        next_segment: SegmentId(1),
         responder: Some(responder),
     };
     Table::open(dir.path()).unwrap().writes_to_fail.store(1, Ordering::Relaxed);
@@ -487,14 +487,14 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     };
     let selection = CacheSelection::All;
     let limits = CacheLimits::NONE;
-    let since = SegmentId(0);
+    let next_segment = SegmentId(0);
     let now_ms = 0;
     cache.send(Request::Reduce {
         owner: None,
         selection,
         limits,
         now_ms,
-        since,
+        next_segment,
         responder: Some(responder()),
     });
     let owner = "ann".to_owned();
@@ -532,13 +532,13 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
     assert_eq!((all.functions, all.results, all.misses), (FUNCTIONS + 1, 2, FUNCTIONS));
     let selection = CacheSelection::All;
     let limits = CacheLimits::NONE;
-    let since = SegmentId(0);
+    let next_segment = SegmentId(0);
     let clear = |responder| Request::Reduce {
         owner: None,
         selection,
         limits,
         now_ms: 0,
-        since,
+        next_segment,
         responder: Some(responder),
     };
     assert_eq!(ask(&mut cache, clear), CacheResponse::Evicted(2));
@@ -571,11 +571,11 @@ fn lacks(cache: &mut Cache) -> Option<Bound<CacheKey>> {
 }
 
 /// Copies the next page.
-fn copy(source: &mut Cache, to: &mut Cache, from: Bound<CacheKey>) {
+fn copy(source: &mut Cache, to: &mut Cache, start_after: Bound<CacheKey>) {
     let (show, shown) = oneshot::channel();
     source.send(Request::Export { applied: LogIndex(7), to: show });
-    let (applied, table) = shown.blocking_recv().unwrap();
-    to.send(Request::ImportPage(CopiedPage { from, applied, page: table.page(from).unwrap() }));
+    let (applied_index, table) = shown.blocking_recv().unwrap();
+    to.send(Request::ImportPage(CopiedPage { start_after, applied_index, page: table.page(start_after).unwrap() }));
 }
 
 #[test]

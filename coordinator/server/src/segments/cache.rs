@@ -16,9 +16,9 @@ const CACHED_BYTES_MIN: usize = 4096;
 pub(super) struct Cache {
     budget_bytes: usize,
     held_bytes: usize,
-    clock: u64,
+    use_counter: u64,
     segments: BTreeMap<SegmentId, (u64, Bytes)>,
-    by_use: BTreeMap<u64, SegmentId>,
+    lru_order: BTreeMap<u64, SegmentId>,
 }
 
 impl Cache {
@@ -26,9 +26,9 @@ impl Cache {
         Self {
             budget_bytes,
             held_bytes: 0,
-            clock: 0,
+            use_counter: 0,
             segments: BTreeMap::new(),
-            by_use: BTreeMap::new(),
+            lru_order: BTreeMap::new(),
         }
     }
 
@@ -39,10 +39,10 @@ impl Cache {
 
     pub(super) fn get(&mut self, id: SegmentId) -> Option<Bytes> {
         let (used, bytes) = self.segments.get_mut(&id)?;
-        self.by_use.remove(used);
-        self.clock += 1;
-        *used = self.clock;
-        self.by_use.insert(self.clock, id);
+        self.lru_order.remove(used);
+        self.use_counter += 1;
+        *used = self.use_counter;
+        self.lru_order.insert(self.use_counter, id);
         Some(bytes.clone())
     }
 
@@ -52,12 +52,12 @@ impl Cache {
         if bytes.len() > self.budget_bytes {
             return;
         }
-        self.clock += 1;
+        self.use_counter += 1;
         self.held_bytes += bytes.len();
-        self.segments.insert(id, (self.clock, bytes));
-        self.by_use.insert(self.clock, id);
+        self.segments.insert(id, (self.use_counter, bytes));
+        self.lru_order.insert(self.use_counter, id);
         while self.held_bytes > self.budget_bytes
-            && let Some((_, oldest)) = self.by_use.first_key_value()
+            && let Some((_, oldest)) = self.lru_order.first_key_value()
         {
             self.remove(*oldest);
         }
@@ -65,7 +65,7 @@ impl Cache {
 
     pub(super) fn remove(&mut self, id: SegmentId) {
         if let Some((used, bytes)) = self.segments.remove(&id) {
-            self.by_use.remove(&used);
+            self.lru_order.remove(&used);
             self.held_bytes -= bytes.len();
         }
     }

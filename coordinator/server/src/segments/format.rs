@@ -15,11 +15,11 @@ use std::path::{Path, PathBuf};
 use allhands_common::id::SegmentId;
 
 pub(super) const FILE_HEADER_BYTES: usize = 40;
-pub(super) const HEADER_BYTES: usize = 64;
+pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
 pub(super) const FILE_MAGIC: [u8; 8] = *b"AHSEGS01";
-pub(super) const MAGIC: [u8; 4] = *b"AHSG";
-const FILE_CHECKED_BYTES: usize = 32;
-const CHECKED_BYTES: usize = 48;
+pub(super) const SEGMENT_MAGIC: [u8; 4] = *b"AHSG";
+const FILE_CHECKSUM_OFFSET: usize = 32;
+const SEGMENT_CHECKSUM_OFFSET: usize = 48;
 
 /// The id, length and hash of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -33,7 +33,7 @@ pub struct SegmentHead {
 
 impl SegmentHead {
     /// Computes the head of `bytes`.
-    pub fn of(id: SegmentId, bytes: &[u8]) -> Self {
+    pub fn compute(id: SegmentId, bytes: &[u8]) -> Self {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         Self { id, length, digest: *blake3::hash(bytes).as_bytes() }
     }
@@ -77,37 +77,37 @@ pub(super) fn file_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(file_name(number))
 }
 
-pub(super) fn file_number(name: &str) -> Option<u64> {
+pub(super) fn parse_file_number(name: &str) -> Option<u64> {
     // The index counts files in 32 bits: four billion of them are 256 PiB.
     u32::from_str_radix(name.strip_suffix(".seg")?, 16).ok().map(u64::from)
 }
 
-pub(super) fn file_header(number: u64, salt: Salt) -> [u8; FILE_HEADER_BYTES] {
+pub(super) fn encode_file_header(number: u64, salt: Salt) -> [u8; FILE_HEADER_BYTES] {
     let mut header = [0; FILE_HEADER_BYTES];
     header[..8].copy_from_slice(&FILE_MAGIC);
     header[8..16].copy_from_slice(&number.to_le_bytes());
-    header[16..FILE_CHECKED_BYTES].copy_from_slice(&salt.0);
-    let check = blake3::hash(&header[..FILE_CHECKED_BYTES]);
-    header[FILE_CHECKED_BYTES..].copy_from_slice(&check.as_bytes()[..8]);
+    header[16..FILE_CHECKSUM_OFFSET].copy_from_slice(&salt.0);
+    let check = blake3::hash(&header[..FILE_CHECKSUM_OFFSET]);
+    header[FILE_CHECKSUM_OFFSET..].copy_from_slice(&check.as_bytes()[..8]);
     header
 }
 
 pub(super) fn parse_file_header(number: u64, header: &[u8; FILE_HEADER_BYTES]) -> Option<Salt> {
     let mut salt = [0; 16];
-    salt.copy_from_slice(&header[16..FILE_CHECKED_BYTES]);
-    (*header == file_header(number, Salt(salt))).then_some(Salt(salt))
+    salt.copy_from_slice(&header[16..FILE_CHECKSUM_OFFSET]);
+    (*header == encode_file_header(number, Salt(salt))).then_some(Salt(salt))
 }
 
 /// The header of a segment at `offset`.
-pub(super) fn header(salt: Salt, offset: u64, head: &SegmentHead) -> [u8; HEADER_BYTES] {
-    let mut header = [0; HEADER_BYTES];
-    header[..4].copy_from_slice(&MAGIC);
+pub(super) fn encode_header(salt: Salt, offset: u64, head: &SegmentHead) -> [u8; SEGMENT_HEADER_BYTES] {
+    let mut header = [0; SEGMENT_HEADER_BYTES];
+    header[..4].copy_from_slice(&SEGMENT_MAGIC);
     header[4..8].copy_from_slice(&head.length.to_le_bytes());
     header[8..16].copy_from_slice(&head.id.0.to_le_bytes());
-    header[16..CHECKED_BYTES].copy_from_slice(&head.digest);
+    header[16..SEGMENT_CHECKSUM_OFFSET].copy_from_slice(&head.digest);
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&salt.0).update(&offset.to_le_bytes()).update(&header[..CHECKED_BYTES]);
-    header[CHECKED_BYTES..].copy_from_slice(&hasher.finalize().as_bytes()[..16]);
+    hasher.update(&salt.0).update(&offset.to_le_bytes()).update(&header[..SEGMENT_CHECKSUM_OFFSET]);
+    header[SEGMENT_CHECKSUM_OFFSET..].copy_from_slice(&hasher.finalize().as_bytes()[..16]);
     header
 }
 
@@ -117,13 +117,13 @@ pub(super) fn parse_header(salt: Salt, offset: u64, bytes: &[u8]) -> Option<Segm
     let mut digest = [0; 32];
     length.copy_from_slice(bytes.get(4..8)?);
     id.copy_from_slice(bytes.get(8..16)?);
-    digest.copy_from_slice(bytes.get(16..CHECKED_BYTES)?);
+    digest.copy_from_slice(bytes.get(16..SEGMENT_CHECKSUM_OFFSET)?);
     let head = SegmentHead {
         id: SegmentId(u64::from_le_bytes(id)),
         length: u32::from_le_bytes(length),
         digest,
     };
-    (bytes.get(..HEADER_BYTES)? == header(salt, offset, &head)).then_some(head)
+    (bytes.get(..SEGMENT_HEADER_BYTES)? == encode_header(salt, offset, &head)).then_some(head)
 }
 
 #[cfg(test)]
@@ -133,13 +133,13 @@ mod tests {
     #[test]
     fn binary_format_of_file_and_segment_headers_is_stable() {
         let salt = Salt([7; 16]);
-        let file = file_header(2, salt);
+        let file = encode_file_header(2, salt);
         assert_eq!(&file[..16], b"AHSEGS01\x02\0\0\0\0\0\0\0");
         assert_eq!(parse_file_header(2, &file), Some(salt));
         assert_eq!(parse_file_header(3, &file), None);
 
-        let head = SegmentHead::of(SegmentId(5), b"abc");
-        let bytes = header(salt, 32, &head);
+        let head = SegmentHead::compute(SegmentId(5), b"abc");
+        let bytes = encode_header(salt, 32, &head);
         assert_eq!(&bytes[..16], b"AHSG\x03\0\0\0\x05\0\0\0\0\0\0\0");
         assert_eq!(&bytes[16..48], blake3::hash(b"abc").as_bytes());
         assert_eq!(parse_header(salt, 32, &bytes), Some(head));

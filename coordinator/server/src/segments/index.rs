@@ -15,7 +15,7 @@ use allhands_os::disk::Disk;
 use bytes::Bytes;
 
 use super::error::ReadError;
-use super::format::{self, FILE_HEADER_BYTES, HEADER_BYTES, Salt, SegmentHead, SegmentPlace};
+use super::format::{self, FILE_HEADER_BYTES, SEGMENT_HEADER_BYTES, Salt, SegmentHead, SegmentPlace};
 use super::scan::{OpenSegmentsError, scan};
 use super::tail::BufferedFile;
 
@@ -32,7 +32,7 @@ pub(super) struct Location {
 
 impl Location {
     fn stored_bytes(self) -> u64 {
-        HEADER_BYTES as u64 + u64::from(self.length)
+        SEGMENT_HEADER_BYTES as u64 + u64::from(self.length)
     }
 
     pub(super) fn file(self) -> u64 {
@@ -54,11 +54,11 @@ impl SegmentReader {
         &self,
         dir: &Path,
         id: SegmentId,
-        at: Location,
+        location: Location,
     ) -> Result<SegmentPlace, ReadError> {
-        let mut header = [0; HEADER_BYTES];
-        self.read_into(dir, id, at, &mut header)?;
-        self.parse(dir, id, at, &header)
+        let mut header = [0; SEGMENT_HEADER_BYTES];
+        self.read_into(dir, id, location, &mut header)?;
+        self.parse_head(dir, id, location, &header)
     }
 
     /// A segment, checked against its header.
@@ -66,12 +66,12 @@ impl SegmentReader {
         &self,
         dir: &Path,
         id: SegmentId,
-        at: Location,
+        location: Location,
     ) -> Result<(SegmentHead, Bytes), ReadError> {
-        let mut bytes = vec![0; HEADER_BYTES + at.length as usize];
-        self.read_into(dir, id, at, &mut bytes)?;
-        let SegmentPlace { head, offset, .. } = self.parse(dir, id, at, &bytes)?;
-        let bytes = Bytes::from(bytes).slice(HEADER_BYTES..);
+        let mut bytes = vec![0; SEGMENT_HEADER_BYTES + location.length as usize];
+        self.read_into(dir, id, location, &mut bytes)?;
+        let SegmentPlace { head, offset, .. } = self.parse_head(dir, id, location, &bytes)?;
+        let bytes = Bytes::from(bytes).slice(SEGMENT_HEADER_BYTES..);
         if !head.matches(&bytes) {
             return Err(ReadError::Mismatch {
                 id,
@@ -91,10 +91,10 @@ impl SegmentReader {
         &self,
         dir: &Path,
         id: SegmentId,
-        at: Location,
+        location: Location,
         bytes: &mut [u8],
     ) -> Result<(), ReadError> {
-        let begin = u64::from(at.offset) - HEADER_BYTES as u64;
+        let begin = u64::from(location.offset) - SEGMENT_HEADER_BYTES as u64;
         let read = self.file.read_at(bytes, begin);
         read.map_err(|source| ReadError::Io {
             id,
@@ -103,16 +103,16 @@ impl SegmentReader {
         })
     }
 
-    fn parse(
+    fn parse_head(
         &self,
         dir: &Path,
         id: SegmentId,
-        at: Location,
+        location: Location,
         header: &[u8],
     ) -> Result<SegmentPlace, ReadError> {
-        let offset = u64::from(at.offset);
-        format::parse_header(self.salt, offset - HEADER_BYTES as u64, header)
-            .filter(|head| head.id == id && head.length == at.length)
+        let offset = u64::from(location.offset);
+        format::parse_header(self.salt, offset - SEGMENT_HEADER_BYTES as u64, header)
+            .filter(|head| head.id == id && head.length == location.length)
             .map(|head| SegmentPlace { head, file: self.number, offset })
             .ok_or_else(|| ReadError::Mismatch {
                 id,
@@ -128,7 +128,7 @@ struct SegmentFile {
     salt: Salt,
     length: u64,
     live_bytes: u64,
-    unsynced: bool,
+    needs_sync: bool,
     /// A segment was moved out: this file stays until the copy is synced, also when it is empty.
     has_moved_segments: bool,
 }
@@ -138,8 +138,8 @@ pub(super) struct Index {
     segments: PagedMap<Location>,
     files: BTreeMap<u64, SegmentFile>,
     /// The file being appended to. All others only lose segments.
-    active: Option<u64>,
-    next_file: u64,
+    active_file: Option<u64>,
+    next_file_number: u64,
     is_directory_unsynced: bool,
 }
 
@@ -149,14 +149,14 @@ impl Index {
         let mut numbers = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(io)? {
             let name = entry.map_err(io)?.file_name();
-            numbers.extend(name.to_str().and_then(format::file_number));
+            numbers.extend(name.to_str().and_then(format::parse_file_number));
         }
         numbers.sort_unstable();
         let mut index = Self {
             segments: PagedMap::new(),
             files: BTreeMap::new(),
-            active: None,
-            next_file: numbers.last().map_or(0, |last| last + 1),
+            active_file: None,
+            next_file_number: numbers.last().map_or(0, |last| last + 1),
             is_directory_unsynced: true,
         };
         for number in numbers {
@@ -172,11 +172,11 @@ impl Index {
                 salt,
                 length,
                 live_bytes: 0,
-                unsynced: true,
+                needs_sync: true,
                 has_moved_segments: false,
             };
             index.files.insert(number, entry);
-            index.active = Some(number);
+            index.active_file = Some(number);
             for (head, offset) in found.segments {
                 // The later copy of a moved segment counts.
                 index.insert(head.id, number, offset, head.length, false);
@@ -221,18 +221,18 @@ impl Index {
         head: SegmentHead,
         bytes: &[u8],
     ) -> Result<(), (u64, io::Error)> {
-        let stored = HEADER_BYTES as u64 + u64::from(head.length);
+        let stored = SEGMENT_HEADER_BYTES as u64 + u64::from(head.length);
         let number = self.file_with_room(disk, dir, file_bytes, stored)?;
         let Some(file) = self.files.get_mut(&number) else {
             return Err((number, io::ErrorKind::NotFound.into()));
         };
-        let header = format::header(file.salt, file.length, &head);
-        let begin = file.length + HEADER_BYTES as u64;
+        let header = format::encode_header(file.salt, file.length, &head);
+        let begin = file.length + SEGMENT_HEADER_BYTES as u64;
         let written = file.file.write_at(&header, file.length);
         let written = written.and_then(|()| file.file.write_at(bytes, begin));
         written.map_err(|error| (number, error))?;
         file.length += stored;
-        file.unsynced = true;
+        file.needs_sync = true;
         self.insert(head.id, number, begin, head.length, true);
         Ok(())
     }
@@ -244,23 +244,23 @@ impl Index {
         file_bytes: u64,
         needed: u64,
     ) -> Result<u64, (u64, io::Error)> {
-        if let Some(number) = self.active
+        if let Some(number) = self.active_file
             && let Some(file) = self.files.get(&number)
             && file.length + needed <= file_bytes
         {
             return Ok(number);
         }
         if let Some((full, file)) =
-            self.active.and_then(|full| Some((full, self.files.get(&full)?)))
+            self.active_file.and_then(|full| Some((full, self.files.get(&full)?)))
         {
             file.file.flush().map_err(|error| (full, error))?;
         }
-        let number = self.next_file;
+        let number = self.next_file_number;
         let failed = |error| (number, error);
         let salt = Salt(random::bytes().map_err(failed)?);
         let file = disk.create(&format::file_path(dir, number)).map_err(failed)?;
         let file = Arc::new(BufferedFile::new(file));
-        file.write_at(&format::file_header(number, salt), 0).map_err(failed)?;
+        file.write_at(&format::encode_file_header(number, salt), 0).map_err(failed)?;
         let length = FILE_HEADER_BYTES as u64;
         self.files.insert(
             number,
@@ -269,12 +269,12 @@ impl Index {
                 salt,
                 length,
                 live_bytes: 0,
-                unsynced: true,
+                needs_sync: true,
                 has_moved_segments: false,
             },
         );
-        self.next_file += 1;
-        self.active = Some(number);
+        self.next_file_number += 1;
+        self.active_file = Some(number);
         self.is_directory_unsynced = true;
         Ok(number)
     }
@@ -306,13 +306,13 @@ impl Index {
         self.subtract_live_bytes(location);
         let number = location.file();
         let file = self.files.get(&number)?;
-        if self.active == Some(number) || file.has_moved_segments || file.live_bytes > 0 {
+        if self.active_file == Some(number) || file.has_moved_segments || file.live_bytes > 0 {
             return None;
         }
         self.files.remove(&number).map(|_| number)
     }
 
-    pub(super) fn is_empty(&self, number: u64) -> bool {
+    pub(super) fn is_file_empty(&self, number: u64) -> bool {
         self.files.get(&number).is_some_and(|file| file.live_bytes == 0)
     }
 
@@ -323,21 +323,21 @@ impl Index {
     /// Closed files without a live segment: left by a move, or by a file that was emptied while it
     /// was written.
     pub(super) fn empty_files(&self) -> Vec<u64> {
-        self.closed().filter(|(_, file)| file.live_bytes == 0).map(|(number, _)| *number).collect()
+        self.closed_files().filter(|(_, file)| file.live_bytes == 0).map(|(number, _)| *number).collect()
     }
 
     /// A closed file that is more than half dead.
     pub(super) fn mostly_dead_file(&self) -> Option<u64> {
-        self.closed()
+        self.closed_files()
             .find(|(_, file)| file.live_bytes > 0 && file.live_bytes * 2 < file.length)
             .map(|(number, _)| *number)
     }
 
-    fn closed(&self) -> impl Iterator<Item = (&u64, &SegmentFile)> {
-        self.files.iter().filter(|(number, _)| Some(**number) != self.active)
+    fn closed_files(&self) -> impl Iterator<Item = (&u64, &SegmentFile)> {
+        self.files.iter().filter(|(number, _)| Some(**number) != self.active_file)
     }
 
-    pub(super) fn segments_of(&self, number: u64) -> Vec<SegmentId> {
+    pub(super) fn segments_in_file(&self, number: u64) -> Vec<SegmentId> {
         let of_file = self.segments.iter().filter(|(_, location)| location.file() == number);
         of_file.map(|(id, _)| SegmentId(id)).collect()
     }
@@ -346,7 +346,7 @@ impl Index {
     pub(super) fn take_unsynced(&mut self) -> (Vec<Arc<BufferedFile>>, bool) {
         let mut files = Vec::new();
         for file in self.files.values_mut() {
-            if std::mem::take(&mut file.unsynced) {
+            if std::mem::take(&mut file.needs_sync) {
                 files.push(Arc::clone(&file.file));
             }
         }

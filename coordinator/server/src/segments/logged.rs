@@ -22,7 +22,7 @@ pub(super) struct LoggedSegments {
     live_bytes: BTreeMap<u64, u64>,
     /// The files up to this number have outlasted a snapshot. Newer ones are not compacted, as most
     /// of their segments will soon be discarded.
-    last_old_file: Option<u64>,
+    last_compactable_file: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -70,17 +70,17 @@ impl LoggedSegments {
         }
     }
 
-    pub(super) fn note_snapshot(&mut self) {
-        self.last_old_file = self.live_bytes.keys().next_back().copied();
+    pub(super) fn mark_files_compactable(&mut self) {
+        self.last_compactable_file = self.live_bytes.keys().next_back().copied();
     }
 
     /// Segments in old files that are mostly dead, up to about `bytes_max` bytes.
     pub(super) fn compaction_candidates(&self, bytes_max: u64) -> Vec<LoggedSegment> {
-        let all = self.segments.values().filter(|it| self.is_mostly_dead(it.extent.file.number));
-        let some = all.scan(0, |bytes, it| {
+        let all = self.segments.values().filter(|segment| self.is_mostly_dead(segment.extent.file.number));
+        let some = all.scan(0, |bytes, segment| {
             (*bytes < bytes_max).then(|| {
-                *bytes += u64::from(it.head.length);
-                it.clone()
+                *bytes += u64::from(segment.head.length);
+                segment.clone()
             })
         });
         some.collect()
@@ -91,6 +91,6 @@ impl LoggedSegments {
     }
 
     fn is_mostly_dead(&self, number: u64) -> bool {
-        Some(number) <= self.last_old_file && self.live_bytes.get(&number) < Some(&LIVE_BYTES_MIN)
+        Some(number) <= self.last_compactable_file && self.live_bytes.get(&number) < Some(&LIVE_BYTES_MIN)
     }
 }

@@ -29,7 +29,7 @@ pub struct LinkedFiles {
     dir: PathBuf,
     files: BTreeMap<u64, SegmentReader>,
     segments: Vec<(SegmentId, Location)>,
-    logged: Vec<LoggedSegment>,
+    in_log_files: Vec<LoggedSegment>,
 }
 
 impl LinkedFiles {
@@ -42,7 +42,7 @@ impl LinkedFiles {
         };
         let mut places: Vec<_> = self.segments.iter().map(place).collect::<Result<_, _>>()?;
         let mut linked = BTreeSet::new();
-        for LoggedSegment { head, extent } in self.logged {
+        for LoggedSegment { head, extent } in self.in_log_files {
             let file = format::LOG_FILE_BIT | extent.file.number;
             let path = &extent.file.path;
             if linked.insert(file) {
@@ -59,23 +59,23 @@ impl Segments {
     /// Makes all appended segments durable, then unlinks the files that a move has emptied. Blocks
     /// on the disk, but does not block appends. After a failure the store refuses all writes.
     pub fn sync(&self) -> Result<(), MaintainError> {
-        let (files, names, empty) = {
+        let (files, needs_directory_sync, empty) = {
             let mut state = self.lock_for_write()?;
-            let (files, names) = state.index.take_unsynced();
-            (files, names, state.index.empty_files())
+            let (files, needs_directory_sync) = state.index.take_unsynced();
+            (files, needs_directory_sync, state.index.empty_files())
         };
-        let syncs = self.shared.durability.syncs();
+        let syncs = self.shared.durability.requires_fsync();
         for file in files {
             let done = if syncs { file.sync() } else { file.flush() };
             done.map_err(|error| self.poison("syncing a file to disk", error))?;
         }
-        if names && syncs {
+        if needs_directory_sync && syncs {
             let synced = self.shared.disk.sync_directory(&self.shared.dir);
             synced.map_err(|error| self.poison("syncing the directory to disk", error))?;
         }
         for number in empty {
             let mut state = self.lock_for_write()?;
-            if state.index.is_empty(number) {
+            if state.index.is_file_empty(number) {
                 state.index.forget_file(number);
                 let path = format::file_path(&self.shared.dir, number);
                 let removed = self.shared.disk.remove(&path);
@@ -89,13 +89,13 @@ impl Segments {
     /// discarded. [`LinkedFiles::finish`] can be called later.
     pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<LinkedFiles, MaintainError> {
         let mut state = self.lock_for_write()?;
-        state.logged.note_snapshot();
+        state.in_log_files.mark_files_compactable();
         let mut segments = Vec::with_capacity(ids.len());
-        let mut logged = Vec::new();
+        let mut in_log_files = Vec::new();
         let mut files = BTreeMap::new();
         for id in ids {
-            if let Some(segment) = state.logged.get(*id) {
-                logged.push(segment.clone());
+            if let Some(segment) = state.in_log_files.get(*id) {
+                in_log_files.push(segment.clone());
                 continue;
             }
             let missing = || MaintainError::Missing { id: *id };
@@ -115,11 +115,11 @@ impl Segments {
             let linked = self.shared.disk.link(&from, &format::file_path(dir, *number));
             linked.map_err(|error| self.io_error("linking a file into a snapshot", error))?;
         }
-        Ok(LinkedFiles { dir: dir.to_owned(), files, segments, logged })
+        Ok(LinkedFiles { dir: dir.to_owned(), files, segments, in_log_files })
     }
 
     /// The segments of `wanted` that are not here.
-    pub fn missing(
+    pub fn find_missing(
         &self,
         wanted: &[SegmentHead],
         check: CheckDepth,
@@ -127,16 +127,16 @@ impl Segments {
         let mut missing = Vec::new();
         for head in wanted {
             let mut state = self.lock_for_write()?;
-            let whole = match state.index.get(head.id) {
-                None => state.logged.get(head.id).is_some_and(|logged| logged.head == *head),
+            let is_intact = match state.index.get(head.id) {
+                None => state.in_log_files.get(head.id).is_some_and(|logged| logged.head == *head),
                 Some(location) if location.is_verified || check == CheckDepth::Header => {
                     self.read_head(&state, head.id, location).is_ok_and(|place| place.head == *head)
                 }
                 Some(location) => self
-                    .read_located(&state, head.id, location)
+                    .read_at_location(&state, head.id, location)
                     .is_ok_and(|(stored, _)| stored == *head),
             };
-            if whole {
+            if is_intact {
                 state.index.mark_verified(head.id);
             } else {
                 missing.push(head.id);
@@ -150,11 +150,11 @@ impl Segments {
     pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
         let mut state = self.lock_for_write()?;
         let dead: Vec<_> =
-            state.index.ids().chain(state.logged.ids()).filter(|id| !live.contains(id)).collect();
+            state.index.ids().chain(state.in_log_files.ids()).filter(|id| !live.contains(id)).collect();
         for id in dead {
             self.remove(&mut state, id);
         }
-        Ok(live.iter().filter(|id| !state.has(**id)).copied().collect())
+        Ok(live.iter().filter(|id| !state.is_in_file(**id)).copied().collect())
     }
 
     /// Whether a file is mostly dead.
@@ -162,7 +162,7 @@ impl Segments {
         self.lock().is_some_and(|state| {
             !state.is_poisoned
                 && (state.index.mostly_dead_file().is_some()
-                    || state.logged.has_compaction_candidates())
+                    || state.in_log_files.has_compaction_candidates())
         })
     }
 
@@ -176,7 +176,7 @@ impl Segments {
             let Some(number) = state.index.mostly_dead_file() else {
                 return Ok(());
             };
-            (number, state.index.segments_of(number))
+            (number, state.index.segments_in_file(number))
         };
         for id in ids {
             let mut state = self.lock_for_write()?;
@@ -184,7 +184,7 @@ impl Segments {
             else {
                 continue;
             };
-            let (head, bytes) = self.read_located(&state, id, location)?;
+            let (head, bytes) = self.read_at_location(&state, id, location)?;
             self.write_copy(&mut state, head, &bytes)?;
         }
         Ok(())
@@ -193,13 +193,13 @@ impl Segments {
     /// Moves some live segments out of the log's mostly dead files. The snapshots keep those files
     /// until the copies are durable.
     fn compact_log_files(&self) -> Result<(), MaintainError> {
-        let stranded = self.lock_for_write()?.logged.compaction_candidates(self.shared.file_bytes);
+        let stranded = self.lock_for_write()?.in_log_files.compaction_candidates(self.shared.file_bytes_max);
         for segment in stranded {
             let bytes = segment.read()?;
             let mut state = self.lock_for_write()?;
-            if state.logged.get(segment.head.id).is_some() {
+            if state.in_log_files.get(segment.head.id).is_some() {
                 self.write_copy(&mut state, segment.head, &bytes)?;
-                state.logged.remove(segment.head.id);
+                state.in_log_files.remove(segment.head.id);
             }
         }
         Ok(())
@@ -212,7 +212,7 @@ impl Segments {
         bytes: &[u8],
     ) -> Result<(), MaintainError> {
         let shared = &self.shared;
-        let written = state.index.write(&*shared.disk, &shared.dir, shared.file_bytes, head, bytes);
+        let written = state.index.write(&*shared.disk, &shared.dir, shared.file_bytes_max, head, bytes);
         state.is_poisoned |= written.is_err();
         written.map_err(|(_, source)| self.io_error("copying task data to compact a file", source))
     }

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use allhands_os::disk::{Access, Disk, DiskFile};
 
 use super::format::{
-    self, FILE_HEADER_BYTES, HEADER_BYTES, MAGIC, Salt, SegmentHead, parse_header,
+    self, FILE_HEADER_BYTES, SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, Salt, SegmentHead, parse_header,
 };
 
 /// Bytes read at once while searching for the next header.
-const SEARCH_BYTES: usize = 1 << 20;
+const SEARCH_WINDOW_BYTES: usize = 1 << 20;
 
 /// The result of scanning one file.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ pub(super) fn scan(
                 }
             }
         };
-        let begin = offset + HEADER_BYTES as u64;
+        let begin = offset + SEGMENT_HEADER_BYTES as u64;
         segments.push((head, begin));
         offset = begin + u64::from(head.length);
     }
@@ -110,13 +110,13 @@ fn header_at(
     offset: u64,
     length: u64,
 ) -> io::Result<Option<SegmentHead>> {
-    if length - offset < HEADER_BYTES as u64 {
+    if length - offset < SEGMENT_HEADER_BYTES as u64 {
         return Ok(None);
     }
-    let mut header = [0; HEADER_BYTES];
+    let mut header = [0; SEGMENT_HEADER_BYTES];
     file.read_at(&mut header, offset)?;
     let head = parse_header(salt, offset, &header);
-    Ok(head.filter(|head| offset + HEADER_BYTES as u64 + u64::from(head.length) <= length))
+    Ok(head.filter(|head| offset + SEGMENT_HEADER_BYTES as u64 + u64::from(head.length) <= length))
 }
 
 /// The first offset from `from` on at which a complete segment begins.
@@ -127,20 +127,20 @@ fn next_header(
     length: u64,
 ) -> io::Result<Option<u64>> {
     let mut buffer = Vec::new();
-    while length.saturating_sub(from) >= HEADER_BYTES as u64 {
-        let window = usize::try_from(length - from).unwrap_or(SEARCH_BYTES).min(SEARCH_BYTES);
+    while length.saturating_sub(from) >= SEGMENT_HEADER_BYTES as u64 {
+        let window = usize::try_from(length - from).unwrap_or(SEARCH_WINDOW_BYTES).min(SEARCH_WINDOW_BYTES);
         buffer.resize(window, 0);
         file.read_at(&mut buffer, from)?;
-        for at in 0..=window - HEADER_BYTES {
+        for at in 0..=window - SEGMENT_HEADER_BYTES {
             let offset = from + at as u64;
-            if buffer[at..].starts_with(&MAGIC) && header_at(file, salt, offset, length)?.is_some()
+            if buffer[at..].starts_with(&SEGMENT_MAGIC) && header_at(file, salt, offset, length)?.is_some()
             {
                 return Ok(Some(offset));
             }
         }
         // The next window begins where the last whole header of this one could have begun, plus
         // one.
-        from += (window - HEADER_BYTES + 1) as u64;
+        from += (window - SEGMENT_HEADER_BYTES + 1) as u64;
     }
     Ok(None)
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use allhands_os::disk::DiskFile;
 
 /// Size of the buffer.
-const TAIL_BYTES: usize = 128 << 10;
+const TAIL_BUFFER_BYTES: usize = 128 << 10;
 
 /// A file with a buffered tail.
 #[derive(Debug)]
@@ -43,11 +43,11 @@ impl BufferedFile {
         if tail.bytes.is_empty() {
             tail.start = offset;
         }
-        if offset != tail.end() || tail.bytes.len() + bytes.len() > TAIL_BYTES {
+        if offset != tail.end() || tail.bytes.len() + bytes.len() > TAIL_BUFFER_BYTES {
             tail.flush(&*self.file)?;
             tail.start = offset;
         }
-        if bytes.len() > TAIL_BYTES {
+        if bytes.len() > TAIL_BUFFER_BYTES {
             return self.file.write_at(bytes, offset);
         }
         tail.bytes.extend_from_slice(bytes);

@@ -12,11 +12,11 @@ use allhands_os::disk::DiskFile;
 
 use tempfile::TempDir;
 
-use super::format::{FILE_HEADER_BYTES, HEADER_BYTES};
+use super::format::{FILE_HEADER_BYTES, SEGMENT_HEADER_BYTES};
 use super::*;
 
 /// Each segment of the tests: 100 bytes, 164 with its header.
-const STORED: u64 = 100 + HEADER_BYTES as u64;
+const STORED: u64 = 100 + SEGMENT_HEADER_BYTES as u64;
 /// A file takes four of them.
 const SMALL_FILE: u64 = FILE_HEADER_BYTES as u64 + 4 * STORED;
 
@@ -29,7 +29,7 @@ fn small(dir: &TempDir) -> Segments {
 }
 
 fn on(disk: Arc<dyn Disk>, dir: &TempDir) -> Segments {
-    Segments::open_on(disk, dir.path(), Durability::Disk, 1 << 20, SMALL_FILE).unwrap()
+    Segments::open_with_disk(disk, dir.path(), Durability::Disk, 1 << 20, SMALL_FILE).unwrap()
 }
 
 fn fill(segments: &Segments, ids: impl IntoIterator<Item = u64>) {
@@ -123,17 +123,17 @@ fn partly_written_last_segment_is_discarded_and_can_be_appended_again() {
 fn reading_a_segment_with_a_flipped_bit_gives_an_error_that_names_the_segment() {
     let dir = tempfile::tempdir().unwrap();
     stored(&dir, 0..4);
-    damage(&dir, header_of(1) + HEADER_BYTES + 50);
+    damage(&dir, header_of(1) + SEGMENT_HEADER_BYTES + 50);
 
     let segments = small(&dir);
     let read = segments.read(SegmentId(1));
     assert!(matches!(read, Err(ReadError::Mismatch { id: SegmentId(1), .. })), "{read:?}");
     whole(&segments, [0, 2, 3]);
 
-    let heads: Vec<_> = (0..4).map(|id| SegmentHead::of(SegmentId(id), &content(id))).collect();
-    assert_eq!(segments.missing(&heads, CheckDepth::Bytes).unwrap(), [SegmentId(1)]);
+    let heads: Vec<_> = (0..4).map(|id| SegmentHead::compute(SegmentId(id), &content(id))).collect();
+    assert_eq!(segments.find_missing(&heads, CheckDepth::Bytes).unwrap(), [SegmentId(1)]);
     fill(&segments, 0..4);
-    assert_eq!(segments.missing(&heads, CheckDepth::Bytes).unwrap(), [], "the log has healed it");
+    assert_eq!(segments.find_missing(&heads, CheckDepth::Bytes).unwrap(), [], "the log has healed it");
     segments.sync().unwrap();
     drop(segments);
     whole(&small(&dir), 0..4);
@@ -141,7 +141,7 @@ fn reading_a_segment_with_a_flipped_bit_gives_an_error_that_names_the_segment() 
 
 #[test]
 fn flipped_bit_in_a_segment_header_loses_only_that_segment() {
-    for at in header_of(1)..header_of(1) + HEADER_BYTES {
+    for at in header_of(1)..header_of(1) + SEGMENT_HEADER_BYTES {
         let dir = tempfile::tempdir().unwrap();
         stored(&dir, 0..4);
         damage(&dir, at);
@@ -233,7 +233,7 @@ fn discarded_segments_stay_readable_through_a_hard_link_to_their_file() {
     }
     assert_eq!(files(&copy), [format::file_name(0)]);
     for place in linked.finish().unwrap() {
-        assert_eq!(read_linked(copy.path(), place).unwrap(), content(place.head.id.0));
+        assert_eq!(read_from_snapshot(copy.path(), place).unwrap(), content(place.head.id.0));
     }
     let unknown = segments.link_into(copy.path(), &[SegmentId(9)]);
     assert!(matches!(unknown, Err(MaintainError::Missing { id: SegmentId(9) })));
@@ -244,7 +244,7 @@ fn memory_cache_stays_within_its_budget_and_skips_small_segments() {
     let dir = tempfile::tempdir().unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let segments =
-        Segments::open_on(disk, dir.path(), Durability::Process, 12_000, SMALL_FILE).unwrap();
+        Segments::open_with_disk(disk, dir.path(), Durability::Process, 12_000, SMALL_FILE).unwrap();
     fill(&segments, 0..20);
     whole(&segments, 0..20);
     assert_eq!(segments.cached_bytes(), 0);
@@ -400,7 +400,7 @@ fn store_refuses_writes_after_a_disk_failure_and_loses_no_synced_data() {
 #[test]
 fn temporary_store_spills_large_segments_to_disk_only_beyond_its_memory_budget() {
     let dir = TempDir::new().unwrap();
-    let segments = Segments::temporary(dir.path(), 500_000, FILE_BYTES).unwrap();
+    let segments = Segments::temporary(dir.path(), 500_000, SEGMENT_FILE_BYTES).unwrap();
     let long = |id: u8| Bytes::from(vec![id; 100_000]);
     let append = |id: u8| segments.append(SegmentId(id.into()), &long(id)).unwrap();
     let written = || segments.disk_bytes().1 / 100_000;
@@ -428,7 +428,7 @@ fn temporary_store_spills_large_segments_to_disk_only_beyond_its_memory_budget()
 fn adopt(segments: &Segments, log: &TempDir, id: u64, bytes: usize) -> Bytes {
     let content = Bytes::from(vec![id as u8; bytes]);
     let extent = crate::extent::tests::write_log_file(log.path(), id, &content);
-    segments.adopt(SegmentHead::of(SegmentId(id), &content), extent).unwrap();
+    segments.register_extent(SegmentHead::compute(SegmentId(id), &content), extent).unwrap();
     content
 }
 
@@ -445,12 +445,12 @@ fn adopted_segment_is_copied_only_if_it_alone_keeps_a_file_after_a_snapshot() {
     segments.compact().unwrap();
     assert_eq!(
         (segments.disk_bytes().1, segments.needs_compaction()),
-        (10_000 + HEADER_BYTES as u64, false)
+        (10_000 + SEGMENT_HEADER_BYTES as u64, false)
     );
     fs::remove_file(log.path().join("log-1")).unwrap();
     assert_eq!(ids.map(|id| segments.read(id).unwrap()), contents);
     drop(log);
-    assert_eq!([0, 1].map(|at| read_linked(snapshot.path(), places[at]).unwrap()), contents);
+    assert_eq!([0, 1].map(|at| read_from_snapshot(snapshot.path(), places[at]).unwrap()), contents);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 /// Smaller segments go to a file: each may be a small part of a large message, which it would keep
 /// alive.
-const HELD_BYTES_MIN: usize = 64 << 10;
+const RAM_SEGMENT_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct UnwrittenSegments {
@@ -23,8 +23,8 @@ impl UnwrittenSegments {
 
     /// Holds a new segment if it has at least [`HELD_BYTES_MIN`] bytes and fits the budget. Returns
     /// the bytes that are now held under `id`.
-    pub(super) fn hold(&mut self, id: SegmentId, bytes: &Bytes) -> Option<&Bytes> {
-        let lengths = HELD_BYTES_MIN..=self.budget_bytes - self.held_bytes;
+    pub(super) fn try_insert(&mut self, id: SegmentId, bytes: &Bytes) -> Option<&Bytes> {
+        let lengths = RAM_SEGMENT_BYTES_MIN..=self.budget_bytes - self.held_bytes;
         if lengths.contains(&bytes.len()) && !self.segments.contains_key(&id) {
             self.held_bytes += bytes.len();
             self.segments.insert(id, bytes.clone());

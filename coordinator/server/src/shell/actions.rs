@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use crate::cache::wall_clock_ms;
 use crate::shell::Shell;
-use crate::shell::proposals::{Oversized, Urgency};
+use crate::shell::proposals::{OversizedCommand, Urgency};
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_server::shell::act";
@@ -28,13 +28,13 @@ impl Shell {
         match action {
             Action::Propose(mut command) => {
                 if let Command::LeaveWorker { worker } = &command {
-                    self.log_loss(*worker);
+                    self.log_worker_departure(*worker);
                 }
                 if let Command::CloseSession { session } = &command {
                     self.record_exit(*session);
                 }
                 if let Command::OpenJob { .. } = &command {
-                    self.check_clock();
+                    self.correct_clock_drift();
                 }
                 if let Command::Finish { at_ms, .. } = &mut command {
                     *at_ms = wall_clock_ms();
@@ -57,7 +57,7 @@ impl Shell {
             Action::Order { worker, message_number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
                 for order in &mut orders {
-                    self.fill_order(order);
+                    self.attach_segment_bytes(order);
                 }
                 self.links.send_to_worker(worker, ToWorker::Orders { term, number: message_number, orders });
             }
@@ -74,8 +74,8 @@ impl Shell {
                     .sessions
                     .get(&session)
                     .map(|session_state| session_state.owner.as_str());
-                let given = awaited.into_iter().map(|of| self.read_awaited(of, owner)).collect();
-                self.links.send_to_session(session, ToClient::AwaitedOutcomes(given));
+                let reply = awaited.into_iter().map(|of| self.read_awaited_outcome(of, owner)).collect();
+                self.links.send_to_session(session, ToClient::AwaitedOutcomes(reply));
             }
             Action::SendToClient { session, message } => {
                 if let ToClient::JobAttached { job, has_more: false, .. } = message {
@@ -95,7 +95,7 @@ impl Shell {
             Action::WantInventory { worker } => {
                 self.links.send_to_worker(worker, ToWorker::WantInventory);
             }
-            Action::LookUpInCache { batch, range } => self.look_up(batch, range),
+            Action::LookUpInCache { batch, range } => self.queue_cache_lookup(batch, range),
             Action::ShareOutcome { source, recipients } => self.share_outcome(source, recipients),
             Action::FinishWithArgument { task, is_cached } => self.finish_with_argument(task, is_cached),
             Action::DeliverOutcomes { session, batch, sequence, outcome, is_last } => {
@@ -146,17 +146,17 @@ impl Shell {
 
     /// Tells a client that attaches to `job` where the tasks of that job may write.
     fn send_job_outputs(&self, session: SessionId, job: JobId) {
-        let named =
+        let output_paths =
             self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.output_paths_hex.as_ref());
-        let named: BTreeSet<&String> = named.collect();
-        if !named.is_empty() {
-            let outputs = ToClient::JobOutputs(named.into_iter().cloned().collect());
+        let output_paths: BTreeSet<&String> = output_paths.collect();
+        if !output_paths.is_empty() {
+            let outputs = ToClient::JobOutputs(output_paths.into_iter().cloned().collect());
             self.links.send_to_session(session, outputs);
         }
     }
 
     /// Logs that a worker is lost, or has left as it was told to.
-    fn log_loss(&self, id: WorkerId) {
+    fn log_worker_departure(&self, id: WorkerId) {
         let name = self.state.workers.get(&id).map_or("", |worker| &worker.name);
         let loss =
             self.dispatcher.as_ref().and_then(|dispatcher| dispatcher.loss_of(self.now(), id));
@@ -172,9 +172,9 @@ impl Shell {
     }
 
     /// Refuses a command that is too large for a log entry, and tells its sender.
-    fn refuse_oversized(&mut self, Oversized { command, bytes }: Oversized) {
+    fn refuse_oversized(&mut self, OversizedCommand { command, encoded_bytes }: OversizedCommand) {
         let reason = |what: &str, advice: &str| {
-            format!("{what} take {bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}")
+            format!("{what} take {encoded_bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}")
         };
         match *command {
             Command::OpenBatch { session, batch, .. } => {
@@ -195,7 +195,7 @@ impl Shell {
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
                     // The batch is still being opened. Stopping it informs its client, and that
                     // command is short.
-                    let stop = Command::Stop { batch, remaining_failure: cancelled(reason) };
+                    let stop = Command::Stop { batch, remaining_failure: cancellation_failure(reason) };
                     _ = self.proposals.push(self.now(), stop, Urgency::Awaited);
                     return;
                 };
@@ -227,13 +227,13 @@ impl Shell {
             }
             other => {
                 let command: String = format!("{other:?}").chars().take(200).collect();
-                tracing::error!(target: LOG_TARGET, %command, bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it");
+                tracing::error!(target: LOG_TARGET, %command, bytes = encoded_bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it");
             }
         }
     }
 
     /// Fills an order with the bytes of the segments that it refers to.
-    fn fill_order(&self, order: &mut Order) {
+    fn attach_segment_bytes(&self, order: &mut Order) {
         match order {
             Order::Run(run) => {
                 for (segment, rows) in self.argument_rows(run.batch, run.range) {
@@ -249,12 +249,12 @@ impl Shell {
                 let batch = self.state.batches.get(&run.batch);
                 let job = batch.and_then(|batch| self.state.job_of(batch));
                 let owner = job.map(|job| job.owner.as_str());
-                for given in &mut run.input_outcomes {
-                    *given = self.read_awaited(given.awaited, owner);
+                for reply in &mut run.input_outcomes {
+                    *reply = self.read_awaited_outcome(reply.awaited, owner);
                 }
             }
-            Order::AwaitedOutcome { owner, reply: given } => {
-                *given = self.read_awaited(given.awaited, owner.as_deref());
+            Order::AwaitedOutcome { owner, reply } => {
+                *reply = self.read_awaited_outcome(reply.awaited, owner.as_deref());
             }
             Order::Batch(shared) => {
                 let batch = self.state.batches.get(&shared.batch);
@@ -285,7 +285,7 @@ impl Shell {
     }
 
     /// The awaited outcomes, or an error outcome if they are not available.
-    fn read_awaited(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeReply {
+    fn read_awaited_outcome(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeReply {
         let read = match self.state.locate_outcome(awaited, owner) {
             OutcomeLocation::Row { segment, row } => self
                 .read_outcomes(segment, TaskRange::new(row, row + 1))
@@ -347,7 +347,7 @@ fn error_segment(failed: &Failed) -> Bytes {
     SegmentBuilder::repeated(0, ERROR, &[&text], 1)
 }
 
-fn cancelled(reason: String) -> Failed {
+fn cancellation_failure(reason: String) -> Failed {
     Failed { cause: Cause::Cancelled { reason }, worker: None, attempt: None, tries: 0 }
 }
 

@@ -24,7 +24,7 @@ impl Shell {
             self.flush_history();
         }
         let Some(dispatcher) = &self.dispatcher else {
-            return self.not_leader();
+            return self.not_leader_response();
         };
         let state = &self.state;
         match &request {
@@ -40,7 +40,7 @@ impl Shell {
             AdminRequest::Jobs => AdminResponse::Jobs(dispatcher.job_summaries(state, None)),
             AdminRequest::Job(id) => match dispatcher.job_view(state, *id) {
                 Some(job) => AdminResponse::Job(job),
-                None => self.unknown_job(*id),
+                None => self.unknown_job_response(*id),
             },
             AdminRequest::Explain(task) => {
                 let group = state.batches.get(&task.batch);
@@ -55,12 +55,12 @@ impl Shell {
             }
             AdminRequest::LogsAndProgress(job) => match dispatcher.notes(self.now(), state, *job) {
                 Some(notes) => AdminResponse::LogsAndProgress(notes),
-                None => self.unknown_job(*job),
+                None => self.unknown_job_response(*job),
             },
             AdminRequest::AttemptRecord { job, cursor } => {
                 match dispatcher.record_page(self.now(), state, *job, *cursor) {
                     Some(page) => AdminResponse::AttemptRecord(Box::new(page)),
-                    None => self.unknown_job(*job),
+                    None => self.unknown_job_response(*job),
                 }
             }
             AdminRequest::RunningJobs => self.running_jobs(None),
@@ -72,15 +72,15 @@ impl Shell {
                     self.recording.clock_offset_ms,
                 );
                 let used = dispatcher.function_usage(*job);
-                let Some(mut live) = live else { return self.unknown_job(*job) };
-                self.add_reports(std::slice::from_mut(&mut live.summary));
+                let Some(mut live) = live else { return self.unknown_job_response(*job) };
+                self.fill_in_reports(std::slice::from_mut(&mut live.summary));
                 live.summary.report.function_usage = used;
                 AdminResponse::LiveJob(Box::new(live))
             }
             AdminRequest::Batches(prefix) => self.batches_with_prefix(*prefix, None),
             AdminRequest::Usage => AdminResponse::Usage(dispatcher.usage(self.now(), state)),
             AdminRequest::Tasks { job, .. } if !state.jobs.contains_key(job) => {
-                self.unknown_job(*job)
+                self.unknown_job_response(*job)
             }
             AdminRequest::Tasks { job, capture_stacks } => {
                 if *capture_stacks {
@@ -89,9 +89,9 @@ impl Shell {
                 AdminResponse::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
             AdminRequest::Inspect(selection) => AdminResponse::Inspect(self.inspect(selection)),
-            AdminRequest::Demand(offer) => AdminResponse::Demand(self.demand(offer, None)),
+            AdminRequest::Demand(offer) => AdminResponse::Demand(self.pool_demand(offer, None)),
             AdminRequest::DemandForArch { worker_resources, arch } => {
-                AdminResponse::Demand(self.demand(worker_resources, Some(arch)))
+                AdminResponse::Demand(self.pool_demand(worker_resources, Some(arch)))
             }
             AdminRequest::DismissWorkers => {
                 self.links.announce_shutdown();
@@ -100,7 +100,7 @@ impl Shell {
                         .into(),
                 )
             }
-            AdminRequest::Drain { worker, immediately } => self.drain(&name, *worker, *immediately),
+            AdminRequest::Drain { worker, immediately } => self.drain_worker(&name, *worker, *immediately),
             AdminRequest::PathModes => AdminResponse::PathModes(dispatcher.worker_path_modes()),
             AdminRequest::Blobs => AdminResponse::Blobs(dispatcher.blobs()),
             AdminRequest::Tokens => {
@@ -120,7 +120,7 @@ impl Shell {
             | AdminRequest::History { .. }
             | AdminRequest::Dashboard { .. } => AdminResponse::NotLeader { leader: None },
             AdminRequest::CancelJob(id) => {
-                let Some(job) = state.jobs.get(id) else { return self.unknown_job(*id) };
+                let Some(job) = state.jobs.get(id) else { return self.unknown_job_response(*id) };
                 if let Some(cancelled) = &job.cancelled {
                     return AdminResponse::Done(format!(
                         "job {id} is already over ({})",
@@ -134,29 +134,29 @@ impl Shell {
                     return AdminResponse::Done(format!("job {id} has no tasks left to cancel"));
                 }
                 let text = format!("job {id} is being cancelled");
-                self.handle_operator(name, request);
+                self.queue_operator_request(name, request);
                 AdminResponse::Done(text)
             }
             AdminRequest::CancelGroup(id, group) => {
                 if !state.jobs.contains_key(id) {
-                    return self.unknown_job(*id);
+                    return self.unknown_job_response(*id);
                 }
-                let theirs = |batch: &Batch| batch.spec.policy.group.as_ref() == Some(group);
-                if !state.batches_of(*id).any(|(_, batch)| theirs(batch) && !batch.is_over()) {
+                let is_in_group = |batch: &Batch| batch.spec.policy.group.as_ref() == Some(group);
+                if !state.batches_of(*id).any(|(_, batch)| is_in_group(batch) && !batch.is_over()) {
                     return AdminResponse::Done(format!(
                         "job {id} has no tasks left to cancel in group {group}: `allhands job \
                          {id}` lists its groups"
                     ));
                 }
                 let text = format!("group {group} of job {id} is being cancelled");
-                self.handle_operator(name, request);
+                self.queue_operator_request(name, request);
                 AdminResponse::Done(text)
             }
             AdminRequest::CancelTask(task) => {
                 let Some(batch) = state.batches.get(&task.batch) else {
                     return match state.job_of_shrunk_task(*task) {
                         Some(_) => nothing_to_cancel(*task),
-                        None => unknown_batch(task.batch),
+                        None => unknown_batch_response(task.batch),
                     };
                 };
                 let one = TaskRange::new(task.index, task.index.saturating_add(1));
@@ -171,11 +171,11 @@ impl Shell {
                     return nothing_to_cancel(*task);
                 }
                 let text = format!("execution {task} is being cancelled");
-                self.handle_operator(name, request);
+                self.queue_operator_request(name, request);
                 AdminResponse::Done(text)
             }
             AdminRequest::CancelTasks(id, range) => {
-                let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
+                let Some(batch) = state.batches.get(id) else { return unknown_batch_response(*id) };
                 if range.is_empty() || range.end > batch.task_count {
                     return AdminResponse::NotFound(format!(
                         "the range is empty or out of bounds: batch {id} has {} task(s) so far",
@@ -188,13 +188,13 @@ impl Shell {
                         "{tasks} have ended: nothing is left to cancel"
                     ));
                 }
-                self.handle_operator(name, request);
+                self.queue_operator_request(name, request);
                 AdminResponse::Done(format!("{tasks} are being cancelled"))
             }
             AdminRequest::CancelBatch(id) => {
                 let batch = state.batches.get(id);
                 if batch.is_none() && state.job_by_batch(id).is_none() {
-                    return unknown_batch(*id);
+                    return unknown_batch_response(*id);
                 }
                 if batch.is_none_or(Batch::is_over) {
                     let how = match batch.and_then(Batch::stop_reason) {
@@ -204,7 +204,7 @@ impl Shell {
                     return AdminResponse::Done(format!("batch {id} is already over ({how})"));
                 }
                 let text = format!("batch {id} is being cancelled");
-                self.handle_operator(name, request);
+                self.queue_operator_request(name, request);
                 AdminResponse::Done(text)
             }
         }
@@ -217,7 +217,7 @@ impl Shell {
         owner: String,
         request: AdminRequest,
     ) -> AdminResponse {
-        let Some(dispatcher) = &self.dispatcher else { return self.not_leader() };
+        let Some(dispatcher) = &self.dispatcher else { return self.not_leader_response() };
         let state = &self.state;
         let (job, subject) = match &request {
             AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.job_summaries(state, Some(&owner))),
@@ -245,7 +245,7 @@ impl Shell {
             | AdminRequest::FinishedJobs
             | AdminRequest::History { .. }
             | AdminRequest::Dashboard { .. } => {
-                return self.not_leader();
+                return self.not_leader_response();
             }
             AdminRequest::Status
             | AdminRequest::Usage
@@ -282,12 +282,12 @@ impl Shell {
                 self.state.workers.keys().map(|id| (*id, dispatcher.worker_details(*id))).collect()
             });
         let demand =
-            pool_resources.as_ref().and_then(|offer| self.demand(offer, pool_arch.as_deref()));
+            pool_resources.as_ref().and_then(|offer| self.pool_demand(offer, pool_arch.as_deref()));
         InspectResponse { workers, demand, is_dismissed: Some(self.links.is_shutdown_announced) }
     }
 
     /// What waits for the workers of a pool, or `None` once the cluster is dismissed.
-    fn demand(&mut self, offer: &Resources, arch: Option<&str>) -> Option<Demand> {
+    fn pool_demand(&mut self, offer: &Resources, arch: Option<&str>) -> Option<Demand> {
         let now = self.now();
         let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.is_shutdown_announced)?;
         Some(dispatcher.demand(now, &self.state, offer, arch))
@@ -295,7 +295,7 @@ impl Shell {
 
     /// Tells a worker to drain, unless it is already draining. Only the worker's own report
     /// confirms that, so a change of leader loses nothing.
-    fn drain(&self, operator: &str, worker: WorkerId, immediately: bool) -> AdminResponse {
+    fn drain_worker(&self, operator: &str, worker: WorkerId, immediately: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
         if self.links.worker_link(worker).is_none() {
             return match self.state.workers.contains_key(&worker) {
@@ -321,7 +321,7 @@ impl Shell {
                 .retain(|one| self.state.jobs.get(&one.job).is_some_and(|job| job.owner == owner));
             all.omitted = 0;
         }
-        self.add_reports(&mut all.jobs);
+        self.fill_in_reports(&mut all.jobs);
         AdminResponse::Summaries(all)
     }
 
@@ -332,16 +332,16 @@ impl Shell {
             let job = self.state.jobs.get(&batch.job);
             job.is_some_and(|job| owner.is_none_or(|owner| job.owner == owner))
         });
-        AdminResponse::Batches(seen.map(|(id, _)| *id).take(LISTED_MAX).collect())
+        AdminResponse::Batches(seen.map(|(id, _)| *id).take(LISTED_IDS_MAX).collect())
     }
 
-    fn not_leader(&self) -> AdminResponse {
+    fn not_leader_response(&self) -> AdminResponse {
         // A node that still names itself as leader has lost its majority.
         let leader = self.leadership.leader.map(|leader| leader.id);
         AdminResponse::NotLeader { leader: leader.filter(|leader| *leader != self.id) }
     }
 
-    fn unknown_job(&self, id: JobId) -> AdminResponse {
+    fn unknown_job_response(&self, id: JobId) -> AdminResponse {
         AdminResponse::NotFound(if self.state.job_was_opened(id) {
             format!("job {id} is over and no longer kept: its program has disconnected")
         } else {
@@ -351,13 +351,13 @@ impl Shell {
 }
 
 /// Limit on the executions that a list names.
-const LISTED_MAX: usize = 8;
+const LISTED_IDS_MAX: usize = 8;
 
 /// Formats a list of executions for users.
 fn format_executions(tasks: &[TaskId]) -> String {
     let shown: Vec<String> =
-        tasks.iter().take(LISTED_MAX).map(|task| format!("execution {task}")).collect();
-    let more = tasks.len().saturating_sub(LISTED_MAX);
+        tasks.iter().take(LISTED_IDS_MAX).map(|task| format!("execution {task}")).collect();
+    let more = tasks.len().saturating_sub(LISTED_IDS_MAX);
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!("{}{rest}", shown.join(", "))
 }
@@ -371,7 +371,7 @@ fn format_duration(ms: u64) -> String {
     }
 }
 
-fn unknown_batch(id: BatchId) -> AdminResponse {
+fn unknown_batch_response(id: BatchId) -> AdminResponse {
     AdminResponse::NotFound(format!(
         "batch {id} is unknown: it is over and its results were read, or it was never submitted"
     ))
@@ -411,7 +411,7 @@ fn format_explanation(
     explanation: &Explanation,
 ) -> AdminResponse {
     let mut lines = match explanation {
-        Explanation::UnknownBatch => return unknown_batch(task.batch),
+        Explanation::UnknownBatch => return unknown_batch_response(task.batch),
         Explanation::NotSubmitted { tasks } => {
             let text =
                 format!("task {task} was not submitted: its batch has {tasks} task(s) so far");

@@ -44,7 +44,7 @@ pub(crate) struct FinishedTasks<'a> {
     /// Where the log has that segment.
     pub(crate) extent: Option<Extent>,
     pub(crate) task_us: u32,
-    pub(crate) at_ms: u64,
+    pub(crate) finished_at_ms: u64,
 }
 
 impl Shell {
@@ -59,7 +59,7 @@ impl Shell {
     ) {
         let kept_batch =
             |batch: &BatchId| self.state.batches.get(batch).filter(|batch_state| batch_state.keeps_outcomes);
-        let (batch, first, segment, spec) = match message {
+        let (batch, first_task, segment, spec) = match message {
             FromClient::OpenBatch { batch, segment, spec, keeps_outcomes: true, .. } => {
                 (batch, 0, segment, Some(spec))
             }
@@ -79,15 +79,15 @@ impl Shell {
             return;
         }
         // The client's message is not validated yet.
-        let Some(end) = first.checked_add(tasks) else { return };
-        let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first };
+        let Some(end) = first_task.checked_add(tasks) else { return };
+        let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first_task };
         let batch = *batch;
-        let range = TaskRange::new(first, end);
+        let range = TaskRange::new(first_task, end);
         let owner = owner.to_owned();
         let now_ms = wall_clock_ms();
         let client = client.clone();
         if all_hits.load(Ordering::Relaxed) {
-            self.cache.expected_hits.insert((batch, first));
+            self.cache.expected_hits.insert((batch, first_task));
         }
         self.cache.send(Request::Peek {
             batch,
@@ -102,7 +102,7 @@ impl Shell {
     }
 
     /// Queues a cache lookup. It starts as soon as there is room for its hits.
-    pub(crate) fn look_up(&mut self, batch: BatchId, range: TaskRange) {
+    pub(crate) fn queue_cache_lookup(&mut self, batch: BatchId, range: TaskRange) {
         self.cache.queue_lookup(batch, range, false);
         self.start_queued_lookups();
     }
@@ -110,7 +110,7 @@ impl Shell {
     /// Starts queued lookups while there is room. Returns whether it started any.
     pub(crate) fn start_queued_lookups(&mut self) -> bool {
         let mut any = false;
-        while self.proposals.bytes() < PENDING_HIT_BYTES_MAX
+        while self.proposals.queued_bytes() < PENDING_HIT_BYTES_MAX
             && let Some((batch, range)) = self.cache.next_lookup()
         {
             self.start_lookup(batch, range);
@@ -160,11 +160,11 @@ impl Shell {
 
     /// Proposes the hits of a lookup as outcomes.
     fn handle_lookup_result(&mut self, response: LookupResult) {
-        let LookupResult { batch, range, rest, keys, mut hits, outcomes, needed_blobs, held_blobs } =
+        let LookupResult { batch, range, remaining, keys, mut hits, outcomes, needed_blobs, held_blobs } =
             response;
         let Some(dispatcher) = &self.dispatcher else { return };
-        if !rest.is_empty() {
-            self.cache.queue_lookup(batch, rest, true);
+        if !remaining.is_empty() {
+            self.cache.queue_lookup(batch, remaining, true);
         }
         // A result whose blobs no worker has is computed again, and replaces the cached one.
         for (index, _) in needed_blobs.iter().filter(|(_, blobs)| !dispatcher.has_all_blobs(blobs))
@@ -200,33 +200,33 @@ impl Shell {
         let FinishedTasks {
             batch,
             tasks,
-            arguments: (arguments, of),
+            arguments: (arguments, first_argument_task),
             outcomes: (outcomes, first),
             extent,
             task_us,
-            at_ms,
+            finished_at_ms,
         } = finished;
         let Some((owner, caching)) = self.cache_settings_of(batch) else { return };
         let step =
             self.state.batches.get(&batch).and_then(|batch_state| batch_state.spec.cache_step());
         let task_us = step.and_then(CacheStep::task_us).unwrap_or(task_us);
         let argument_segment = arguments;
-        let Some(arguments) = self.read_rows(arguments, of, tasks) else { return };
+        let Some(arguments) = self.read_rows(arguments, first_argument_task, tasks) else { return };
         let Ok(segment) = Segment::parse(outcomes.clone()) else { return };
         let rows = TaskRange::new(tasks.start - first, tasks.end - first);
-        let outcomes = Rows { segment, rows, first: tasks.start };
-        let held = self.cache.hold_blobs(&outcomes);
-        let pending_refresh = self.cache.note_refresh(&arguments, &owner, &caching);
+        let outcomes = Rows { segment, rows, first_task: tasks.start };
+        let held_blobs = self.cache.hold_blobs(&outcomes);
+        let pending_refresh = self.cache.mark_pending_refresh(&arguments, &owner, &caching);
         self.cache.send(Request::Publish {
             arguments,
             outcomes,
             extent,
-            held,
+            held_blobs,
             pending_refresh,
             owner,
             caching,
             argument_segment,
-            at_ms,
+            at_ms: finished_at_ms,
             task_us,
         });
     }
@@ -235,7 +235,7 @@ impl Shell {
     fn read_rows(&self, segment: SegmentId, first_task: u32, tasks: TaskRange) -> Option<Rows> {
         let segment = Segment::parse(self.segments.read(segment).ok()?).ok()?;
         let rows = TaskRange::new(tasks.start - first_task, tasks.end - first_task);
-        Some(Rows { segment, rows, first: tasks.start })
+        Some(Rows { segment, rows, first_task: tasks.start })
     }
 
     /// Gives `duplicates` the outcome of the task `original`, which has the same key. Consecutive
@@ -254,7 +254,7 @@ impl Shell {
         let (tag, arity) = segment.row(row, &mut strings).unwrap_or_default();
         // Do not share a failure with tasks that have retries left, or a timeout with tasks that
         // have a longer one.
-        let tries = |task: &mut TaskId| {
+        let should_run_itself = |task: &mut TaskId| {
             let batch = self.state.batches.get(&task.batch);
             batch.is_some_and(|batch| {
                 let Policy { retries, timeout_ms: own_ms, .. } = batch.spec.policy;
@@ -262,17 +262,17 @@ impl Shell {
                 timeout_ms.is_some_and(has_more) || retries > batch.try_counts(task.index).failures
             })
         };
-        let mut others: Vec<TaskId> = match tag {
+        let mut not_shared: Vec<TaskId> = match tag {
             DONE | STORED => Vec::new(),
-            _ => duplicates.extract_if(.., tries).collect(),
+            _ => duplicates.extract_if(.., should_run_itself).collect(),
         };
         // If many tasks wait for a large result, those beyond the byte limit get it from the cache,
         // a few at a time.
         let bytes: usize = strings[..arity].iter().map(|string| string.len()).sum();
         let most = (PENDING_HIT_BYTES_MAX / bytes.max(1)).max(1);
-        others.extend(duplicates.drain(most.min(duplicates.len())..));
-        if !others.is_empty() {
-            self.events.push(Event::OutcomeSharingFailed { tasks: others, is_task_specific: true });
+        not_shared.extend(duplicates.drain(most.min(duplicates.len())..));
+        if !not_shared.is_empty() {
+            self.events.push(Event::OutcomeSharingFailed { tasks: not_shared, is_task_specific: true });
         }
         for tasks in duplicates.chunk_by(|a, b| a.batch == b.batch && a.index + 1 == b.index) {
             let (Some(first), Some(last)) = (tasks.first(), tasks.last()) else { continue };
@@ -363,7 +363,7 @@ impl Shell {
             _ => return Err(false),
         }
         let rows = TaskRange::new(row, row + 1);
-        Ok((Rows { segment, rows, first: task.index }, timeout_ms))
+        Ok((Rows { segment, rows, first_task: task.index }, timeout_ms))
     }
 
     /// Answers a request about the cache. A client (`owner`) sees only its own results, and an
@@ -408,12 +408,12 @@ impl Shell {
         owner: Option<String>,
         selection: CacheSelection,
         limits: CacheLimits,
-        asked: u64,
-        since: SegmentId,
+        request_id: u64,
+        next_segment: SegmentId,
     ) {
         let now_ms = wall_clock_ms();
-        let responder = self.cache.pending_reductions.remove(&asked);
-        self.cache.send(Request::Reduce { owner, selection, limits, now_ms, since, responder });
+        let responder = self.cache.pending_reductions.remove(&request_id);
+        self.cache.send(Request::Reduce { owner, selection, limits, now_ms, next_segment, responder });
     }
 
     /// Proposes a command on behalf of the cache.

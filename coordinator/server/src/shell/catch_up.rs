@@ -43,7 +43,7 @@ impl CatchUp {
     }
 
     /// Notes that entry `index` has removed results.
-    pub(crate) fn note_removal(&mut self, index: LogIndex) {
+    pub(crate) fn record_removal(&mut self, index: LogIndex) {
         self.required_index = index;
     }
 }
@@ -63,7 +63,7 @@ pub(crate) async fn next_page(catch_up: &mut Option<CatchUp>) -> Option<CopiedPa
 impl Shell {
     /// Starts to copy the results that the cache lacks. If entries were `missed`, they may have
     /// removed results, so the whole table is discarded first.
-    pub(crate) fn catch_up(&mut self, missed: bool) {
+    pub(crate) fn start_cache_catch_up(&mut self, missed: bool) {
         let applied = self.state.last_applied;
         if let Some(catch_up) =
             self.catch_up.as_mut().filter(|progress| !progress.others.ids.is_empty())
@@ -86,8 +86,8 @@ impl Shell {
     /// Passes a received page to the cache, or requests it again if it is outdated.
     pub(crate) fn on_cache_page(&mut self, copied: CopiedPage) {
         match &self.catch_up {
-            Some(catch_up) if copied.applied < catch_up.required_index => {
-                self.request_cache_page(copied.from);
+            Some(catch_up) if copied.applied_index < catch_up.required_index => {
+                self.request_cache_page(copied.start_after);
             }
             _ => self.cache.send(Request::ImportPage(copied)),
         }
@@ -98,14 +98,14 @@ impl Shell {
 /// complete table.
 async fn fetch_page(
     others: OtherCoordinators,
-    from: Bound<CacheKey>,
-    since: LogIndex,
+    start_after: Bound<CacheKey>,
+    required_index: LogIndex,
 ) -> CopiedPage {
     loop {
         let mut second_best = None;
         for other in &others.ids {
-            match others.peers.fetch_cache_page(*other, from).await {
-                Ok(Some((applied, page))) if applied >= since => {
+            match others.peers.fetch_cache_page(*other, start_after).await {
+                Ok(Some((applied_index, page))) if applied_index >= required_index => {
                     let page: Page = match codec::decode(&page) {
                         Ok(page) => page,
                         Err(error) => {
@@ -119,7 +119,7 @@ async fn fetch_page(
                         }
                     };
                     let is_whole = page.is_source_complete;
-                    let copied = CopiedPage { from, applied, page };
+                    let copied = CopiedPage { start_after, applied_index, page };
                     if is_whole {
                         return copied;
                     }

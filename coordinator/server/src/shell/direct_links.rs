@@ -13,14 +13,14 @@ use super::links::LinkId;
 
 impl Shell {
     /// Whether the log's protocol has stubs. That of an embedded cluster is never raised.
-    const fn allows_direct(&self) -> bool {
+    const fn allows_direct_links(&self) -> bool {
         self.state.protocol >= DIRECT_VERSION
     }
 
     /// Tells a client that it may use direct links and resident values, as far as the protocol
     /// allows them.
     pub(super) fn enable_client_features(&self, link: LinkId) {
-        if self.allows_direct() {
+        if self.allows_direct_links() {
             self.links.send_to_client(link, ToClient::AllowDirect);
         }
         if self.state.supports_resident_values() {
@@ -30,7 +30,7 @@ impl Shell {
 
     /// Like [`Self::enable_client_features`], for a registered worker.
     pub(super) fn enable_worker_features(&self, worker: WorkerId) {
-        if self.allows_direct() {
+        if self.allows_direct_links() {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
         }
         if self.state.supports_resident_values() {
@@ -43,14 +43,14 @@ impl Shell {
         for link in self.links.sessions.values() {
             self.enable_client_features(*link);
         }
-        for worker in self.links.registered.keys() {
+        for worker in self.links.registered_workers.keys() {
             self.enable_worker_features(*worker);
         }
     }
 
     /// The address of a registered worker that accepts direct links.
     pub(super) fn dialable_address(&self, worker: WorkerId) -> Option<&Holder> {
-        self.links.worker_link(worker)?.holder.as_ref()
+        self.links.worker_link(worker)?.address.as_ref()
     }
 
     /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
@@ -62,7 +62,7 @@ impl Shell {
             .and_then(|job| self.links.clients.get(self.links.sessions.get(&job.session)?));
         match (client, self.dialable_address(worker)) {
             (Some(client), Some(worker)) => {
-                _ = client.out.send(ToClient::Dial(Some(worker.clone())));
+                _ = client.outgoing.send(ToClient::Dial(Some(worker.clone())));
             }
             _ => self.links.send_to_worker(worker, ToWorker::NoLink { job }),
         }
@@ -72,7 +72,7 @@ impl Shell {
     /// one may be unreachable.
     pub(super) fn suggest_worker(&self, session: SessionId) {
         let all =
-            || self.links.registered.keys().filter_map(|worker| self.dialable_address(*worker));
+            || self.links.registered_workers.keys().filter_map(|worker| self.dialable_address(*worker));
         let chosen =
             (self.now().0 as usize).checked_rem(all().count()).and_then(|at| all().nth(at));
         self.links.send_to_session(session, ToClient::Dial(chosen.cloned()));
@@ -80,10 +80,10 @@ impl Shell {
 
     /// Tells a client and the worker that it cannot reach to meet at the relay.
     pub(super) fn arrange_relay(&mut self, session: SessionId, worker: String) {
-        let is_it =
+        let has_name =
             |id: &&WorkerId| self.dialable_address(**id).is_some_and(|it| it.node.name == worker);
-        let Some(&id) = self.links.registered.keys().find(is_it) else { return };
-        let Some(relay) = self.relay_holder() else { return };
+        let Some(&id) = self.links.registered_workers.keys().find(has_name) else { return };
+        let Some(relay) = self.relay_address() else { return };
         self.links.send_to_worker(id, ToWorker::BlobWanted { requester: relay.clone() });
         self.links.send_to_session(session, ToClient::DialRelay { relay, worker });
     }

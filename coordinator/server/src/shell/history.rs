@@ -18,18 +18,18 @@ use crate::shell::reports::Reports;
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Tolerated difference between the machine's clock and the clock in the log.
-const DRIFT_MS_MAX: u64 = 1000;
+const CLOCK_DRIFT_MS_MAX: u64 = 1000;
 
 /// Receives the history of jobs. It never blocks.
 pub trait Recorder: Debug + Send + Sync {
     /// Records a finished job. May be called again for the same job after a restart.
-    fn summary(&self, summary: Summary);
+    fn record_summary(&self, summary: Summary);
 
     /// Records how the program of a job has ended. A later report replaces an earlier one.
-    fn report(&self, job: JobId, report: Report);
+    fn record_report(&self, job: JobId, report: Report);
 
     /// Records details that the leader has observed.
-    fn details(&self, details: Vec<Details>);
+    fn record_details(&self, details: Vec<Details>);
 }
 
 /// The loop's side of the history.
@@ -40,7 +40,7 @@ pub(crate) struct Recording {
     /// The clock offset that this leader has proposed: wall-clock time minus cluster time.
     pub(super) clock_offset_ms: u64,
     /// When the dispatcher's details are recorded next.
-    pub(super) due: Option<Instant>,
+    pub(super) next_flush_at: Option<Instant>,
     pub(super) reports: Reports,
 }
 
@@ -52,16 +52,16 @@ impl Shell {
         }
         self.recording.clock_offset_ms = 0;
         self.recording.reports = Reports::default();
-        self.check_clock();
+        self.correct_clock_drift();
     }
 
     /// Proposes a new clock offset if the last one has drifted. The cluster's time stands still
     /// between two leaders.
-    pub(super) fn check_clock(&mut self) {
+    pub(super) fn correct_clock_drift(&mut self) {
         let dispatcher = self.dispatcher.as_ref().filter(|_| self.recording.recorder.is_some());
         let Some(dispatcher) = dispatcher else { return };
         let clock_ms = wall_clock_ms().saturating_sub(dispatcher.cluster_time(self.now()).0);
-        if clock_ms.abs_diff(self.recording.clock_offset_ms) > DRIFT_MS_MAX {
+        if clock_ms.abs_diff(self.recording.clock_offset_ms) > CLOCK_DRIFT_MS_MAX {
             self.recording.clock_offset_ms = clock_ms;
             // This command is small, so it cannot be refused for its size.
             _ = self.proposals.push(self.now(), Command::Clock { clock_ms }, Urgency::Unawaited);
@@ -72,7 +72,7 @@ impl Shell {
     pub(super) fn flush_history_if_due(&mut self) {
         if self.dispatcher.as_ref().is_some_and(Dispatcher::has_details) {
             let now = self.now();
-            if *self.recording.due.get_or_insert(now + FLUSH_INTERVAL) <= now {
+            if *self.recording.next_flush_at.get_or_insert(now + FLUSH_INTERVAL) <= now {
                 self.flush_history();
             }
         }
@@ -80,21 +80,21 @@ impl Shell {
 
     /// Passes the details that the dispatcher has collected to the recorder.
     pub(super) fn flush_history(&mut self) {
-        let Recording { recorder, clock_offset_ms, due, .. } = &mut self.recording;
-        *due = None;
+        let Recording { recorder, clock_offset_ms, next_flush_at, .. } = &mut self.recording;
+        *next_flush_at = None;
         if let (Some(recorder), Some(dispatcher)) = (recorder, &mut self.dispatcher)
             && dispatcher.has_details()
         {
-            recorder.details(dispatcher.take_details(&self.state, *clock_offset_ms));
+            recorder.record_details(dispatcher.take_details(&self.state, *clock_offset_ms));
         }
     }
 
-    pub(super) fn record_end(&mut self, summary: &Summary) {
+    pub(super) fn record_job_end(&mut self, summary: &Summary) {
         self.flush_history();
         self.record_job_usage(summary.job);
         self.recording.reports.forget_job(summary.job);
         if let Some(recorder) = &self.recording.recorder {
-            recorder.summary(summary.clone());
+            recorder.record_summary(summary.clone());
         }
     }
 }

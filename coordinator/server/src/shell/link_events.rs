@@ -18,44 +18,44 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, owner, out } => {
+            LinkEvent::ClientUp { link, owner, out: outgoing } => {
                 self.announce_leader(|term, leader| {
-                    let _ = out.send(ToClient::Leader { term, leader });
+                    let _ = outgoing.send(ToClient::Leader { term, leader });
                 });
                 if !self.members.coordinators.is_empty() {
-                    let _ = out.send(ToClient::Members(self.members.clone()));
+                    let _ = outgoing.send(ToClient::Members(self.members.clone()));
                 }
-                let all_hits = Arc::default();
+                let last_calls_all_hit = Arc::default();
                 let new = ConnectedClient {
                     owner,
-                    out,
-                    attach: None,
+                    outgoing,
+                    attach_message: None,
                     session: None,
-                    term: None,
-                    all_hits,
+                    attached_term: None,
+                    last_calls_all_hit,
                 };
                 self.links.clients.insert(link, new);
             }
-            LinkEvent::WorkerUp { link, node, out } => {
+            LinkEvent::WorkerUp { link, node: node_name, out: outgoing } => {
                 self.announce_leader(|term, leader| {
-                    let _ = out.send(ToWorker::Leader { term, leader });
+                    let _ = outgoing.send(ToWorker::Leader { term, leader });
                 });
                 if !self.members.coordinators.is_empty() {
-                    let _ = out.send(ToWorker::Members(self.members.clone()));
+                    let _ = outgoing.send(ToWorker::Members(self.members.clone()));
                 }
                 let new = ConnectedWorker {
-                    node,
-                    out,
-                    holder: None,
+                    node_name,
+                    outgoing,
+                    address: None,
                     partial_inventory: Vec::new(),
-                    register: None,
+                    pending_registration: None,
                     worker: None,
-                    term: None,
+                    registered_term: None,
                 };
                 self.links.workers.insert(link, new);
             }
-            LinkEvent::Client { link, message } => self.handle_client(link, message),
-            LinkEvent::Worker { link, message } => self.handle_worker(link, message),
+            LinkEvent::Client { link, message } => self.handle_client_message(link, message),
+            LinkEvent::Worker { link, message } => self.handle_worker_message(link, message),
             LinkEvent::Down { link } => self.on_link_down(link),
             LinkEvent::Admin { requester: Requester::Owner(owner), request, response } => {
                 _ = response.send(self.respond_to_owner(owner, request));
@@ -74,7 +74,7 @@ impl Shell {
             } if self.is_leader() => {
                 self.change_trust(&name, change, response);
             }
-            LinkEvent::Join { request, response } => self.join(&request, response),
+            LinkEvent::Join { request, response } => self.handle_join_request(&request, response),
             LinkEvent::RaiseProtocol { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
                     // The command is short, and the request is repeated until it takes effect.
@@ -96,18 +96,18 @@ impl Shell {
         }
     }
 
-    fn handle_client(&mut self, id: LinkId, message: FromClient) {
+    fn handle_client_message(&mut self, id: LinkId, message: FromClient) {
         let Some(link) = self.links.clients.get_mut(&id) else { return };
         if let FromClient::Attach { session, .. } = &message {
             link.session = Some(*session);
-            link.attach = Some(message);
+            link.attach_message = Some(message);
             return self.attach_client(id);
         }
         let session = link.session;
-        let term = link.term;
+        let term = link.attached_term;
         let owner = link.owner.clone();
-        let out = link.out.clone();
-        let all_hits = Arc::clone(&link.all_hits);
+        let out = link.outgoing.clone();
+        let all_hits = Arc::clone(&link.last_calls_all_hit);
         if term.is_some() {
             self.peek_cache(&owner, &message, &out, all_hits);
         }
@@ -208,29 +208,29 @@ impl Shell {
     pub(super) fn attach_client(&mut self, id: LinkId) {
         let Some(term) = self.term() else { return };
         let Some(link) = self.links.clients.get_mut(&id) else { return };
-        let (Some(session), Some(message)) = (link.session, link.attach.clone()) else { return };
-        link.term = Some(term);
+        let (Some(session), Some(message)) = (link.session, link.attach_message.clone()) else { return };
+        link.attached_term = Some(term);
         let owner = link.owner.clone();
         self.links.sessions.insert(session, id);
         self.enable_client_features(id);
         self.events.push(Event::Client { session, owner, message });
-        self.retry_programs();
+        self.retry_program_requests();
     }
 
-    fn handle_worker(&mut self, id: LinkId, message: FromWorker) {
+    fn handle_worker_message(&mut self, id: LinkId, message: FromWorker) {
         let Some(link) = self.links.workers.get_mut(&id) else { return };
         let Some(mut message) = message.reassemble_inventory(&mut link.partial_inventory) else {
             return;
         };
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
-            registration.store_info.node_name = link.node.clone();
-            link.holder = registration.store_info.holder();
+            registration.store_info.node_name = link.node_name.clone();
+            link.address = registration.store_info.holder();
             link.worker = Some(registration.worker);
-            link.register = Some(message);
+            link.pending_registration = Some(message);
             return self.register_worker(id);
         }
-        let (Some(worker), Some(_)) = (link.worker, link.term) else { return };
+        let (Some(worker), Some(_)) = (link.worker, link.registered_term) else { return };
         match message {
             FromWorker::WantProgram { program, piece } => {
                 self.serve_program(worker, program, piece);
@@ -240,7 +240,7 @@ impl Shell {
             FromWorker::WantLink { job } => self.arrange_direct_link(worker, job),
             FromWorker::WantPartner(job) => {
                 self.links
-                    .send_to_worker(worker, ToWorker::Partner(job, self.partner(worker, job)));
+                    .send_to_worker(worker, ToWorker::Partner(job, self.choose_partner(worker, job)));
             }
             FromWorker::Reader(FromReader::WantAddress(of)) => {
                 self.send_worker_address(Reader::Worker(worker), of);
@@ -252,7 +252,7 @@ impl Shell {
     pub(super) fn register_worker(&mut self, id: LinkId) {
         let Some(term) = self.term() else { return };
         let Some(link) = self.links.workers.get_mut(&id) else { return };
-        let (Some(worker), Some(message)) = (link.worker, link.register.take()) else { return };
+        let (Some(worker), Some(message)) = (link.worker, link.pending_registration.take()) else { return };
         let is_replaced =
             |boot| self.dispatcher.as_ref().is_some_and(|d| d.is_stale_boot(worker, boot));
         if let FromWorker::Register(registration) = &message
@@ -263,8 +263,8 @@ impl Shell {
             self.links.workers.remove(&id);
             return;
         }
-        link.term = Some(term);
-        self.links.registered.insert(worker, id);
+        link.registered_term = Some(term);
+        self.links.registered_workers.insert(worker, id);
         self.events.push(Event::Worker { worker, message });
     }
 
@@ -278,14 +278,14 @@ impl Shell {
         }
         if let Some(link) = self.links.workers.remove(&id)
             && let Some(worker) = link.worker
-            && self.links.registered.get(&worker) == Some(&id)
+            && self.links.registered_workers.get(&worker) == Some(&id)
         {
-            self.links.registered.remove(&worker);
+            self.links.registered_workers.remove(&worker);
             self.events.push(Event::WorkerDisconnected { worker });
         }
     }
 
-    pub(crate) fn handle_operator(&mut self, name: String, request: AdminRequest) {
+    pub(crate) fn queue_operator_request(&mut self, name: String, request: AdminRequest) {
         self.events.push(Event::Operator { name, request });
     }
 }

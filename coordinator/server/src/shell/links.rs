@@ -21,34 +21,34 @@ pub(crate) struct ConnectedClient {
     pub(crate) owner: String,
     /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and
     /// answers by the number of requests that the client may have in flight.
-    pub(crate) out: UnboundedSender<ToClient>,
+    pub(crate) outgoing: UnboundedSender<ToClient>,
     /// Its last `Attach`: kept for a leader that is not ready yet.
-    pub(crate) attach: Option<FromClient>,
+    pub(crate) attach_message: Option<FromClient>,
     /// The client's session, once it has sent `Attach`.
     pub(crate) session: Option<SessionId>,
     /// The term in which the leader attached it. Its messages count only in that term.
-    pub(crate) term: Option<Term>,
+    pub(crate) attached_term: Option<Term>,
     /// Whether its last cached calls were all hits.
-    pub(crate) all_hits: Arc<AtomicBool>,
+    pub(crate) last_calls_all_hit: Arc<AtomicBool>,
 }
 
 /// A worker's link.
 #[derive(Debug)]
 pub(crate) struct ConnectedWorker {
     /// The name in its certificate.
-    pub(crate) node: String,
+    pub(crate) node_name: String,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
-    pub(crate) out: UnboundedSender<ToWorker>,
+    pub(crate) outgoing: UnboundedSender<ToWorker>,
     /// Where other workers can dial it, once it has registered an address.
-    pub(crate) holder: Option<Holder>,
+    pub(crate) address: Option<Holder>,
     /// The parts received so far of an incomplete inventory.
     pub(crate) partial_inventory: Vec<InventoryEntry>,
     /// Its last `Register`.
-    pub(crate) register: Option<FromWorker>,
+    pub(crate) pending_registration: Option<FromWorker>,
     /// The worker's id, once it has sent `Register`.
     pub(crate) worker: Option<WorkerId>,
     /// The term in which the leader registered it. Its messages count only in that term.
-    pub(crate) term: Option<Term>,
+    pub(crate) registered_term: Option<Term>,
 }
 
 /// The links of all connected clients and workers.
@@ -58,7 +58,7 @@ pub(crate) struct LinkTable {
     pub(crate) workers: BTreeMap<LinkId, ConnectedWorker>,
     /// The link of each session attached in this term. `registered` is the same for workers.
     pub(crate) sessions: BTreeMap<SessionId, LinkId>,
-    pub(crate) registered: BTreeMap<WorkerId, LinkId>,
+    pub(crate) registered_workers: BTreeMap<WorkerId, LinkId>,
     /// Whether the end of the cluster was announced.
     pub(crate) is_shutdown_announced: bool,
 }
@@ -67,23 +67,23 @@ impl LinkTable {
     /// Closes the links of all attached peers. They reconnect and attach again, here or elsewhere.
     pub(crate) fn disconnect_attached(&mut self) {
         self.sessions.clear();
-        self.registered.clear();
-        self.clients.retain(|_, link| link.term.is_none());
-        self.workers.retain(|_, link| link.term.is_none());
+        self.registered_workers.clear();
+        self.clients.retain(|_, link| link.attached_term.is_none());
+        self.workers.retain(|_, link| link.registered_term.is_none());
     }
 
     /// Sends to an attached client. Drops the message if there is none: the client will ask again.
     pub(crate) fn send_to_session(&self, session: SessionId, message: ToClient) {
         if let Some(link) = self.sessions.get(&session).and_then(|link| self.clients.get(link)) {
             // A closed link is noticed by its reader.
-            let _ = link.out.send(message);
+            let _ = link.outgoing.send(message);
         }
     }
 
     /// Sends over a client's link, whether or not this node leads.
     pub(crate) fn send_to_client(&self, link: LinkId, message: ToClient) {
         if let Some(link) = self.clients.get(&link) {
-            let _ = link.out.send(message);
+            let _ = link.outgoing.send(message);
         }
     }
 
@@ -94,17 +94,17 @@ impl LinkTable {
         jobs: impl Iterator<Item = &'a JobId> + Clone,
     ) {
         let links =
-            workers.into_iter().filter_map(|id| self.workers.get(self.registered.get(&id)?));
+            workers.into_iter().filter_map(|id| self.workers.get(self.registered_workers.get(&id)?));
         for link in links {
-            let _ = link.out.send(ToWorker::Jobs(jobs.clone().copied().collect()));
+            let _ = link.outgoing.send(ToWorker::Jobs(jobs.clone().copied().collect()));
         }
     }
 
     /// Asks registered workers for the stacks of a job's tasks.
     pub(crate) fn request_stacks(&self, job: JobId) {
-        let links = self.registered.values().filter_map(|link| self.workers.get(link));
+        let links = self.registered_workers.values().filter_map(|link| self.workers.get(link));
         for link in links {
-            let _ = link.out.send(ToWorker::CaptureStacks(job));
+            let _ = link.outgoing.send(ToWorker::CaptureStacks(job));
         }
     }
 
@@ -112,20 +112,20 @@ impl LinkTable {
     pub(crate) fn announce_shutdown(&mut self) {
         self.is_shutdown_announced = true;
         for link in self.workers.values() {
-            let _ = link.out.send(ToWorker::Dismiss);
+            let _ = link.outgoing.send(ToWorker::Dismiss);
         }
     }
 
     /// The link of a registered worker.
     pub(crate) fn worker_link(&self, worker: WorkerId) -> Option<&ConnectedWorker> {
-        self.workers.get(self.registered.get(&worker)?)
+        self.workers.get(self.registered_workers.get(&worker)?)
     }
 
     /// Sends to a registered worker. Drops the message if there is none: its next inventory shows
     /// what it missed.
     pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
         if let Some(link) = self.worker_link(worker) {
-            let _ = link.out.send(message);
+            let _ = link.outgoing.send(message);
         }
     }
 }

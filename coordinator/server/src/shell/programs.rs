@@ -34,7 +34,7 @@ mod store;
 mod tree;
 
 use hand_out::CHUNKS_IN_FLIGHT_MAX;
-pub use store::serve;
+pub use store::read_piece;
 use store::{STORE_BYTES_MAX, Store};
 use tree::Tree;
 
@@ -52,18 +52,18 @@ pub(crate) struct Programs {
     store: Option<Store>,
     uploads: BTreeMap<ProgramId, Upload>,
     /// Background work on files. `busy` has the programs that it concerns.
-    work: JoinSet<WorkDone>,
-    busy: BTreeSet<ProgramId>,
+    background_tasks: JoinSet<WorkDone>,
+    busy_programs: BTreeSet<ProgramId>,
     /// Workers waiting for a program, with the piece that each has requested.
-    waiting: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
+    waiting_workers: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
     /// Which worker fetches from which, for the programs of jobs.
-    trees: BTreeMap<ProgramId, Tree>,
+    distribution_trees: BTreeMap<ProgramId, Tree>,
     /// A permit for each chunk on its way over a worker's link.
     chunk_permits: Arc<Semaphore>,
     /// Clients that have offered a program, and are notified when it is stored.
     subscribers: BTreeMap<ProgramId, BTreeMap<LinkId, Program>>,
     /// The other coordinators; `None` in an embedded cluster.
-    pub(super) others: Option<Arc<OtherCoordinators>>,
+    pub(super) other_coordinators: Option<Arc<OtherCoordinators>>,
 }
 
 /// A program that is being received.
@@ -71,11 +71,11 @@ pub(crate) struct Programs {
 struct Upload {
     program: Program,
     /// The link that sends it.
-    from: LinkId,
+    source_link: LinkId,
     /// Whether the client compresses chunks.
     is_compressed: bool,
     /// The earlier build against which the client compresses chunks.
-    base: Option<ProgramId>,
+    compression_base: Option<ProgramId>,
     /// The chunks received so far; `None` until the manifest is processed.
     assembly: Option<Arc<Assembly>>,
     /// Missing chunks that were not asked for yet.
@@ -124,25 +124,25 @@ impl Programs {
         Ok(Self {
             store: dir.map(|dir| Store::open(dir, STORE_BYTES_MAX)).transpose()?,
             uploads: BTreeMap::new(),
-            work: JoinSet::new(),
-            busy: BTreeSet::new(),
-            waiting: BTreeMap::new(),
-            trees: BTreeMap::new(),
+            background_tasks: JoinSet::new(),
+            busy_programs: BTreeSet::new(),
+            waiting_workers: BTreeMap::new(),
+            distribution_trees: BTreeMap::new(),
             chunk_permits: Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)),
             subscribers: BTreeMap::new(),
-            others: others.map(Arc::new),
+            other_coordinators: others.map(Arc::new),
         })
     }
 
     /// Waits for background work to finish; `None` if there is none. Cancel-safe.
     pub(crate) async fn next_completed(&mut self) -> Option<WorkDone> {
         // The work does not panic.
-        self.work.join_next().await?.ok()
+        self.background_tasks.join_next().await?.ok()
     }
 
-    fn start(&mut self, id: ProgramId, work: impl FnOnce() -> WorkDone + Send + 'static) {
-        self.busy.insert(id);
-        self.work.spawn_blocking(work);
+    fn spawn_work(&mut self, id: ProgramId, work: impl FnOnce() -> WorkDone + Send + 'static) {
+        self.busy_programs.insert(id);
+        self.background_tasks.spawn_blocking(work);
     }
 }
 
@@ -153,12 +153,12 @@ impl Shell {
         let Some(store) = &mut self.programs.store else { return };
         let id = program.id;
         self.programs.subscribers.entry(id).or_default().insert(link, program.clone());
-        match store.is_checked(id) {
+        match store.is_verified(id) {
             Some(true) => self.notify_program_stored(id),
-            Some(false) if !self.programs.busy.contains(&id) => self.check_program(id),
+            Some(false) if !self.programs.busy_programs.contains(&id) => self.verify_program(id),
             Some(false) => {}
             None => match self.leadership.leader.filter(|leader| leader.id != self.id) {
-                Some(_) if self.programs.busy.contains(&id) => {}
+                Some(_) if self.programs.busy_programs.contains(&id) => {}
                 Some(leader) if !self.programs.uploads.contains_key(&id) => {
                     self.fetch_program(id, Some(leader.id));
                 }
@@ -175,10 +175,10 @@ impl Shell {
         id: ProgramId,
         earlier: &[ProgramId],
     ) {
-        let upload = self.programs.uploads.get_mut(&id).filter(|upload| upload.from == link);
+        let upload = self.programs.uploads.get_mut(&id).filter(|upload| upload.source_link == link);
         if let Some((upload, store)) = upload.zip(self.programs.store.as_ref()) {
             upload.is_compressed = true;
-            upload.base = earlier.iter().copied().find(|base| store.has(*base));
+            upload.compression_base = earlier.iter().copied().find(|base| store.contains(*base));
         }
     }
 
@@ -193,8 +193,8 @@ impl Shell {
         let Some(store) = &self.programs.store else { return };
         let id = program.id;
         let upload = self.programs.uploads.get(&id);
-        let is_uploading = upload.is_some_and(|c| self.links.clients.contains_key(&c.from));
-        if store.has(id) || is_uploading || self.programs.busy.contains(&id) {
+        let is_uploading = upload.is_some_and(|c| self.links.clients.contains_key(&c.source_link));
+        if store.contains(id) || is_uploading || self.programs.busy_programs.contains(&id) {
             return;
         }
         if program.bytes > PROGRAM_BYTES_MAX {
@@ -205,13 +205,13 @@ impl Shell {
             );
             return self.refuse_program(link, id, &cause);
         }
-        let (is_compressed, base, assembly, unrequested, requested, sent_bytes) =
+        let (is_compressed, compression_base, assembly, unrequested, requested, sent_bytes) =
             Default::default();
         let upload = Upload {
             program,
-            from: link,
+            source_link: link,
             is_compressed,
-            base,
+            compression_base,
             assembly,
             unrequested,
             requested,
@@ -240,7 +240,7 @@ impl Shell {
         let may_reconnect = self.jobs_with_source(id).next().is_some();
         let mut offers = self.programs.subscribers.get(&id).into_iter().flatten();
         let offer = offers.find(|(link, _)| self.links.clients.contains_key(link));
-        match offer.map(|(link, program)| (*link, program.clone())).or_else(|| self.source_of(id)) {
+        match offer.map(|(link, program)| (*link, program.clone())).or_else(|| self.client_with_program(id)) {
             Some((link, program)) => self.request_program(link, program),
             None if may_reconnect => {}
             None => self.notify_program_unknown(id),
@@ -249,8 +249,8 @@ impl Shell {
 
     /// Retries the requests of workers that wait for a program, after a client has attached or its
     /// session has closed.
-    pub(super) fn retry_programs(&mut self) {
-        for (id, workers) in std::mem::take(&mut self.programs.waiting) {
+    pub(super) fn retry_program_requests(&mut self) {
+        for (id, workers) in std::mem::take(&mut self.programs.waiting_workers) {
             for (worker, piece) in workers {
                 self.serve_program(worker, id, piece);
             }
@@ -259,7 +259,7 @@ impl Shell {
 
     /// Tells the workers that wait for a program that nobody has it.
     fn notify_program_unknown(&mut self, id: ProgramId) {
-        for worker in self.programs.waiting.remove(&id).unwrap_or_default().into_keys() {
+        for worker in self.programs.waiting_workers.remove(&id).unwrap_or_default().into_keys() {
             self.links.send_to_worker(worker, ToWorker::ProgramUnknown { program: id });
         }
     }
@@ -275,14 +275,14 @@ impl Shell {
         let Some(store) = &self.programs.store else { return };
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         // Another client may have the same program, but its pieces were not requested.
-        if upload.from != link || self.programs.busy.contains(&id) {
+        if upload.source_link != link || self.programs.busy_programs.contains(&id) {
             return;
         }
         match (&upload.assembly, piece) {
             (None, Piece::Manifest) => {
                 let dir = store.dir().to_owned();
                 let length = upload.program.bytes;
-                self.programs.start(id, move || {
+                self.programs.spawn_work(id, move || {
                     let result = Assembly::begin(&dir, id, &bytes, length);
                     WorkDone::ManifestCompared { id, result }
                 });
@@ -292,15 +292,15 @@ impl Shell {
             {
                 upload.requested.insert(piece, true);
                 upload.sent_bytes += bytes.len();
-                let to = Arc::clone(assembly);
-                self.programs.work.spawn_blocking(move || {
+                let target = Arc::clone(assembly);
+                self.programs.background_tasks.spawn_blocking(move || {
                     let result = match piece {
                         Piece::Compressed { base, .. } => {
-                            to.add_compressed_chunk(chunk, &bytes, base)
+                            target.add_compressed_chunk(chunk, &bytes, base)
                         }
-                        Piece::Manifest | Piece::Chunk(_) => to.add_chunk(chunk, bytes),
+                        Piece::Manifest | Piece::Chunk(_) => target.add_chunk(chunk, bytes),
                     };
-                    WorkDone::Written { id, assembly: to, piece, result }
+                    WorkDone::Written { id, assembly: target, piece, result }
                 });
             }
             (None | Some(_), _) => {}
@@ -311,21 +311,21 @@ impl Shell {
     fn handle_chunk_written(
         &mut self,
         id: ProgramId,
-        to: &Arc<Assembly>,
+        target: &Arc<Assembly>,
         piece: Piece,
         result: Result<(), AssemblyError>,
     ) {
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
-        if !upload.assembly.as_ref().is_some_and(|assembly| Arc::ptr_eq(assembly, to)) {
+        if !upload.assembly.as_ref().is_some_and(|assembly| Arc::ptr_eq(assembly, target)) {
             return;
         }
         upload.requested.remove(&piece);
-        let from = upload.from;
+        let from = upload.source_link;
         match (result, piece) {
             (Ok(()), _) => self.continue_upload(id),
             // One of the two copies of the base is damaged or gone.
             (Err(AssemblyError::Damaged { chunk }), Piece::Compressed { base: Some(_), .. }) => {
-                upload.base = None;
+                upload.compression_base = None;
                 upload.unrequested.push_front(chunk);
                 self.continue_upload(id);
             }
@@ -336,12 +336,12 @@ impl Shell {
     /// Asks for the next chunks of a program, or stores it.
     fn continue_upload(&mut self, id: ProgramId) {
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
-        let from = upload.from;
+        let from = upload.source_link;
         while upload.requested.len() < CHUNKS_REQUESTED_MAX
             && let Some(chunk) = upload.unrequested.pop_front()
         {
             let piece = match upload.is_compressed {
-                true => Piece::Compressed { chunk, base: upload.base },
+                true => Piece::Compressed { chunk, base: upload.compression_base },
                 false => Piece::Chunk(chunk),
             };
             upload.requested.insert(piece, false);
@@ -354,14 +354,14 @@ impl Shell {
         tracing::info!(program = %id, name, bytes, sent_bytes, "a program was uploaded");
         let upload = self.programs.uploads.remove(&id);
         let Some(assembly) = upload.and_then(|upload| upload.assembly) else { return };
-        self.programs.start(id, move || WorkDone::Stored { id, from, result: assembly.finish() });
+        self.programs.spawn_work(id, move || WorkDone::Stored { id, from, result: assembly.finish() });
     }
 
     /// Continues after a manifest was compared with the stored programs.
     fn handle_manifest_compared(&mut self, id: ProgramId, result: Result<Assembly, AssemblyError>) {
         let Some(upload) = self.programs.uploads.get(&id) else { return };
-        let from = upload.from;
-        let is_connected = self.links.clients.contains_key(&upload.from);
+        let from = upload.source_link;
+        let is_connected = self.links.clients.contains_key(&upload.source_link);
         if !is_connected {
             return self.fall_back_on_client(id);
         }
@@ -383,49 +383,49 @@ impl Shell {
             return;
         }
         let Some(store) = &mut self.programs.store else { return };
-        let checked = store.is_checked(program);
+        let checked = store.is_verified(program);
         if checked == Some(true) {
             return self.send_program_piece(worker, program, piece);
         }
-        self.programs.waiting.entry(program).or_default().insert(worker, piece);
+        self.programs.waiting_workers.entry(program).or_default().insert(worker, piece);
         let is_received = self.programs.uploads.get(&program).is_some_and(Upload::is_received);
-        if is_received || self.programs.busy.contains(&program) {
+        if is_received || self.programs.busy_programs.contains(&program) {
             return;
         }
-        match self.source_of(program) {
+        match self.client_with_program(program) {
             // The file is from before this process started, and is not checked yet.
-            _ if checked.is_some() => self.check_program(program),
+            _ if checked.is_some() => self.verify_program(program),
             Some((link, program)) => self.request_program(link, program),
             None => self.fetch_program(program, None),
         }
     }
 
     /// Checks in the background that a file found at start is the program.
-    fn check_program(&mut self, id: ProgramId) {
+    fn verify_program(&mut self, id: ProgramId) {
         let Some(store) = &self.programs.store else { return };
         let path = store.path(id);
-        self.programs.start(id, move || {
-            let result = store::check(&path, id);
+        self.programs.spawn_work(id, move || {
+            let result = store::verify_file(&path, id);
             WorkDone::Checked { id, result }
         });
     }
 
     /// Fetches a program from the coordinator `from`, or from any that has it if `from` is `None`.
     fn fetch_program(&mut self, id: ProgramId, from: Option<CoordinatorId>) {
-        let (Some(store), Some(others)) = (&self.programs.store, &self.programs.others) else {
+        let (Some(store), Some(others)) = (&self.programs.store, &self.programs.other_coordinators) else {
             return self.fall_back_on_client(id);
         };
         let others = Arc::clone(others);
         let dir = store.dir().to_owned();
-        self.programs.busy.insert(id);
-        self.programs.work.spawn(async move {
+        self.programs.busy_programs.insert(id);
+        self.programs.background_tasks.spawn(async move {
             let result = others.fetch(id, dir, from).await;
             WorkDone::Fetched { id, result }
         });
     }
 
     /// A connected client that has the program.
-    fn source_of(&self, program: ProgramId) -> Option<(LinkId, Program)> {
+    fn client_with_program(&self, program: ProgramId) -> Option<(LinkId, Program)> {
         self.jobs_with_source(program)
             .find_map(|job| Some((*self.links.sessions.get(&job.session)?, job.program.clone())))
     }
@@ -442,26 +442,26 @@ impl Shell {
         let Some(store) = &mut self.programs.store else { return };
         let id = match done {
             WorkDone::ManifestCompared { id, result } => {
-                self.programs.busy.remove(&id);
+                self.programs.busy_programs.remove(&id);
                 return self.handle_manifest_compared(id, result);
             }
             WorkDone::Written { id, assembly, piece, result } => {
                 return self.handle_chunk_written(id, &assembly, piece, result);
             }
             WorkDone::Stored { id, from, result } => {
-                self.programs.busy.remove(&id);
+                self.programs.busy_programs.remove(&id);
                 match result {
-                    Ok(manifest) => store.add(manifest),
+                    Ok(manifest) => store.add_verified(manifest),
                     Err(error) => return self.refuse_program(from, id, &error.to_string()),
                 }
                 self.evict_programs(id);
                 id
             }
             WorkDone::Fetched { id, result } => {
-                self.programs.busy.remove(&id);
+                self.programs.busy_programs.remove(&id);
                 match result {
                     Ok(Some(manifest)) => {
-                        store.add(manifest);
+                        store.add_verified(manifest);
                         self.evict_programs(id);
                     }
                     Ok(None) => return self.fall_back_on_client(id),
@@ -477,9 +477,9 @@ impl Shell {
                 id
             }
             WorkDone::Checked { id, result } => {
-                self.programs.busy.remove(&id);
+                self.programs.busy_programs.remove(&id);
                 match result {
-                    Ok(Some(manifest)) => store.add(manifest),
+                    Ok(Some(manifest)) => store.add_verified(manifest),
                     Ok(None) => {
                         tracing::error!(program = %id, "a program's file is damaged; fetching it again");
                         store.remove(id);
@@ -492,10 +492,10 @@ impl Shell {
                 id
             }
         };
-        if self.programs.store.as_mut().and_then(|store| store.is_checked(id)) == Some(true) {
+        if self.programs.store.as_mut().and_then(|store| store.is_verified(id)) == Some(true) {
             self.notify_program_stored(id);
         }
-        for (worker, piece) in self.programs.waiting.remove(&id).unwrap_or_default() {
+        for (worker, piece) in self.programs.waiting_workers.remove(&id).unwrap_or_default() {
             self.serve_program(worker, id, piece);
         }
     }

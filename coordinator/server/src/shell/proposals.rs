@@ -18,10 +18,10 @@ use allhands_scheduler::{Command, Entry};
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Upper bound on the size of a command of ids and numbers, without its bulk.
-const COMMAND_BYTES: usize = 64;
+const COMMAND_OVERHEAD_BYTES: usize = 64;
 
 /// Size of a batch in an acknowledgement: its id and a number.
-const ACKNOWLEDGED_BYTES: usize = 24;
+const ACKNOWLEDGE_ITEM_BYTES: usize = 24;
 
 /// Size of a blob that workers must keep: its id, its length and a number.
 const PERSIST_REQUEST_BYTES: usize = 48;
@@ -30,7 +30,7 @@ const PERSIST_REQUEST_BYTES: usize = 48;
 const DEPENDENCY_BYTES: usize = 32;
 
 /// Size of an opened batch without its strings: ids, policy, counts.
-const SPEC_BYTES: usize = 256;
+const SPEC_OVERHEAD_BYTES: usize = 256;
 
 /// Size of an entry without its commands.
 const ENTRY_HEAD_BYTES: usize = 64;
@@ -55,16 +55,16 @@ pub(crate) enum EntryError {
 const UNAWAITED_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// Outcomes are delayed by at most their tasks' run time divided by this.
-const RUN_TIME_DIVISOR: u32 = 8;
+const RUN_TIME_TO_DELAY_RATIO: u32 = 8;
 
 /// Timers are too coarse for a shorter wait.
-const SPACING_MIN: Duration = Duration::from_millis(2);
+const ENTRY_SPACING_MIN: Duration = Duration::from_millis(2);
 /// The time between the entries of a stream.
-const STREAM_SPACING: Duration = Duration::from_millis(8);
+const STREAMED_ENTRY_SPACING: Duration = Duration::from_millis(8);
 
 /// A command waits for the rest of its batch only if commits take at least this long. With quicker
 /// commits, a second one costs less than the wait.
-const SLOW_COMMIT: Duration = Duration::from_millis(3);
+const SLOW_COMMIT_THRESHOLD: Duration = Duration::from_millis(3);
 
 /// How soon a command must be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,17 +83,17 @@ pub(crate) enum Urgency {
 /// Commands that wait for their entry.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
-    waiting: VecDeque<(Command, usize)>,
+    queue: VecDeque<(Command, usize)>,
     /// Total size of the waiting commands.
-    bytes: usize,
+    queued_bytes: usize,
     /// Whether somebody waits for the commit of a queued command.
     is_awaited: bool,
     /// When the queued commands are proposed even if nobody waits for them.
-    due: Option<Instant>,
+    deadline: Option<Instant>,
     /// When the last entry went to a replicated log.
-    pub(super) replicated_at: Option<Instant>,
+    pub(super) last_proposed_at: Option<Instant>,
     /// How long the quickest of the recent commits took.
-    commit_time: Duration,
+    commit_latency: Duration,
 }
 
 impl Proposals {
@@ -106,23 +106,23 @@ impl Proposals {
         now: Instant,
         mut command: Command,
         urgency: Urgency,
-    ) -> Result<(), Oversized> {
-        let mut bytes = head_bytes(&command);
-        command.each_bulk(&mut |bulk| bytes += bulk.bytes.len());
-        if bytes > ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES {
-            return Err(Oversized { command: Box::new(command), bytes });
+    ) -> Result<(), OversizedCommand> {
+        let mut encoded_bytes = size_without_payload(&command);
+        command.each_bulk(&mut |bulk| encoded_bytes += bulk.bytes.len());
+        if encoded_bytes > ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES {
+            return Err(OversizedCommand { command: Box::new(command), encoded_bytes });
         }
-        let lingers = urgency == Urgency::Partial && self.commit_time >= SLOW_COMMIT;
+        let lingers = urgency == Urgency::Partial && self.commit_latency >= SLOW_COMMIT_THRESHOLD;
         let streamed = self
-            .replicated_at
+            .last_proposed_at
             .filter(|_| urgency == Urgency::Streamed)
-            .map(|at| at + STREAM_SPACING);
+            .map(|at| at + STREAMED_ENTRY_SPACING);
         let deferred = self.deferred_until(&command).max(streamed).filter(|until| *until > now);
-        let deferred = deferred.or_else(|| lingers.then(|| now + self.commit_time));
+        let deferred = deferred.or_else(|| lingers.then(|| now + self.commit_latency));
         self.is_awaited |= urgency != Urgency::Unawaited && deferred.is_none();
-        self.due = self.due.into_iter().chain(deferred).chain([now + UNAWAITED_DELAY_MAX]).min();
-        self.waiting.push_back((command, bytes));
-        self.bytes += bytes;
+        self.deadline = self.deadline.into_iter().chain(deferred).chain([now + UNAWAITED_DELAY_MAX]).min();
+        self.queue.push_back((command, encoded_bytes));
+        self.queued_bytes += encoded_bytes;
         Ok(())
     }
 
@@ -131,37 +131,37 @@ impl Proposals {
         let Command::Finish { task_us, range, .. } = command else { return None };
         let run_us = task_us.saturating_mul(range.len());
         let spacing =
-            Duration::from_micros((run_us / RUN_TIME_DIVISOR).into()).min(UNAWAITED_DELAY_MAX);
-        self.replicated_at.filter(|_| spacing >= SPACING_MIN).map(|at| at + spacing)
+            Duration::from_micros((run_us / RUN_TIME_TO_DELAY_RATIO).into()).min(UNAWAITED_DELAY_MAX);
+        self.last_proposed_at.filter(|_| spacing >= ENTRY_SPACING_MIN).map(|at| at + spacing)
     }
 
     /// Notes that the last entry is committed.
     pub(crate) fn record_commit(&mut self, now: Instant) {
-        let elapsed = self.replicated_at.map_or(Duration::ZERO, |at| now.since(at));
+        let elapsed = self.last_proposed_at.map_or(Duration::ZERO, |at| now.since(at));
         // The estimate rises slowly, because a single stall does not mean that the disks are slow.
-        self.commit_time = elapsed.min(self.commit_time + SLOW_COMMIT / 4);
+        self.commit_latency = elapsed.min(self.commit_latency + SLOW_COMMIT_THRESHOLD / 4);
     }
 
     /// Marks the queued commands as awaited.
     pub(crate) fn mark_awaited(&mut self) {
-        self.is_awaited = !self.waiting.is_empty();
+        self.is_awaited = !self.queue.is_empty();
     }
 
     /// Total size of the waiting commands.
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
+    pub(crate) const fn queued_bytes(&self) -> usize {
+        self.queued_bytes
     }
 
     /// Whether an entry should be made now.
     pub(crate) fn should_propose(&self, now: Instant) -> bool {
         self.is_awaited
-            || self.waiting.len() >= ENTRY_COMMANDS_MAX
-            || self.due.is_some_and(|due| due <= now)
+            || self.queue.len() >= ENTRY_COMMANDS_MAX
+            || self.deadline.is_some_and(|due| due <= now)
     }
 
     /// When an entry should be made, if nothing else comes.
-    pub(crate) const fn due(&self) -> Option<Instant> {
-        self.due
+    pub(crate) const fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
     pub(crate) fn clear(&mut self) {
@@ -169,25 +169,25 @@ impl Proposals {
     }
 
     /// Takes as many commands as fit into one entry.
-    pub(crate) fn take(&mut self, at: ClusterTime) -> Option<Entry> {
+    pub(crate) fn take_entry(&mut self, at: ClusterTime) -> Option<Entry> {
         let mut commands = Vec::new();
         let mut bytes = 0;
-        while let Some((_, more)) = self.waiting.front() {
+        while let Some((_, more)) = self.queue.front() {
             let full = bytes + more > ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES
                 || commands.len() >= ENTRY_COMMANDS_MAX;
             if full && !commands.is_empty() {
                 break;
             }
-            let Some((command, more)) = self.waiting.pop_front() else { break };
+            let Some((command, more)) = self.queue.pop_front() else { break };
             bytes += more;
-            self.bytes -= more;
+            self.queued_bytes -= more;
             commands.push(command);
         }
-        if self.waiting.is_empty() {
+        if self.queue.is_empty() {
             self.is_awaited = false;
-            self.due = None;
+            self.deadline = None;
             // Free the capacity that a burst has left.
-            self.waiting.shrink_to(ENTRY_COMMANDS_MAX / 4);
+            self.queue.shrink_to(ENTRY_COMMANDS_MAX / 4);
         }
         (!commands.is_empty()).then_some(Entry { at, commands })
     }
@@ -195,20 +195,20 @@ impl Proposals {
 
 /// A command that no entry can hold.
 #[derive(Debug)]
-pub(crate) struct Oversized {
+pub(crate) struct OversizedCommand {
     pub(crate) command: Box<Command>,
     /// Its size in an entry.
-    pub(crate) bytes: usize,
+    pub(crate) encoded_bytes: usize,
 }
 
 /// Upper bound on the size of a command without its bulk. Rare commands with arbitrary strings are
 /// encoded to measure them.
-fn head_bytes(command: &Command) -> usize {
+fn size_without_payload(command: &Command) -> usize {
     match command {
-        Command::Acknowledge(batches) => COMMAND_BYTES + ACKNOWLEDGED_BYTES * batches.len(),
-        Command::Persist { blobs, .. } => COMMAND_BYTES + PERSIST_REQUEST_BYTES * blobs.len(),
+        Command::Acknowledge(batches) => COMMAND_OVERHEAD_BYTES + ACKNOWLEDGE_ITEM_BYTES * batches.len(),
+        Command::Persist { blobs, .. } => COMMAND_OVERHEAD_BYTES + PERSIST_REQUEST_BYTES * blobs.len(),
         Command::Append { dependencies, .. } | Command::Finish { dependencies, .. } => {
-            COMMAND_BYTES + DEPENDENCY_BYTES * dependencies.len()
+            COMMAND_OVERHEAD_BYTES + DEPENDENCY_BYTES * dependencies.len()
         }
         Command::Seal { .. }
         | Command::StoreValue(_)
@@ -223,7 +223,7 @@ fn head_bytes(command: &Command) -> usize {
         | Command::ExpireJob { .. }
         | Command::RaiseProtocol { .. }
         | Command::Clock { .. }
-        | Command::LeaveWorker { .. } => COMMAND_BYTES,
+        | Command::LeaveWorker { .. } => COMMAND_OVERHEAD_BYTES,
         Command::OpenBatch { spec, dependencies, .. } => {
             spec_bytes(spec) + DEPENDENCY_BYTES * dependencies.len()
         }
@@ -247,7 +247,7 @@ fn spec_bytes(spec: &BatchSpec) -> usize {
     let options = spec.options.encoded_bytes_max();
     let custom = spec.policy.resources.custom.keys().map(|name| 8 + name.len());
     let group = spec.policy.group.as_ref().map_or(0, String::len);
-    SPEC_BYTES + group + spec.name.len() + functions + options + custom.sum::<usize>()
+    SPEC_OVERHEAD_BYTES + group + spec.name.len() + functions + options + custom.sum::<usize>()
 }
 
 /// Encodes an entry for the log: length of the head, head, bulk.
@@ -324,7 +324,7 @@ mod tests {
         assert!(proposals.should_propose(Instant(0) + UNAWAITED_DELAY_MAX));
         proposals.push(Instant(0), append(1), Urgency::Awaited).unwrap();
         assert!(proposals.should_propose(Instant(0)));
-        assert_eq!(proposals.take(ClusterTime(0)).map(|entry| entry.commands.len()), Some(2));
+        assert_eq!(proposals.take_entry(ClusterTime(0)).map(|entry| entry.commands.len()), Some(2));
         assert!(!proposals.should_propose(Instant(u64::MAX)));
         proposals.mark_awaited();
         assert!(!proposals.should_propose(Instant(u64::MAX)), "there is nothing");
@@ -347,9 +347,9 @@ mod tests {
                 at_ms: 0,
                 is_known_attempt: true,
             };
-            let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
+            let mut proposals = Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
             proposals.push(Instant(now_us), finish, Urgency::Awaited).unwrap();
-            proposals.due().filter(|_| !proposals.should_propose(Instant(now_us)))
+            proposals.deadline().filter(|_| !proposals.should_propose(Instant(now_us)))
         };
         assert_eq!(waits_until(1, 10_000), None);
         assert_eq!(waits_until(1, 80_000), Some(Instant(10_000)));
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn part_of_a_batch_waits_for_the_rest_only_if_commits_are_slow() {
         let after = |commits_us: &[u64]| {
-            let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
+            let mut proposals = Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
             for us in commits_us {
                 proposals.record_commit(Instant(*us));
             }
@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn commands_of_a_stream_share_an_entry_only_in_a_busy_log() {
         for (now, is_at_once) in [(1_000, false), (8_000, true)] {
-            let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
+            let mut proposals = Proposals { last_proposed_at: Some(Instant(0)), ..Default::default() };
             proposals.push(Instant(now), append(1), Urgency::Streamed).unwrap();
             assert_eq!(proposals.should_propose(Instant(now)), is_at_once);
             assert!(proposals.should_propose(Instant(8_000)));
@@ -394,7 +394,7 @@ mod tests {
             proposals.push(Instant(0), append(0), Urgency::Awaited).unwrap();
         }
         let mut sizes = Vec::new();
-        while let Some(entry) = proposals.take(ClusterTime(0)) {
+        while let Some(entry) = proposals.take_entry(ClusterTime(0)) {
             sizes.push(entry.commands.len());
             assert!(encode(entry).unwrap().len() <= ENTRY_BYTES_MAX);
         }
@@ -428,13 +428,13 @@ mod tests {
         for _ in 0..3 {
             proposals.push(Instant(0), open(1 << 20, 1 << 20), Urgency::Awaited).unwrap();
         }
-        while let Some(entry) = proposals.take(ClusterTime(0)) {
+        while let Some(entry) = proposals.take_entry(ClusterTime(0)) {
             assert_eq!(entry.commands.len(), 1);
             assert!(encode(entry).unwrap().len() <= ENTRY_BYTES_MAX);
         }
         let refused =
             proposals.push(Instant(0), open(3 << 20, 1 << 20), Urgency::Awaited).unwrap_err();
-        assert!(refused.bytes > 4 << 20);
+        assert!(refused.encoded_bytes > 4 << 20);
         assert!(!proposals.should_propose(Instant(u64::MAX)));
     }
 }

@@ -32,7 +32,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use self::cache::Cache;
-use self::pass_through::{PassThrough, Sources};
+use self::pass_through::{PassThroughStore, Sources};
 use crate::shell::Shell;
 
 /// The relay of a coordinator.
@@ -40,11 +40,11 @@ use crate::shell::Shell;
 pub(crate) struct Relay {
     identity: Identity,
     /// Where it listens; port 0 is any.
-    listen: SocketAddr,
+    listen_address: SocketAddr,
     /// Where others reach this machine.
     advertised_ip: watch::Receiver<IpAddr>,
     /// The coordinator's directory of programs.
-    programs: PathBuf,
+    programs_dir: PathBuf,
     running: Option<RunningRelay>,
 }
 
@@ -53,15 +53,15 @@ struct RunningRelay {
     sources: Arc<Sources>,
     /// The relay's address. Nodes that need a blob dial it, and so do holders that cannot be
     /// dialled.
-    holder: Holder,
-    _threads: Threads,
+    address: Holder,
+    _threads: RelayRuntime,
 }
 
 /// The relay's threads, which end on drop.
 #[derive(Debug)]
-struct Threads(Option<Runtime>);
+struct RelayRuntime(Option<Runtime>);
 
-impl Drop for Threads {
+impl Drop for RelayRuntime {
     fn drop(&mut self) {
         // Dropping a runtime blocks, which is not allowed in an async task.
         if let Some(runtime) = self.0.take() {
@@ -82,11 +82,11 @@ enum RelayError {
 impl Relay {
     pub(crate) const fn new(
         identity: Identity,
-        listen: SocketAddr,
+        listen_address: SocketAddr,
         advertised_ip: watch::Receiver<IpAddr>,
-        programs: PathBuf,
+        programs_dir: PathBuf,
     ) -> Self {
-        Self { identity, listen, advertised_ip, programs, running: None }
+        Self { identity, listen_address, advertised_ip, programs_dir, running: None }
     }
 
     fn ensure_running(&mut self) -> Result<&RunningRelay, RelayError> {
@@ -94,7 +94,7 @@ impl Relay {
             Some(running) => running,
             None => self.start()?,
         };
-        running.holder.addresses[0].set_ip(*self.advertised_ip.borrow());
+        running.address.addresses[0].set_ip(*self.advertised_ip.borrow());
         Ok(self.running.insert(running))
     }
 
@@ -103,17 +103,17 @@ impl Relay {
         let node = Node { role: own.role, name: own.name.clone() };
         let runtime = node::runtime()?;
         let handle = runtime.handle().clone();
-        let _threads = Threads(Some(runtime));
+        let _threads = RelayRuntime(Some(runtime));
         // Bind on this thread: Raft shares it, so it must not block until a new thread is
         // scheduled.
         let _inside = handle.enter();
-        let endpoint = bind(self.identity.clone(), self.listen)?;
+        let endpoint = bind(self.identity.clone(), self.listen_address)?;
         let bound = endpoint.local_address()?;
         let sources = Arc::new(Sources::default());
-        handle.spawn(serve(endpoint, bound, Arc::clone(&sources), self.programs.clone()));
+        handle.spawn(serve(endpoint, bound, Arc::clone(&sources), self.programs_dir.clone()));
         let address = SocketAddr::new(*self.advertised_ip.borrow(), bound.port());
         tracing::info!(%address, "relay listening");
-        Ok(RunningRelay { sources, holder: Holder { node, addresses: vec![address] }, _threads })
+        Ok(RunningRelay { sources, address: Holder { node, addresses: vec![address] }, _threads })
     }
 }
 
@@ -131,7 +131,7 @@ fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
 /// Forwards requested chunks until the relay is stopped.
 async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, programs: PathBuf) {
     let cache = Arc::new(Cache::default());
-    let pass_through = Arc::new(PassThrough::new(Arc::clone(&cache), sources, Handle::current()));
+    let pass_through = Arc::new(PassThroughStore::new(Arc::clone(&cache), sources, Handle::current()));
     // Never redirect: nodes use the relay because they cannot reach the others.
     let config = Config { redirect_window: Duration::ZERO, ..Config::default() };
     let options = Options { addresses: vec![address], config };
@@ -145,14 +145,14 @@ async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, p
 
 impl Shell {
     /// Starts the relay if needed, and returns its name and address; `None` if it cannot run.
-    pub(crate) fn relay_holder(&mut self) -> Option<Holder> {
+    pub(crate) fn relay_address(&mut self) -> Option<Holder> {
         let running = self.relay.as_mut()?.ensure_running().inspect_err(|error| {
             tracing::error!(
                 error = chain(error),
                 "cannot start relaying data between programs and workers"
             );
         });
-        Some(running.ok()?.holder.clone())
+        Some(running.ok()?.address.clone())
     }
 
     /// Relays a blob to a node that cannot reach its holders.
@@ -167,7 +167,7 @@ impl Shell {
         let holders = match running {
             Some(Ok(running)) => {
                 // Ask the holders to dial the relay, whether or not it can dial them.
-                let by = || running.holder.clone();
+                let by = || running.address.clone();
                 let mut sources = Vec::new();
                 for (worker, holder, whole) in from {
                     self.links.send_to_worker(worker, ToWorker::BlobWanted { requester: by() });
@@ -179,7 +179,7 @@ impl Shell {
                     sources.push((client, true));
                 }
                 running.sources.insert(blob, sources);
-                vec![(running.holder.clone(), true)]
+                vec![(running.address.clone(), true)]
             }
             Some(Err(error)) => {
                 tracing::error!(

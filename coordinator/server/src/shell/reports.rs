@@ -18,7 +18,7 @@ pub(crate) struct Reports {
     /// Jobs whose tasks were seen to call others. Nobody knows how many more they will call.
     with_nested_calls: BTreeSet<JobId>,
     /// Jobs whose report is in the history.
-    recorded: BTreeSet<JobId>,
+    recorded_jobs: BTreeSet<JobId>,
 }
 
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl Reports {
 
     pub(super) fn forget_job(&mut self, job: JobId) {
         self.with_nested_calls.remove(&job);
-        self.recorded.remove(&job);
+        self.recorded_jobs.remove(&job);
     }
 }
 
@@ -78,8 +78,8 @@ impl Shell {
         let total_tasks = reported.planned_tasks.filter(|_| matches!(exit, Some(Exit::Lost)));
         let ends = |job: &Job| job.session == session && job.detached.is_none();
         for (job, _) in self.state.jobs.iter().filter(|(_, job)| ends(job)) {
-            recorder.report(*job, Report { total_tasks, exit: exit.clone(), ..self.usage_report(*job) });
-            self.recording.reports.recorded.insert(*job);
+            recorder.record_report(*job, Report { total_tasks, exit: exit.clone(), ..self.usage_report(*job) });
+            self.recording.reports.recorded_jobs.insert(*job);
         }
     }
 
@@ -87,11 +87,11 @@ impl Shell {
     /// it.
     pub(super) fn record_job_usage(&self, job: JobId) {
         if let Some(recorder) = &self.recording.recorder
-            && !self.recording.reports.recorded.contains(&job)
+            && !self.recording.reports.recorded_jobs.contains(&job)
             && let report = self.usage_report(job)
             && !report.function_usage.is_empty()
         {
-            recorder.report(job, report);
+            recorder.record_report(job, report);
         }
     }
 
@@ -102,7 +102,7 @@ impl Shell {
     }
 
     /// Fills in the report of each summary whose job is still in the state.
-    pub(super) fn add_reports(&mut self, summaries: &mut [Summary]) {
+    pub(super) fn fill_in_reports(&mut self, summaries: &mut [Summary]) {
         let stragglers = self.dispatcher.as_ref().map(|it| it.oldest_straggler_ages(self.now(), &self.state));
         let Reports { by_session, with_nested_calls, .. } = &mut self.recording.reports;
         let called = self.state.batches.values().filter(|batch| batch.depth() > 0);
@@ -113,7 +113,7 @@ impl Shell {
                 _ if with_nested_calls.contains(&summary.job) => None,
                 // Its program has left, so all its tasks are here.
                 _ if !self.state.is_attached(job) => Some(summary.counts.tasks),
-                told => told.and_then(|told| told.planned_tasks),
+                reported => reported.and_then(|reported| reported.planned_tasks),
             };
             let is_away = job.detached.is_none() && !self.links.sessions.contains_key(&job.session);
             let straggler_ms = stragglers.as_ref().and_then(|all| all.get(&summary.job).copied());

@@ -38,22 +38,22 @@ impl Shell {
     ///
     /// Each worker has a single partner, so that few pairs of workers lose values if both fail at
     /// once.
-    pub(super) fn partner(&self, worker: WorkerId, job: JobId) -> Option<WorkerId> {
+    pub(super) fn choose_partner(&self, worker: WorkerId, job: JobId) -> Option<WorkerId> {
         // A detached job gets no partner, because its results must survive the loss of all workers.
         let job = self.state.jobs.get(&job).filter(|job| job.detached.is_none())?;
         if !self.state.supports_resident_values() || !self.links.sessions.contains_key(&job.session) {
             return None;
         }
-        let own = self.dialable_address(worker)?;
-        let registered = &self.links.registered;
+        let own_address = self.dialable_address(worker)?;
+        let registered = &self.links.registered_workers;
         let dispatcher = self.dispatcher.as_ref()?;
         let others = registered.range(worker..).skip(1).chain(registered.range(..worker));
-        let mut able = others.filter_map(|(id, link)| {
+        let mut candidates = others.filter_map(|(id, link)| {
             let link = self.links.workers.get(link)?;
-            Some((*id, link.holder.as_ref().filter(|_| dispatcher.is_staying(*id))?))
+            Some((*id, link.address.as_ref().filter(|_| dispatcher.is_staying(*id))?))
         });
-        let elsewhere = able.clone().find(|(_, other)| !is_same_machine(own, other));
-        elsewhere.or_else(|| able.next()).map(|(id, _)| id)
+        let elsewhere = candidates.clone().find(|(_, other)| !is_same_machine(own_address, other));
+        elsewhere.or_else(|| candidates.next()).map(|(id, _)| id)
     }
 }
 

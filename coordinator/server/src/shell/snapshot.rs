@@ -23,7 +23,7 @@ impl Shell {
     }
 
     /// Replaces the state. After `Break` the loop must end.
-    pub(super) async fn install(&mut self, image: SnapshotImage) -> ControlFlow<()> {
+    pub(super) async fn install_snapshot(&mut self, image: SnapshotImage) -> ControlFlow<()> {
         let replace =
             move |state: &mut State| State::from_snapshot(&image.state).map(|new| *state = new);
         if let Err(error) = self.with_state_on_blocking_thread(replace).await? {
@@ -84,7 +84,7 @@ mod tests {
             from.shell.state.last_applied = LogIndex(7);
             let before = from.shell.state.clone();
             let image = beside_raft(from.shell.snapshot()).await.continue_value().unwrap();
-            assert!(beside_raft(to.shell.install(image)).await.is_continue());
+            assert!(beside_raft(to.shell.install_snapshot(image)).await.is_continue());
             assert_eq!([&from.shell.state, &to.shell.state], [&before; 2]);
         });
     }

@@ -15,10 +15,10 @@ impl Shell {
         let link = job_state.and_then(|job| self.links.sessions.get(&job.session));
         let client = link.and_then(|link| self.links.clients.get(link));
         if let ToProgram::Probed { workers, .. } = &mut message {
-            *workers = u32::try_from(self.links.registered.len()).unwrap_or(u32::MAX);
+            *workers = u32::try_from(self.links.registered_workers.len()).unwrap_or(u32::MAX);
         }
         match (client, message) {
-            (Some(client), message) => _ = client.out.send(ToClient::Tree(worker, message)),
+            (Some(client), message) => _ = client.outgoing.send(ToClient::Tree(worker, message)),
             // Only a detached or unknown job gets an error. Otherwise the program reconnects, or
             // the job ends.
             (None, ToProgram::Want { tree, .. })
@@ -46,7 +46,7 @@ impl Shell {
         match to {
             Some(worker) => send(worker),
             None => {
-                for link in self.links.registered.keys().copied() {
+                for link in self.links.registered_workers.keys().copied() {
                     send(link);
                 }
             }

@@ -44,7 +44,7 @@ pub(crate) struct Credentials {
     /// The identity of all its endpoints.
     pub(crate) identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
-    pub(crate) issuing: Option<Arc<IntermediateAuthority>>,
+    pub(crate) issuer: Option<Arc<IntermediateAuthority>>,
 }
 
 /// A requester waiting for a change to be committed, with the reply that it gets on success.
@@ -93,7 +93,7 @@ impl Shell {
     ) {
         let change = to_local_clock(change);
         match self.validate_trust_change(operator, &change) {
-            Ok(done) => self.propose_trust(change, TrustWaiter::Operator(responder, done)),
+            Ok(done) => self.propose_trust_change(change, TrustWaiter::Operator(responder, done)),
             Err(why) => _ = responder.send(AdminResponse::Refused(why)),
         }
     }
@@ -110,7 +110,7 @@ impl Shell {
                 let Some(credentials) = &self.credentials else {
                     return Err("cannot create a join token: this coordinator has no key to issue identities with".into());
                 };
-                if credentials.issuing.is_none() {
+                if credentials.issuer.is_none() {
                     let coordinator = credentials.identity.subject().name.clone();
                     return Err(JoinRefusal::NoIssuer { coordinator }.to_string());
                 }
@@ -161,7 +161,7 @@ impl Shell {
                     return Err(format!(
                         "there is no identity `{name}`; worker {name} uses the identity `{0}`: \
                          run `allhands identity revoke {0}`",
-                        link.node
+                        link.node_name
                     ));
                 }
                 let spelling_hint = "; check the spelling, because no identity of that name is connected or has joined with a token";
@@ -184,21 +184,21 @@ impl Shell {
     /// The certificate names of all connected clients and workers. Each of them is connected to all
     /// coordinators.
     fn connected_identities(&self) -> BTreeMap<&String, Role> {
-        let workers = self.links.workers.values().map(|link| (&link.node, Role::Worker));
+        let workers = self.links.workers.values().map(|link| (&link.node_name, Role::Worker));
         workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
     }
 
     /// Handles a request to trade a token for a certificate.
-    pub(crate) fn join(&mut self, request: &JoinRequest, responder: oneshot::Sender<JoinReply>) {
+    pub(crate) fn handle_join_request(&mut self, request: &JoinRequest, responder: oneshot::Sender<JoinReply>) {
         let id = request.token_id();
         let created_at = now();
         let standing = self.standing_token(request, created_at);
-        let (change, reply) = match self.certify(request, standing.as_ref(), created_at) {
+        let (change, reply) = match self.issue_certificate(request, standing.as_ref(), created_at) {
             Ok(certified) => certified,
             Err(refusal) => return drop(responder.send(JoinReply::Refused(refusal))),
         };
         let waiter = TrustWaiter::Joiner(responder, reply);
-        let Some(token) = standing else { return self.propose_trust(change, waiter) };
+        let Some(token) = standing else { return self.propose_trust_change(change, waiter) };
         // The standing token is added to the state only for this one use, so it stops working once
         // the coordinators' files no longer name it.
         _ = self.proposals.push(
@@ -206,7 +206,7 @@ impl Shell {
             Command::Trust(TrustChange::AddToken { id, token, created_at }),
             Urgency::Awaited,
         );
-        self.propose_trust(change, waiter);
+        self.propose_trust_change(change, waiter);
         _ = self.proposals.push(
             self.now(),
             Command::Trust(TrustChange::RemoveToken { id }),
@@ -216,7 +216,7 @@ impl Shell {
 
     /// The terms of the request's token, if that is the standing token.
     fn standing_token(&self, request: &JoinRequest, at: UnixSeconds) -> Option<Token> {
-        let is_standing = self.credentials.as_ref()?.issuing.as_ref()?.is_standing(request.token_id());
+        let is_standing = self.credentials.as_ref()?.issuer.as_ref()?.is_standing(request.token_id());
         let expires_at = UnixSeconds(at.0 + 1);
         is_standing.then_some(Token {
             role: Role::Worker,
@@ -228,7 +228,7 @@ impl Shell {
     }
 
     /// Issues a certificate. It must not be sent until the log has accepted the returned change.
-    fn certify(
+    fn issue_certificate(
         &self,
         request: &JoinRequest,
         standing: Option<&Token>,
@@ -244,7 +244,7 @@ impl Shell {
         if seconds > CLOCK_SKEW_MAX.as_secs() {
             return Err(JoinRefusal::ClockSkew { coordinator: coordinator(), seconds });
         }
-        let issuing = credentials.issuing.as_ref();
+        let issuing = credentials.issuer.as_ref();
         let issuing =
             issuing.ok_or_else(|| JoinRefusal::NoIssuer { coordinator: coordinator() })?;
         let id = request.token_id();
@@ -277,7 +277,7 @@ impl Shell {
         Ok((change, JoinReply::Certified { chain_pem, authority_pem }))
     }
 
-    fn propose_trust(&mut self, change: TrustChange, waiter: TrustWaiter) {
+    fn propose_trust_change(&mut self, change: TrustChange, waiter: TrustWaiter) {
         let command = Command::Trust(change.clone());
         match self.proposals.push(self.now(), command, Urgency::Awaited) {
             Ok(()) => self.trust_waiters.push((change, waiter)),
@@ -295,7 +295,7 @@ impl Shell {
         let revoked = self.state.trust.affected_revocation(change).filter(|_| refused.is_none());
         if let (Some(revoked), Some(credentials)) = (revoked, &self.credentials) {
             credentials.identity.add_revocations([revoked.clone()]);
-            for worker in self.links.registered.keys() {
+            for worker in self.links.registered_workers.keys() {
                 self.links.send_to_worker(*worker, ToWorker::Revoked(vec![revoked.clone()]));
             }
         }
@@ -309,7 +309,7 @@ impl Shell {
     }
 
     /// Rejects all revoked identities, after a snapshot has replaced the state.
-    pub(crate) fn distrust_revoked(&self) {
+    pub(crate) fn load_revocations(&self) {
         if let Some(credentials) = &self.credentials {
             credentials.identity.add_revocations(self.state.trust.revoked());
         }

@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn state_file_round_trips_and_detects_any_bit_flip() {
-        let head = SegmentHead::of(SegmentId(4), b"segment");
+        let head = SegmentHead::compute(SegmentId(4), b"segment");
         let places = vec![SegmentPlace { head, file: 1, offset: 96 }];
         let meta = SnapshotMeta::default();
         let mut out = Vec::new();

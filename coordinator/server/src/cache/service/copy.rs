@@ -10,13 +10,13 @@ use crate::cache::{CopiedPage, ServiceEvent, entry, evict};
 
 impl Service {
     /// Stores those results of a page that are missing here.
-    pub(super) fn import_page(&mut self, CopiedPage { from, page, .. }: CopiedPage) {
+    pub(super) fn import_page(&mut self, CopiedPage { start_after, page, .. }: CopiedPage) {
         let Some(table) = self.table() else { return };
         // Another copy may have started since this page was requested.
-        if table.catch_up_cursor().ok().flatten() != Some(from) {
+        if table.catch_up_cursor().ok().flatten() != Some(start_after) {
             return;
         }
-        let Page { results, functions, more, .. } = page;
+        let Page { results, functions, has_more, .. } = page;
         for (id, name) in functions {
             self.functions.entry(id).or_insert(name);
         }
@@ -27,19 +27,19 @@ impl Service {
         self.flush_and_evict();
         let Ok(reader) = table.read() else { return };
         for (key, bytes) in results {
-            let is_here = self.buffered.results.contains_key(&key) || reader.head(&key).is_some();
+            let is_here = self.buffered.results.contains_key(&key) || reader.header(&key).is_some();
             let outcome = entry::decode(&key, &bytes).filter(|_| !is_here);
             let Some(needs) = outcome.and_then(|(_, outcome)| outcome.blobs()) else { continue };
             if needs.iter().map(|blob| blob.bytes).sum::<u64>() <= most {
                 needed.extend(needs);
-                self.add(key, Some(bytes.into()));
+                self.buffer_result(key, Some(bytes.into()));
             }
         }
         drop(reader);
         self.report_blob_changes(needed, Vec::new());
         self.flush_and_evict();
-        self.save_catch_up_cursor(last.filter(|_| more).map(Bound::Excluded));
-        match more {
+        self.save_catch_up_cursor(last.filter(|_| has_more).map(Bound::Excluded));
+        match has_more {
             true => self.report_catch_up_cursor(),
             false => tracing::info!("the result cache has caught up with the other coordinators"),
         }

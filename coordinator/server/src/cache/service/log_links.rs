@@ -36,17 +36,17 @@ impl LogLinks {
 impl Service {
     /// Keeps the `length` bytes at `extent` by linking their file. If this returns `None`, the
     /// caller must copy them.
-    pub(super) fn link(&mut self, extent: &Extent, length: usize) -> Option<LogLocation> {
+    pub(super) fn link_extent(&mut self, extent: &Extent, length: usize) -> Option<LogLocation> {
         let table = self.table()?;
         let file = extent.file.number;
-        if self.links.last_linked.is_none_or(|(last, _)| last != file) {
+        if self.log_links.last_linked.is_none_or(|(last, _)| last != file) {
             let is_possible =
-                *self.links.is_supported.get_or_insert_with(|| table.prepare_links().is_ok());
-            self.links.last_linked = Some((file, is_possible && table.link(&extent.file).is_ok()));
+                *self.log_links.is_supported.get_or_insert_with(|| table.prepare_links().is_ok());
+            self.log_links.last_linked = Some((file, is_possible && table.link_log_file(&extent.file).is_ok()));
         }
         let offset = extent.offset.try_into().ok()?;
         let length = length.try_into().ok()?;
-        (self.links.last_linked == Some((file, true))).then_some(LogLocation {
+        (self.log_links.last_linked == Some((file, true))).then_some(LogLocation {
             file,
             offset,
             length,
@@ -55,8 +55,8 @@ impl Service {
 
     pub(super) fn trim_if_due(&mut self) {
         let Some(Ok(table)) = &self.table else { return };
-        let Some((at, _)) = self.links.next_trim else {
-            self.links.next_trim =
+        let Some((at, _)) = self.log_links.next_trim else {
+            self.log_links.next_trim =
                 table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_INTERVAL, 0));
             return;
         };
@@ -75,18 +75,18 @@ impl Service {
             self.flush();
         }
         let begun = Instant::now();
-        let mut from = self.links.next_trim.map_or(0, |(_, from)| from);
-        self.links.last_linked = None;
+        let mut from = self.log_links.next_trim.map_or(0, |(_, from)| from);
+        self.log_links.last_linked = None;
         while let Some(number) = table.next_untrimmed(from) {
-            if let Err(error) = table.trim(number) {
+            if let Err(error) = table.trim_log_file(number) {
                 tracing::debug!(target: LOG_TARGET, %error, number, "cannot free the space of removed cached results");
             }
             from = number + 1;
             if begun.elapsed() >= TRIM_TIME_SLICE {
-                self.links.next_trim = Some((Instant::now() + TRIM_TIME_SLICE, from));
+                self.log_links.next_trim = Some((Instant::now() + TRIM_TIME_SLICE, from));
                 return;
             }
         }
-        self.links.next_trim = table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_INTERVAL, 0));
+        self.log_links.next_trim = table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_INTERVAL, 0));
     }
 }

@@ -8,7 +8,7 @@ use allhands_store::spool::{Spool, SpooledResult};
 
 use super::Service;
 use crate::cache::Owner;
-use crate::cache::entry::{self, Head, Outcome, hour_of};
+use crate::cache::entry::{self, ResultHeader, Outcome, hour_of};
 
 impl Service {
     pub(super) fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
@@ -26,10 +26,10 @@ impl Service {
     }
 
     /// Keeps spooled results of `which` from coming back after they were removed from the table.
-    pub(super) fn empty_spools(&mut self, which: &CacheSelection) {
+    pub(super) fn clear_spools(&mut self, selection: &CacheSelection) {
         self.recover_spools(None);
         for (batch, spool) in Spool::open_all(&self.config.directory) {
-            if spool.read_batch_info().is_some_and(|(_, of)| which.includes(&of.namespace, &of.function)) {
+            if spool.read_batch_info().is_some_and(|(_, of)| selection.includes(&of.namespace, &of.function)) {
                 spool.clear();
                 // This program's running calls began before the request, so their results do not
                 // count either.
@@ -48,17 +48,17 @@ impl Service {
             if self.spools.contains_key(&batch) || !spool.is_owned() && wanted != Some(&caching) {
                 continue;
             }
-            let function = self.register_function(&owner, &caching);
+            let function_id = self.register_function(&owner, &caching);
             let whose = Owner::from_name(&owner);
             self.flush_and_evict();
             let reader = table.read().ok();
             spool.for_each_result(&mut |SpooledResult { key, codec, value, ended_at_ms }| {
                 let key = whose.table_key(&key);
-                let written = reader.as_ref().and_then(|reader| reader.head(&key));
-                if written.is_none_or(|head| head.at_ms < ended_at_ms) {
-                    let head = Head { at_ms: ended_at_ms, function, last_used_hour: hour_of(ended_at_ms), task_us: 0 };
-                    let outcome = Outcome { tag: DONE, codec, value, names: &[] };
-                    self.add(key, Some(entry::encode(&key, &head, outcome)));
+                let written = reader.as_ref().and_then(|reader| reader.header(&key));
+                if written.is_none_or(|head| head.computed_at_ms < ended_at_ms) {
+                    let head = ResultHeader { computed_at_ms: ended_at_ms, function_id, last_used_hour: hour_of(ended_at_ms), task_us: 0 };
+                    let outcome = Outcome { tag: DONE, codec, value, blob_refs: &[] };
+                    self.buffer_result(key, Some(entry::encode(&key, &head, outcome)));
                 }
             });
             drop(reader);

@@ -20,7 +20,7 @@ impl Table {
     ///
     /// # Errors
     /// A blob cannot be read or written.
-    pub(in crate::cache) fn import(
+    pub(in crate::cache) fn import_blobs(
         &self,
         key: &CacheKey,
         blobs: &[Blob],
@@ -38,7 +38,7 @@ impl Table {
         let missing = blobs.iter().filter(|blob| !is_there(blob));
         let import = missing.map(|blob| {
             let io = |source| ReadError::Io { id: blob.id(), path: PathBuf::new(), source };
-            let path = self.files.new_private_path().map_err(io)?;
+            let path = self.blob_files.new_private_path().map_err(io)?;
             blob.save(&path)?;
             Ok(ImportedBlob { manifest: Arc::clone(blob.manifest()), path })
         });
@@ -50,14 +50,14 @@ impl Table {
     pub(in crate::cache) fn write_with_blobs(
         &self,
         changes: &Changes,
-        names: &BTreeMap<u64, CachedFunction>,
+        known_functions: &BTreeMap<u64, CachedFunction>,
         imported: Vec<ImportedBlob>,
     ) -> Result<bool, heed::Error> {
         let mut txn = self.write_txn()?;
         for ImportedBlob { manifest, path } in imported {
             let id = manifest.id();
             // May replace a file that was removed, left by a crash, or corrupted.
-            self.files.put(&id, &path).map_err(heed::Error::Io)?;
+            self.blob_files.put(&id, &path).map_err(heed::Error::Io)?;
             let uses = self.blobs.get(&txn, &id.0)?.and_then(<[u8]>::first_chunk);
             let uses = uses.copied().unwrap_or_default();
             let mut row = [uses, manifest.bytes().to_le_bytes()].concat();
@@ -72,7 +72,7 @@ impl Table {
                 return Ok(false);
             }
         }
-        self.apply_changes(&mut txn, changes, names)?;
+        self.apply_changes(&mut txn, changes, known_functions)?;
         txn.commit()?;
         Ok(true)
     }
@@ -81,17 +81,17 @@ impl Table {
     pub(in crate::cache) fn remove_orphan_files(&self) -> Result<(), heed::Error> {
         // The transaction keeps other processes from adding a file meanwhile.
         let txn = self.write_txn()?;
-        for blob in self.files.list() {
+        for blob in self.blob_files.list() {
             if self.blobs.get(&txn, &blob.0)?.is_none() {
-                self.files.remove(&blob);
+                self.blob_files.remove(&blob);
             }
         }
         Ok(())
     }
 
     fn has_blob_file(&self, txn: &RoTxn<'_>, blob: &BlobId) -> Result<bool, heed::Error> {
-        let bytes = self.blobs.get(txn, &blob.0)?.and_then(length_of);
-        Ok(bytes.is_some_and(|bytes| self.files.has(blob, bytes)))
+        let bytes = self.blobs.get(txn, &blob.0)?.and_then(decode_blob_length);
+        Ok(bytes.is_some_and(|bytes| self.blob_files.has_file_of_size(blob, bytes)))
     }
 
     /// All blobs that results need.
@@ -100,7 +100,7 @@ impl Table {
         let mut needed = Vec::new();
         for row in self.blobs.iter(&txn)? {
             let (id, row) = row?;
-            if let (Ok(id), Some(bytes)) = (id.try_into(), length_of(row)) {
+            if let (Ok(id), Some(bytes)) = (id.try_into(), decode_blob_length(row)) {
                 needed.push(BlobRef { id: BlobId(id), bytes });
             }
         }
@@ -109,13 +109,13 @@ impl Table {
 }
 
 /// Reads a blob's length from its row.
-fn length_of(row: &[u8]) -> Option<u64> {
+fn decode_blob_length(row: &[u8]) -> Option<u64> {
     let (length, _) = row.get(8..)?.split_first_chunk()?;
     Some(u64::from_le_bytes(*length))
 }
 
 /// Reads a blob's manifest from its row.
-pub(super) fn manifest_of(row: &[u8]) -> Option<Manifest> {
+pub(super) fn decode_manifest(row: &[u8]) -> Option<Manifest> {
     let (chunks, _) = row.get(16..)?.as_chunks();
-    Manifest::new(length_of(row)?, chunks.iter().map(|chunk| ChunkId(*chunk)).collect()).ok()
+    Manifest::new(decode_blob_length(row)?, chunks.iter().map(|chunk| ChunkId(*chunk)).collect()).ok()
 }

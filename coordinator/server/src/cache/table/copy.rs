@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::super::entry;
-use super::{Table, read_function};
+use super::{Table, decode_function};
 
 /// Approximate size of a page. Reading or writing one takes a few milliseconds.
 const PAGE_BYTES: usize = 1 << 20;
@@ -28,7 +28,7 @@ pub(crate) struct Page {
     /// Their functions, with all statistics except the number and size of results.
     pub(crate) functions: BTreeMap<u64, CachedFunction>,
     /// Whether more results follow.
-    pub(crate) more: bool,
+    pub(crate) has_more: bool,
     /// Whether the source table is complete itself.
     pub(crate) is_source_complete: bool,
 }
@@ -43,31 +43,31 @@ impl Table {
         let mut results = Vec::new();
         let mut functions = BTreeMap::new();
         let mut bytes = 0;
-        let mut more = false;
+        let mut has_more = false;
         let mut buffer = Vec::new();
         let behind = from.as_ref().map(|key| &key.0[..]);
         for row in self.results.range(&txn, &(behind, Bound::Unbounded))? {
             let (key, result) = row?;
             if bytes >= PAGE_BYTES {
-                more = true;
+                has_more = true;
                 break;
             }
-            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(result)) else {
+            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_header(result)) else {
                 continue;
             };
-            if let Entry::Vacant(unknown) = functions.entry(head.function) {
-                let function = self.functions.get(&txn, &head.function.to_le_bytes())?;
-                let Some(function) = function.and_then(read_function) else { continue };
+            if let Entry::Vacant(unknown) = functions.entry(head.function_id) {
+                let function = self.functions.get(&txn, &head.function_id.to_le_bytes())?;
+                let Some(function) = function.and_then(decode_function) else { continue };
                 // The receiver counts these when it writes the results.
                 let function = CachedFunction { results: 0, bytes: 0, ..function };
                 unknown.insert(function);
             }
-            let Some(result) = self.logged.with_value(result, &mut buffer) else { continue };
+            let Some(result) = self.logged_values.with_inline_value(result, &mut buffer) else { continue };
             bytes += result.len();
             results.push((CacheKey(key), Bytes::copy_from_slice(result)));
         }
         drop(txn);
-        Ok(Page { results, functions, more, is_source_complete: self.catch_up_cursor()?.is_none() })
+        Ok(Page { results, functions, has_more, is_source_complete: self.catch_up_cursor()?.is_none() })
     }
 
     /// The key after which results remain to be copied; `None` if the table is complete.

@@ -27,47 +27,47 @@ pub(super) struct LoggedValues {
     /// segment share a location.
     locations: Database<Bytes, Unit>,
     /// The files that may have unused space.
-    untrimmed: Mutex<BTreeSet<u64>>,
+    untrimmed_files: Mutex<BTreeSet<u64>>,
 }
 
 impl LoggedValues {
     pub(super) fn new(directory: PathBuf, locations: Database<Bytes, Unit>) -> Self {
         let files = fs::read_dir(&directory).into_iter().flatten().flatten();
         let numbers = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
-        Self { untrimmed: Mutex::new(numbers.collect()), directory, locations }
+        Self { untrimmed_files: Mutex::new(numbers.collect()), directory, locations }
     }
 
     pub(super) fn add(
         &self,
         txn: &mut RwTxn<'_>,
-        place: LogLocation,
+        location: LogLocation,
         key: &[u8],
     ) -> heed::Result<()> {
-        self.locations.put(txn, &[&place.to_bytes(), key].concat(), &())
+        self.locations.put(txn, &[&location.to_bytes(), key].concat(), &())
     }
 
     pub(super) fn remove(
         &self,
         txn: &mut RwTxn<'_>,
-        place: LogLocation,
+        location: LogLocation,
         key: &[u8],
     ) -> heed::Result<()> {
-        self.untrimmed().insert(place.file);
-        self.locations.delete(txn, &[&place.to_bytes(), key].concat()).map(drop)
+        self.lock_untrimmed().insert(location.file);
+        self.locations.delete(txn, &[&location.to_bytes(), key].concat()).map(drop)
     }
 
     /// An encoded result with its value, which may have to be read into `buffer`. It is not
     /// checked.
-    pub(super) fn with_value<'a>(
+    pub(super) fn with_inline_value<'a>(
         &self,
         bytes: &'a [u8],
         buffer: &'a mut Vec<u8>,
     ) -> Option<&'a [u8]> {
-        let Some(place) = entry::log_location(bytes) else { return Some(bytes) };
-        let file = File::open(self.path(place.file))
+        let Some(location) = entry::log_location(bytes) else { return Some(bytes) };
+        let file = File::open(self.path(location.file))
             .ok()
-            .filter(|_| place.length as usize <= SEGMENT_BYTES_MAX)?;
-        file.read_at(entry::expand(bytes, place, buffer), place.offset.into()).ok()?;
+            .filter(|_| location.length as usize <= SEGMENT_BYTES_MAX)?;
+        file.read_at(entry::prepare_inline_copy(bytes, location, buffer), location.offset.into()).ok()?;
         Some(buffer)
     }
 
@@ -75,8 +75,8 @@ impl LoggedValues {
         self.directory.join(file.to_string())
     }
 
-    fn untrimmed(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.untrimmed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_untrimmed(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.untrimmed_files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -84,8 +84,8 @@ impl Table {
     /// Creates the directory for links to the log's files. Fails if its file system cannot punch
     /// holes.
     pub(in crate::cache) fn prepare_links(&self) -> io::Result<()> {
-        fs::create_dir_all(&self.logged.directory)?;
-        let probe = self.logged.directory.join("probe");
+        fs::create_dir_all(&self.logged_values.directory)?;
+        let probe = self.logged_values.directory.join("probe");
         let file = File::create(&probe)?;
         fs::remove_file(probe)?;
         file.punch_hole(0..PAGE_BYTES)
@@ -93,11 +93,11 @@ impl Table {
 
     /// Keeps a file of the log through a hard link. The results that use it must be written before
     /// it is [trimmed](Self::trim).
-    pub(in crate::cache) fn link(&self, file: &LogFile) -> io::Result<()> {
-        let path = self.logged.path(file.number);
-        self.logged.untrimmed().insert(file.number);
+    pub(in crate::cache) fn link_log_file(&self, file: &LogFile) -> io::Result<()> {
+        let path = self.logged_values.path(file.number);
+        self.logged_values.lock_untrimmed().insert(file.number);
         match fs::hard_link(&file.path, &path) {
-            Ok(()) => RealDisk.sync_directory(&self.logged.directory),
+            Ok(()) => RealDisk.sync_directory(&self.logged_values.directory),
             // The link may exist already. Its inode is compared, because a restored backup has two
             // separate files.
             Err(_) if fs::metadata(&path)?.ino() == fs::metadata(&file.path)?.ino() => Ok(()),
@@ -107,23 +107,23 @@ impl Table {
 
     /// The first file from this number on that may have unused space.
     pub(in crate::cache) fn next_untrimmed(&self, from: u64) -> Option<u64> {
-        self.logged.untrimmed().range(from..).next().copied()
+        self.logged_values.lock_untrimmed().range(from..).next().copied()
     }
 
     /// Frees the parts of a file that no written result uses, unless the log or a snapshot still
     /// links to the file.
-    pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
-        self.logged.untrimmed().remove(&number);
+    pub(in crate::cache) fn trim_log_file(&self, number: u64) -> heed::Result<()> {
+        self.logged_values.lock_untrimmed().remove(&number);
         let txn = self.env.read_txn()?;
-        let path = self.logged.path(number);
+        let path = self.logged_values.path(number);
         let mut rows =
-            self.logged.locations.prefix_iter(&txn, &LogLocation::prefix(number))?.peekable();
+            self.logged_values.locations.prefix_iter(&txn, &LogLocation::prefix(number))?.peekable();
         if rows.peek().is_none() {
             return Ok(fs::remove_file(path)?);
         }
         let metadata = fs::metadata(&path)?;
         if metadata.nlink() > 1 {
-            self.logged.untrimmed().insert(number);
+            self.logged_values.lock_untrimmed().insert(number);
             return Ok(());
         }
         let file = File::options().write(true).open(path)?;
@@ -134,9 +134,9 @@ impl Table {
             if pages.is_empty() { Ok(()) } else { file.punch_hole(pages) }
         };
         for row in rows {
-            let Some(place) = row?.0.get(..16).and_then(LogLocation::from_bytes) else { continue };
-            free(used_end, place.offset.into())?;
-            used_end = used_end.max(u64::from(place.offset) + u64::from(place.length));
+            let Some(location) = row?.0.get(..16).and_then(LogLocation::from_bytes) else { continue };
+            free(used_end, location.offset.into())?;
+            used_end = used_end.max(u64::from(location.offset) + u64::from(location.length));
         }
         Ok(free(used_end, metadata.len().next_multiple_of(PAGE_BYTES))?)
     }

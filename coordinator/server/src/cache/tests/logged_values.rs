@@ -21,7 +21,7 @@ fn publish_logged(dir: &Path) {
         arguments: arguments(&ALL),
         extent: Some(write_log_file(dir, 7, outcomes.segment.bytes())),
         outcomes,
-        held: Vec::new(),
+        held_blobs: Vec::new(),
         pending_refresh: None,
         owner: "ann".into(),
         caching: caching("f"),
@@ -55,13 +55,13 @@ fn values_are_not_copied_and_their_space_is_freed_once_the_log_is_purged() {
         table.remove(&numbers.map(|n| Owner::from_name("ann").table_key(&key(n)))).unwrap()
     };
     remove([1, 3]);
-    table.trim(7).unwrap();
+    table.trim_log_file(7).unwrap();
     assert_eq!((taken(&link), table.next_untrimmed(0)), (4, Some(7)), "the log still needs them");
     fs::remove_file(dir.join("log-7")).unwrap();
-    table.trim(7).unwrap();
+    table.trim_log_file(7).unwrap();
     assert_eq!((taken(&link), table.next_untrimmed(0), found(dir)), (2, None, vec![2, 4]));
     remove([2, 4]);
-    table.trim(7).unwrap();
+    table.trim_log_file(7).unwrap();
     assert!(!link.exists());
 }
 

@@ -82,7 +82,7 @@ fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
         rig.shell.run_action(Action::Propose(command));
     }
     rig.shell.run_action(too_long());
-    let entry = rig.shell.proposals.take(ClusterTime(1)).unwrap();
+    let entry = rig.shell.proposals.take_entry(ClusterTime(1)).unwrap();
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
     let stop = rig.shell.state.batches[&BATCH].stop_reason().unwrap();
     let Cause::Cancelled { reason } = &stop.failure.cause else { panic!("{stop:?}") };
@@ -98,11 +98,11 @@ fn former_leader_cannot_lead_again_while_its_earlier_raft_writes_are_pending() {
     shell.applied_leader = leader;
     shell.on_leadership_changed();
     assert!(shell.is_leader());
-    shell.in_flight.push(InFlight(Box::pin(std::future::pending())));
+    shell.entries_in_flight.push(InFlight(Box::pin(std::future::pending())));
     shell.step_down();
-    shell.take_lead();
+    shell.try_start_leading();
     assert!(!shell.is_leader());
-    shell.in_flight.clear();
-    shell.take_lead();
+    shell.entries_in_flight.clear();
+    shell.try_start_leading();
     assert!(shell.is_leader());
 }

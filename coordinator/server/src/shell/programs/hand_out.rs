@@ -60,7 +60,7 @@ impl Shell {
             Piece::Compressed { .. } => return,
         };
         // A strong sender would keep a dismissed link open.
-        let out = link.out.downgrade();
+        let out = link.outgoing.downgrade();
         let path = store.path(id);
         let permits = Arc::clone(&self.programs.chunk_permits);
         tokio::spawn(async move {
@@ -74,14 +74,14 @@ impl Shell {
     }
 
     fn send_program_holders(&mut self, to: WorkerId, program: ProgramId) {
-        let relay = self.relay_holder();
-        let trees = &mut self.programs.trees;
+        let relay = self.relay_address();
+        let trees = &mut self.programs.distribution_trees;
         if !trees.contains_key(&program) {
             trees.retain(|id, _| self.state.jobs.values().any(|job| job.program.id == *id));
         }
         let hangs = |id| self.dispatcher.as_ref().is_some_and(|it| it.disk_hangs(id));
-        let mut above = trees.entry(program).or_default().next_sources(to).filter(|id| !hangs(*id));
-        let worker = above.find_map(|id| self.links.worker_link(id)?.holder.clone());
+        let mut ancestors = trees.entry(program).or_default().next_sources(to).filter(|id| !hangs(*id));
+        let worker = ancestors.find_map(|id| self.links.worker_link(id)?.address.clone());
         self.links.send_to_worker(to, ToWorker::ProgramHolders { program, worker, relay });
     }
 }

@@ -24,12 +24,12 @@ pub(super) struct Store {
     bytes_max: u64,
     programs: BTreeMap<ProgramId, StoredProgram>,
     /// A logical clock that advances at each use of a program.
-    clock: u64,
+    use_counter: u64,
 }
 
 #[derive(Debug)]
 struct StoredProgram {
-    bytes: u64,
+    size_bytes: u64,
     /// When it was last used, by the store's clock.
     last_used: u64,
     /// Set once this process has written or verified the file.
@@ -55,7 +55,7 @@ impl Store {
         // Uses before this process started are unknown, so modification times approximate their
         // order.
         found.sort();
-        let mut store = Self { dir, bytes_max, programs: BTreeMap::new(), clock: 0 };
+        let mut store = Self { dir, bytes_max, programs: BTreeMap::new(), use_counter: 0 };
         for (_, id, bytes) in found {
             store.insert(id, bytes, None);
         }
@@ -72,24 +72,24 @@ impl Store {
     }
 
     /// Records a program that was stored or verified.
-    pub(super) fn add(&mut self, manifest: Arc<Manifest>) {
+    pub(super) fn add_verified(&mut self, manifest: Arc<Manifest>) {
         self.insert(id_of(&manifest), manifest.bytes(), Some(manifest));
     }
 
-    fn insert(&mut self, id: ProgramId, bytes: u64, manifest: Option<Arc<Manifest>>) {
-        self.clock += 1;
-        self.programs.insert(id, StoredProgram { bytes, last_used: self.clock, manifest });
+    fn insert(&mut self, id: ProgramId, size_bytes: u64, manifest: Option<Arc<Manifest>>) {
+        self.use_counter += 1;
+        self.programs.insert(id, StoredProgram { size_bytes, last_used: self.use_counter, manifest });
     }
 
-    pub(super) fn has(&self, id: ProgramId) -> bool {
+    pub(super) fn contains(&self, id: ProgramId) -> bool {
         self.programs.contains_key(&id)
     }
 
     /// Whether a program is verified; `None` if it is not here. Counts as a use.
-    pub(super) fn is_checked(&mut self, id: ProgramId) -> Option<bool> {
-        self.clock += 1;
+    pub(super) fn is_verified(&mut self, id: ProgramId) -> Option<bool> {
+        self.use_counter += 1;
         let program = self.programs.get_mut(&id)?;
-        program.last_used = self.clock;
+        program.last_used = self.use_counter;
         Some(program.manifest.is_some())
     }
 
@@ -107,14 +107,14 @@ impl Store {
 
     /// Removes the least recently used programs until the rest fits. Never removes a `live` one.
     pub(super) fn evict(&mut self, live: &BTreeSet<ProgramId>) {
-        let mut total: u64 = self.programs.values().map(|stored| stored.bytes).sum();
+        let mut total: u64 = self.programs.values().map(|stored| stored.size_bytes).sum();
         while total > self.bytes_max {
             let idle = self.programs.iter().filter(|(id, _)| !live.contains(id));
             let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.last_used) else {
                 return;
             };
             let id = *id;
-            let bytes = stored.bytes;
+            let bytes = stored.size_bytes;
             tracing::info!(program = %id, bytes, "deleting an unused executable from this coordinator's disk to make room");
             self.remove(id);
             total -= bytes;
@@ -124,7 +124,7 @@ impl Store {
 
 /// Reads a piece of a program in `dir` for another coordinator, which verifies it; `None` if it is
 /// not there. Blocks.
-pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
+pub fn read_piece(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     // A file has this name only once it is complete and synced.
     let file = File::open(program::path(dir, id)).ok()?;
     let piece = match piece {
@@ -138,7 +138,7 @@ pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
 }
 
 /// The manifest of the file at `path`, if that file is the program `id`. Blocks.
-pub(super) fn check(path: &Path, id: ProgramId) -> io::Result<Option<Arc<Manifest>>> {
+pub(super) fn verify_file(path: &Path, id: ProgramId) -> io::Result<Option<Arc<Manifest>>> {
     let manifest = manifest_of(&File::open(path)?)?;
     Ok((id_of(&manifest) == id).then(|| Arc::new(manifest)))
 }

@@ -89,12 +89,12 @@ fn rig_in(dir: TempDir) -> Rig {
     shell.lead_alone(u64::MAX);
     let (out, client) = unbounded_channel();
     for (link_id, session) in [(FIRST, CLIENT), (OTHER, SessionId([2; 16]))] {
-        let out = out.clone();
+        let outgoing = out.clone();
         let owner = String::new();
-        let all_hits = Arc::default();
-        let attach = None;
-        let term = None;
-        let link = ConnectedClient { owner, out, attach, session: Some(session), term, all_hits };
+        let last_calls_all_hit = Arc::default();
+        let attach_message = None;
+        let attached_term = None;
+        let link = ConnectedClient { owner, outgoing, attach_message, session: Some(session), attached_term, last_calls_all_hit };
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
     }
@@ -108,16 +108,16 @@ fn holder(worker: WorkerId) -> Holder {
 }
 
 fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
-    let (out, heard) = unbounded_channel();
-    let node = holder(id).node.name;
-    let holder = Some(holder(id));
+    let (outgoing, heard) = unbounded_channel();
+    let node_name = holder(id).node.name;
+    let address = Some(holder(id));
     let worker = Some(id);
     let partial_inventory = Vec::new();
-    let register = None;
-    let term = None;
-    let link = ConnectedWorker { node, out, holder, partial_inventory, register, worker, term };
+    let pending_registration = None;
+    let registered_term = None;
+    let link = ConnectedWorker { node_name, outgoing, address, partial_inventory, pending_registration, worker, registered_term };
     shell.links.workers.insert(LinkId(100 + id.0), link);
-    shell.links.registered.insert(id, LinkId(100 + id.0));
+    shell.links.registered_workers.insert(id, LinkId(100 + id.0));
     heard
 }
 
@@ -232,7 +232,7 @@ async fn program_upload_is_requested_again_when_the_client_reconnects() {
         rig.shell.handle_program_offer(LinkId(9), program(BYTES));
         rig.work().await;
         assert_eq!(rig.asked(), Some(Piece::Manifest));
-        assert_eq!(rig.shell.programs.uploads[&id_of(BYTES)].from, LinkId(9));
+        assert_eq!(rig.shell.programs.uploads[&id_of(BYTES)].source_link, LinkId(9));
     }
 }
 
@@ -263,7 +263,7 @@ async fn worker_waits_for_a_program_until_its_client_reconnects() {
     for is_fetching in [false, true] {
         let mut rig = with_absent_client();
         let id = id_of(BYTES);
-        rig.shell.programs.busy.extend(is_fetching.then_some(id));
+        rig.shell.programs.busy_programs.extend(is_fetching.then_some(id));
         rig.shell.handle_program_offer(FIRST, program(BYTES));
         if is_fetching {
             rig.shell.handle_program_work_done(WorkDone::Fetched { id, result: Ok(None) });
@@ -329,15 +329,15 @@ fn least_recently_used_program_is_evicted_unless_in_use() {
         let manifest = Manifest::from_data(&[n; 10]).unwrap();
         let id = name_of(&manifest);
         fs::write(store.path(id), [n; 10]).unwrap();
-        store.add(Arc::new(manifest));
+        store.add_verified(Arc::new(manifest));
         id
     });
-    store.is_checked(ids[0]);
+    store.is_verified(ids[0]);
     store.evict(&BTreeSet::from([ids[1]]));
-    assert_eq!(ids.map(|id| store.has(id)), [true, true, false, false]);
+    assert_eq!(ids.map(|id| store.contains(id)), [true, true, false, false]);
     assert_eq!(ids.map(|id| store.path(id).exists()), [true, true, false, false]);
     store.evict(&ids.into());
-    assert!(store.has(ids[0]), "what fits stays");
+    assert!(store.contains(ids[0]), "what fits stays");
 }
 
 #[tokio::test]
@@ -450,7 +450,7 @@ async fn worker_is_told_to_fetch_the_program_from_a_peer() {
     for (worker, above) in [(10, None), (11, Some(10)), (12, Some(10)), (13, Some(11))] {
         assert_eq!(first_response(&mut rig, worker), named(above));
     }
-    rig.shell.links.registered.remove(&WorkerId(11));
+    rig.shell.links.registered_workers.remove(&WorkerId(11));
     assert_eq!(first_response(&mut rig, 14), named(Some(10)));
 }
 

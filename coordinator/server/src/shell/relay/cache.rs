@@ -23,7 +23,7 @@ struct Contents {
     manifests: BTreeMap<BlobId, Arc<Manifest>>,
     chunks: BTreeMap<(BlobId, u32), Bytes>,
     /// The cached chunks, oldest first.
-    order: VecDeque<(BlobId, u32)>,
+    eviction_order: VecDeque<(BlobId, u32)>,
 }
 
 impl Cache {
@@ -72,10 +72,10 @@ impl ChunkStore for Cache {
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         let mut contents = self.contents();
         if contents.chunks.insert((blob, chunk), bytes.bytes().clone()).is_none() {
-            contents.order.push_back((blob, chunk));
+            contents.eviction_order.push_back((blob, chunk));
         }
-        while contents.order.len() > CHUNKS_MAX
-            && let Some(oldest) = contents.order.pop_front()
+        while contents.eviction_order.len() > CHUNKS_MAX
+            && let Some(oldest) = contents.eviction_order.pop_front()
         {
             contents.chunks.remove(&oldest);
         }

@@ -24,15 +24,15 @@ use tokio::time::{sleep, timeout};
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Release of this coordinator, for the other side's log.
-const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+const BUILD_VERSION: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// Forwards every direct link that is opened on the connections of `node`.
 pub(super) async fn serve(node: Transfer) {
-    let mut applicants = node.accept_direct_links().await;
-    while let Some(applicant) = applicants.recv().await {
+    let mut incoming_links = node.accept_direct_links().await;
+    while let Some(incoming) = incoming_links.recv().await {
         let node = node.clone();
         tokio::spawn(async move {
-            if let Err(error) = forward(&node, applicant).await {
+            if let Err(error) = forward(&node, incoming).await {
                 tracing::debug!(
                     error = chain(&*error),
                     "a relayed stream between a program and a worker ended"
@@ -44,10 +44,10 @@ pub(super) async fn serve(node: Transfer) {
 
 async fn forward(
     node: &Transfer,
-    applicant: IncomingLink,
+    incoming: IncomingLink,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let owner = applicant.connection().peer().name.clone();
-    let client: Link<WorkerToClient, ClientToWorker> = applicant.accept(BUILD).await?;
+    let owner = incoming.connection().peer().name.clone();
+    let client: Link<WorkerToClient, ClientToWorker> = incoming.accept(BUILD_VERSION).await?;
     let (to_client, mut from_client) = client.split();
     let Some(ClientToWorker::RelayTo { worker }) =
         timeout(HANDSHAKE_TIMEOUT, from_client.recv_message()).await??
@@ -64,16 +64,16 @@ async fn forward(
         }
     };
     let connection = timeout(HANDSHAKE_TIMEOUT, dialled).await?;
-    let (worker, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
+    let (worker, _) = open_link(&connection, Purpose::Direct, BUILD_VERSION).await?;
     let (mut to_worker, from_worker) = worker.split();
     to_worker.feed_message(ClientToWorker::RelayedFrom { owner }).await?;
     tokio::select! {
-        ended = copy(from_client, to_worker) => Ok(ended?),
-        ended = copy::<WorkerToClient>(from_worker, to_client) => Ok(ended?),
+        ended = forward_messages(from_client, to_worker) => Ok(ended?),
+        ended = forward_messages::<WorkerToClient>(from_worker, to_client) => Ok(ended?),
     }
 }
 
-async fn copy<T: Message + HasBulk>(
+async fn forward_messages<T: Message + HasBulk>(
     mut from: LinkReceiver<T>,
     mut to: LinkSender<T>,
 ) -> Result<(), LinkError> {

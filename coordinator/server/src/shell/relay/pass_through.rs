@@ -42,7 +42,7 @@ impl Sources {
 }
 
 #[derive(Debug)]
-pub(super) struct PassThrough {
+pub(super) struct PassThroughStore {
     cache: Arc<Cache>,
     sources: Arc<Sources>,
     /// The transfer node that serves this store, and also fetches for it.
@@ -50,7 +50,7 @@ pub(super) struct PassThrough {
     runtime: Handle,
 }
 
-impl PassThrough {
+impl PassThroughStore {
     pub(super) const fn new(cache: Arc<Cache>, sources: Arc<Sources>, runtime: Handle) -> Self {
         Self { cache, sources, node: OnceLock::new(), runtime }
     }
@@ -75,7 +75,7 @@ impl PassThrough {
     }
 }
 
-impl ChunkStore for PassThrough {
+impl ChunkStore for PassThroughStore {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         Ok(self.cache.manifest(blob)?.or_else(|| self.fetch_range(blob, 0..0)))
     }
@@ -92,8 +92,8 @@ impl ChunkStore for PassThrough {
             return Ok(ChunkLookup::Intact(bytes));
         }
         let range = self.manifest(blob)?.and_then(|manifest| manifest.chunk_byte_range(chunk));
-        let came = range.and_then(|range| self.fetch_range(blob, range));
-        let bytes = came.and_then(|_| self.cache.chunk(blob, chunk));
+        let fetched = range.and_then(|range| self.fetch_range(blob, range));
+        let bytes = fetched.and_then(|_| self.cache.chunk(blob, chunk));
         Ok(bytes.map_or(ChunkLookup::Absent, ChunkLookup::Intact))
     }
 
