@@ -81,7 +81,7 @@ impl Array {
             };
             let shared = (!writable).then(|| ProcessLocal::new(shared));
             let private = private.map(Arc::new);
-            Ok(Map { shared, private, address, bytes })
+            Ok(Map { shared, private_pages: private, address, length: bytes })
         };
         run_interruptibly(py, map)
     }
@@ -141,9 +141,9 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Map {
     shared: Option<ProcessLocal<Shared<[u8]>>>,
-    private: Option<Arc<SharedMut<[u8]>>>,
+    private_pages: Option<Arc<SharedMut<[u8]>>>,
     address: usize,
-    bytes: usize,
+    length: usize,
 }
 
 impl Map {
@@ -157,9 +157,9 @@ impl Map {
         let pages = Arc::new(pages);
         parts.iter().map(move |part| Self {
             shared: None,
-            private: Some(Arc::clone(&pages)),
+            private_pages: Some(Arc::clone(&pages)),
             address: start + part.start,
-            bytes: part.len(),
+            length: part.len(),
         })
     }
 }
@@ -183,8 +183,8 @@ impl Map {
     ) -> PyResult<()> {
         let map = this.get();
         let start = std::ptr::with_exposed_provenance_mut(map.address);
-        let bytes = map.bytes as isize;
-        let readonly = c_int::from(map.private.is_none());
+        let bytes = map.length as isize;
+        let readonly = c_int::from(map.private_pages.is_none());
         // SAFETY: the interpreter passes a valid view to fill. The view holds `this`, which keeps
         // the bytes mapped, and Rust never reads bytes that Python may write.
         match unsafe { ffi::PyBuffer_FillInfo(view, this.as_ptr(), start, bytes, readonly, flags) }

@@ -71,13 +71,13 @@ impl Results {
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
         let settings =
             Settings::new(CallOptions::UNSET, Vec::new(), None).map_err(from_cluster_error)?;
-        let call = self.call(cache_miss(), key, &settings);
-        py.detach(|| memory()?.forget(&call)).map_err(from_cluster_error)
+        let call = self.build_call(cache_miss(), key, &settings);
+        py.detach(|| cluster_cache()?.forget(&call)).map_err(from_cluster_error)
     }
 }
 
 impl Results {
-    fn call(&self, outcome: Outcome, key: String, settings: &Settings) -> Delayed<Outcome> {
+    fn build_call(&self, outcome: Outcome, key: String, settings: &Settings) -> Delayed<Outcome> {
         self.0.call(&(outcome, (), key, String::new()), settings)
     }
 
@@ -91,7 +91,7 @@ impl Results {
     ) -> PyResult<Execution> {
         let submit = || {
             let settings = options.settings.for_step(step);
-            let call = self.call(outcome, key, &settings);
+            let call = self.build_call(outcome, key, &settings);
             match step {
                 CacheStep::Find | CacheStep::Reserve => call.submit(),
                 // These steps get the highest priority, because other callers wait for them.
@@ -107,7 +107,7 @@ fn cache_miss() -> Outcome {
     Err(Raised { text: "not in the cache".into(), retry: false, parcel: Parcel::default() })
 }
 
-fn memory() -> allhands::Result<Memory> {
+fn cluster_cache() -> allhands::Result<Memory> {
     Ok(Memory::new(&Cluster::from_env()?))
 }
 
@@ -124,5 +124,5 @@ pub(crate) fn reduce_cache(
         Some(function) => CacheSelection::Function { namespace, function },
         None => CacheSelection::Namespace(namespace),
     };
-    run_interruptibly(py, move || memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
+    run_interruptibly(py, move || cluster_cache()?.reduce(which, CacheLimits { results, bytes, age_ms }))
 }

@@ -107,7 +107,7 @@ impl Delayed {
 /// types, because in the stable ABI each reference count update and each subclass check is a
 /// function call.
 #[inline]
-pub(crate) fn parts_of<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<CallParts<'a, 'py>> {
+pub(crate) fn split_call<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<CallParts<'a, 'py>> {
     let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;
     let args = call.get_borrowed_item(1).ok()?.cast_exact::<PyTuple>().ok()?;
     let kwargs = call.get_borrowed_item(2).ok()?.cast_exact::<PyDict>().ok()?;

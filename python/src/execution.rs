@@ -13,7 +13,7 @@ use serde_bytes::ByteBuf;
 use crate::array::Array;
 use crate::error::{from_cluster_error, from_task_error};
 use crate::fork::ProcessLocal;
-use crate::wait::{duration, interruptible};
+use crate::wait::{duration_from_seconds, wait_interruptibly};
 
 /// A pickle with handles on the arrays and executions that it refers to. The handles are outside
 /// the pickle, so that the cluster keeps their data.
@@ -49,7 +49,7 @@ impl Handles {
     pub(crate) fn new(arrays: &[Py<Array>], executions: &[Py<Execution>]) -> PyResult<Self> {
         let arrays =
             arrays.iter().map(|one| one.get().0.get().cloned()).collect::<PyResult<_>>()?;
-        Ok(Self(arrays, handles(executions)?))
+        Ok(Self(arrays, execution_handles(executions)?))
     }
 
     pub(crate) fn into_python(self) -> (Vec<Array>, Vec<Execution>) {
@@ -90,7 +90,7 @@ impl Serialize for Raised {
 pub(crate) type Outcome = Result<Parcel, Raised>;
 pub(crate) type Handle = allhands::Execution<Outcome>;
 
-pub(crate) fn handles(executions: &[Py<Execution>]) -> PyResult<Vec<Handle>> {
+pub(crate) fn execution_handles(executions: &[Py<Execution>]) -> PyResult<Vec<Handle>> {
     executions.iter().map(|one| one.get().0.get().cloned()).collect()
 }
 
@@ -134,7 +134,7 @@ impl Execution {
         let (sender, receiver) = sync_channel(1);
         py.detach(move || {
             handle.on_done(move |_| _ = sender.send(()));
-            _ = receiver.recv_timeout(duration(seconds));
+            _ = receiver.recv_timeout(duration_from_seconds(seconds));
         });
         Ok(())
     }
@@ -145,7 +145,7 @@ impl Execution {
         timeout: Option<f64>,
     ) -> PyResult<Option<(bool, ParcelToPython<'py>)>> {
         let handle = self.0.get()?;
-        let outcome = interruptible(py, timeout, |time| match handle.result_timeout(time) {
+        let outcome = wait_interruptibly(py, timeout, |time| match handle.result_timeout(time) {
             Ok(outcome) => Ok(Some(outcome)),
             Err(error) if matches!(error.kind(), TaskErrorKind::Overdue { .. }) => Ok(None),
             Err(error) => Err(from_task_error(&error)),
@@ -183,6 +183,6 @@ impl Watch {
     fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Vec<u64>> {
         let watch = self.0.get()?;
         let wait = |time| watch.wait(Instant::now().checked_add(time)).map_err(from_cluster_error);
-        Ok(interruptible(py, timeout, wait)?.unwrap_or_default())
+        Ok(wait_interruptibly(py, timeout, wait)?.unwrap_or_default())
     }
 }

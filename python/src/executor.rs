@@ -19,7 +19,7 @@ use crate::{outcome, plain};
 static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 
 /// Whether the running task has logged or warned. Such output must be sent with its result.
-static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
+static HAS_LOGGED: AtomicBool = AtomicBool::new(false);
 
 /// Output is flushed after each of this many first calls of a batch. Later it is flushed only every
 /// few milliseconds, because a flush takes as long as a short call.
@@ -34,8 +34,8 @@ struct PreparedBatch {
     batch: Option<[u8; 16]>,
     function: Py<PyAny>,
     /// When the files in its context were last checked for changes.
-    checked_at: Timespec,
-    calls: u64,
+    files_checked_at: Timespec,
+    call_count: u64,
 }
 
 #[pyfunction]
@@ -63,7 +63,7 @@ pub(crate) fn note_failed_call(text: &Bound<'_, PyString>) {
 
 #[pyfunction]
 pub(crate) fn note_output() {
-    HAS_OUTPUT.store(true, Ordering::Relaxed);
+    HAS_LOGGED.store(true, Ordering::Relaxed);
 }
 
 /// The parcels that all calls of the running task's batch share.
@@ -76,12 +76,12 @@ pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<ParcelToPython<'_>> {
 /// Lets the next plain calls of the running task's batch go straight to `function`.
 #[pyfunction]
 pub(crate) fn stay_ready(function: Py<PyAny>) {
-    HAS_OUTPUT.store(false, Ordering::Relaxed);
+    HAS_LOGGED.store(false, Ordering::Relaxed);
     READY.set(Some(PreparedBatch {
         batch: interpreter::batch(),
         function,
-        checked_at: coarse_now(),
-        calls: 0,
+        files_checked_at: coarse_now(),
+        call_count: 0,
     }));
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
             Ok(handles) => handles.unwrap_or_default(),
             Err(message) => return Ok(CallStatus::BadArgument { position: 3, message }),
         };
-        py.detach(check_context);
+        py.detach(check_shared_files);
         let row = match strings {
             [pickle, _text, place, ..] => {
                 let (arrays, executions) = handles.into_python();
@@ -153,8 +153,8 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
         let batch = PyBytes::new(py, &batch.unwrap_or_default());
         match runner(py).call_method1(intern!(py, "run_row"), (batch, row))?.extract()? {
             RunnerOutput::Plain((value,)) => {
-                flush(py);
-                finish(Ok(value), true, out)
+                flush_std_streams(py);
+                write_outcome(Ok(value), true, out)
             }
             RunnerOutput::Ended(ended) => outcome::write(ended, out),
         }
@@ -183,25 +183,25 @@ fn run_plain(
     let now = coarse_now();
     let (last, calls) = READY.with_borrow_mut(|ready| {
         ready.as_mut().map_or((None, 0), |ready| {
-            ready.calls += 1;
-            (Some(std::mem::replace(&mut ready.checked_at, now)), ready.calls)
+            ready.call_count += 1;
+            (Some(std::mem::replace(&mut ready.files_checked_at, now)), ready.call_count)
         })
     });
     let py = function.py();
     let is_new_tick = last != Some(now);
     if is_new_tick {
-        check_context();
+        check_shared_files();
     }
     if is_new_tick || calls <= EAGER_FLUSH_CALLS {
-        flush(py);
+        flush_std_streams(py);
     }
     let ended = ended.map_err(|error| error.into_value(py).into_bound(py).into_any());
-    finish(ended, !HAS_OUTPUT.load(Ordering::Relaxed), out)
+    write_outcome(ended, !HAS_LOGGED.load(Ordering::Relaxed), out)
 }
 
 /// Writes the value or exception of a call, after which the runner is still set up for its batch.
 #[inline]
-fn finish<'py>(
+fn write_outcome<'py>(
     ended: Result<Bound<'py, PyAny>, Bound<'py, PyAny>>,
     is_silent: bool,
     out: &mut Vec<u8>,
@@ -213,18 +213,18 @@ fn finish<'py>(
         return Ok(CallStatus::Done);
     }
     out.clear();
-    HAS_OUTPUT.store(false, Ordering::Relaxed);
+    HAS_LOGGED.store(false, Ordering::Relaxed);
     let ended = runner(py).call_method1(intern!(py, "finish"), (object, ended.is_ok()))?;
     outcome::write(ended.extract()?, out)
 }
 
 /// Makes the task fail if a file that its batch's context uses in place has changed.
-fn check_context() {
+fn check_shared_files() {
     interpreter::lend_context::<Vec<Parcel>>();
 }
 
 /// Flushes stdout and stderr, so that a task's output precedes its result, even a partial line.
-fn flush(py: Python<'_>) {
+fn flush_std_streams(py: Python<'_>) {
     let Some((_, sys)) = RUNNER.get() else { return };
     for name in [intern!(py, "stdout"), intern!(py, "stderr")] {
         if let Ok(Some(stream)) = sys.bind(py).get_item(name) {
@@ -234,7 +234,7 @@ fn flush(py: Python<'_>) {
 }
 
 /// Formats the arguments of one call of a `Run` for display.
-pub(crate) fn row_text(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
+pub(crate) fn format_row_arguments(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
     let plain = |arguments| {
         Python::attach(|py| {
             let text = py.import("allhands._formatting")?.getattr("arguments_text")?;

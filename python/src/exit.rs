@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use crate::fork::ProcessLocal;
 
 /// The status of a process that was interrupted, by the shell's convention.
-const INTERRUPTED: c_int = 130;
+const INTERRUPTED_STATUS: c_int = 130;
 
 /// Set while a session waits for the exit status. It holds the text of the uncaught exception, if
 /// there is one.
@@ -43,8 +43,8 @@ pub(crate) fn shutdown_at_exit(py: Python<'_>, error: Option<String>) {
 
 /// Ends a session that waits for the status, because a later exit handler begins another.
 pub(crate) fn end_pending_session() {
-    let was = pending_exit().take();
-    if was.is_some_and(|was| was.is_from_this_process()) {
+    let pending = pending_exit().take();
+    if pending.is_some_and(|was| was.is_from_this_process()) {
         end_session(None);
     }
 }
@@ -76,7 +76,7 @@ extern "C" fn exits(status: c_int, _: *mut c_void) {
     };
     let exit = match (status & 0xff, error.get().ok().cloned().flatten()) {
         (0, _) => Exit::Succeeded,
-        (INTERRUPTED, _) => Exit::Interrupted,
+        (INTERRUPTED_STATUS, _) => Exit::Interrupted,
         (1, Some(error)) => Exit::Failed(error),
         (status, _) => Exit::Failed(format!("the program exited with status {status}")),
     };

@@ -8,18 +8,18 @@ use pyo3::prelude::*;
 use crate::error::cluster_error;
 
 /// Forks between the process that has loaded this module and this one.
-static FORKS: AtomicU32 = AtomicU32::new(0);
+static FORK_DEPTH: AtomicU32 = AtomicU32::new(0);
 
 #[pyfunction]
 pub(crate) fn forked() {
-    FORKS.fetch_add(1, Ordering::Relaxed);
+    FORK_DEPTH.fetch_add(1, Ordering::Relaxed);
 }
 
 /// Forgets the parent's session, so that a forked child can open its own. This is not done at the
 /// fork, because it takes locks and most children never use the cluster.
 pub(crate) fn forget_parent() {
     static HANDLED_FORKS: AtomicU32 = AtomicU32::new(0);
-    let forks = FORKS.load(Ordering::Relaxed);
+    let forks = FORK_DEPTH.load(Ordering::Relaxed);
     if HANDLED_FORKS.swap(forks, Ordering::Relaxed) != forks {
         allhands::interpreter::forked();
     }
@@ -33,11 +33,11 @@ pub(crate) struct ProcessLocal<T> {
 
 impl<T> ProcessLocal<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Some(value), forks_at_creation: FORKS.load(Ordering::Relaxed) }
+        Self { value: Some(value), forks_at_creation: FORK_DEPTH.load(Ordering::Relaxed) }
     }
 
     pub(crate) fn is_from_this_process(&self) -> bool {
-        self.forks_at_creation == FORKS.load(Ordering::Relaxed)
+        self.forks_at_creation == FORK_DEPTH.load(Ordering::Relaxed)
     }
 
     pub(crate) fn get(&self) -> PyResult<&T> {

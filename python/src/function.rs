@@ -6,8 +6,8 @@ use allhands::interpreter::{self, Alias, Cache, UntypedFunction};
 use pyo3::prelude::*;
 
 use crate::error::from_cluster_error;
-use crate::execution::{Execution, Handle, Outcome, Parcel, ParcelFromPython, Raised, handles};
-use crate::executor::{row_text, run_row, run_single};
+use crate::execution::{Execution, Handle, Outcome, Parcel, ParcelFromPython, Raised, execution_handles};
+use crate::executor::{format_row_arguments, run_row, run_single};
 use crate::job::Detached;
 use crate::options::Options;
 
@@ -27,7 +27,7 @@ fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String, _text: String)
 /// The function that executes the calls of a `Run`.
 pub(crate) fn row_function() -> UntypedFunction {
     static FUNCTION: LazyLock<UntypedFunction> =
-        LazyLock::new(|| Function::new(String::new(), None).0.untyped(run_row, row_text));
+        LazyLock::new(|| Function::new(String::new(), None).0.untyped(run_row, format_row_arguments));
     *FUNCTION
 }
 
@@ -64,15 +64,15 @@ impl Function {
         job: Option<&Detached>,
     ) -> PyResult<Execution> {
         let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
-        let arguments = (parcels, handles(&awaited)?, key, text);
+        let arguments = (parcels, execution_handles(&awaited)?, key, text);
         let Options { settings, defer } = options.get();
-        let on = job.map(Detached::cluster).transpose()?;
+        let job_cluster = job.map(Detached::cluster).transpose()?;
         let submit = || {
             let mut call = self.0.call(&arguments, settings);
             if let Some(key) = defer {
                 call = call.defer(key);
             }
-            match on {
+            match job_cluster {
                 Some(cluster) => cluster.submit(call),
                 None => call.submit(),
             }

@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 use crate::error::{cluster_error, from_cluster_error};
 use crate::execution::{Execution, Handle};
 use crate::fork::ProcessLocal;
-use crate::wait::{duration, interruptible, run_interruptibly};
+use crate::wait::{duration_from_seconds, wait_interruptibly, run_interruptibly};
 
 /// A detached job to which this program can still submit calls.
 #[pyclass(frozen, module = "allhands._native")]
@@ -24,7 +24,7 @@ impl Detached {
     #[new]
     fn new(py: Python<'_>, name: String, seconds: f64) -> PyResult<Self> {
         let job =
-            run_interruptibly(py, move || Cluster::from_env()?.detached(name, duration(seconds)))?;
+            run_interruptibly(py, move || Cluster::from_env()?.detached(name, duration_from_seconds(seconds)))?;
         let id = job.id().0;
         Ok(Self(ProcessLocal::new(Mutex::new(Some(job))), id))
     }
@@ -113,7 +113,7 @@ impl JobResults {
             Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
             ended => Ok(Some(ended.ok().and_then(Result::ok))),
         };
-        Ok(interruptible(py, None, next)?.flatten().map(Execution::new))
+        Ok(wait_interruptibly(py, None, next)?.flatten().map(Execution::new))
     }
 }
 

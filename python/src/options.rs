@@ -7,7 +7,7 @@ use allhands::{Prefer, Resources};
 use pyo3::prelude::*;
 
 use crate::error::invalid_options;
-use crate::wait::duration;
+use crate::wait::duration_from_seconds;
 
 /// Calls that have the same `Cap` share one `n_jobs` limit.
 #[pyclass(frozen, module = "allhands._native")]
@@ -89,5 +89,5 @@ impl Options {
 }
 
 fn millis(seconds: f64) -> u64 {
-    u64::try_from(duration(seconds).as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
+    u64::try_from(duration_from_seconds(seconds).as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
 }

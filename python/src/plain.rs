@@ -34,7 +34,7 @@ pub(crate) struct Writer<'a, 'py> {
     shared_objects: Option<&'a Bound<'py, PyDict>>,
     /// The ids of the lists and dicts written so far. A value that contains one twice must be
     /// pickled, which preserves identity.
-    seen: Vec<usize>,
+    seen_containers: Vec<usize>,
 }
 
 impl<'a, 'py> Writer<'a, 'py> {
@@ -42,7 +42,7 @@ impl<'a, 'py> Writer<'a, 'py> {
         out: &'a mut Vec<u8>,
         shared_objects: Option<&'a Bound<'py, PyDict>>,
     ) -> Self {
-        Self { out, shared_objects, seen: Vec::new() }
+        Self { out, shared_objects, seen_containers: Vec::new() }
     }
 
     /// Writes arguments: their count, each of them, and then the pairs of `kwargs`.
@@ -61,11 +61,11 @@ impl<'a, 'py> Writer<'a, 'py> {
     #[inline]
     pub(crate) fn write_value(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
         if value.is_exact_instance_of::<PyInt>() {
-            self.put(INT, &value.extract::<i64>().ok()?.to_le_bytes())
+            self.write_tagged(INT, &value.extract::<i64>().ok()?.to_le_bytes())
         } else if let Ok(float) = value.cast_exact::<PyFloat>() {
-            self.put(FLOAT, &float.value().to_le_bytes())
+            self.write_tagged(FLOAT, &float.value().to_le_bytes())
         } else if value.is_none() {
-            self.put(NONE, &[])
+            self.write_tagged(NONE, &[])
         } else {
             self.write_non_numeric(value, depth)
         }
@@ -73,7 +73,7 @@ impl<'a, 'py> Writer<'a, 'py> {
 
     fn write_non_numeric(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
         if let Ok(truth) = value.cast_exact::<PyBool>() {
-            self.put(if truth.is_true() { TRUE } else { FALSE }, &[])
+            self.write_tagged(if truth.is_true() { TRUE } else { FALSE }, &[])
         } else if let Ok(text) = value.cast_exact::<PyString>() {
             // Check the length first, because `to_str` makes a large string keep a UTF-8 copy of
             // itself.
@@ -106,13 +106,13 @@ impl<'a, 'py> Writer<'a, 'py> {
     fn mark_seen(&mut self, container: &Bound<'py, PyAny>) -> Option<()> {
         let id = container.as_ptr().addr();
         let is_held = self.shared_objects.is_some_and(|held| held.contains(id).unwrap_or(true));
-        let is_new = !is_held && self.seen.len() < CONTAINERS_MAX && !self.seen.contains(&id);
-        is_new.then(|| self.seen.push(id))
+        let is_new = !is_held && self.seen_containers.len() < CONTAINERS_MAX && !self.seen_containers.contains(&id);
+        is_new.then(|| self.seen_containers.push(id))
     }
 
     fn write_header(&mut self, tag: u8, length: usize, depth: usize) -> Option<()> {
         let fits = length <= BYTES_MAX && depth < CONTAINERS_MAX;
-        fits.then(|| self.put(tag, &(length as u32).to_le_bytes()))?
+        fits.then(|| self.write_tagged(tag, &(length as u32).to_le_bytes()))?
     }
 
     fn write_string(&mut self, tag: u8, bytes: &[u8]) -> Option<()> {
@@ -122,7 +122,7 @@ impl<'a, 'py> Writer<'a, 'py> {
     }
 
     #[inline]
-    fn put(&mut self, tag: u8, content: &[u8]) -> Option<()> {
+    fn write_tagged(&mut self, tag: u8, content: &[u8]) -> Option<()> {
         self.out.push(tag);
         self.out.extend_from_slice(content);
         (self.out.len() <= BYTES_MAX).then_some(())

@@ -18,13 +18,13 @@ use crate::function::row_function;
 use crate::options::Options;
 use crate::outcome::{self, DecodedOutcome};
 use crate::plain;
-use crate::wait::{duration, interruptible};
+use crate::wait::{duration_from_seconds, wait_interruptibly};
 
 /// One thread may append calls while another reads outcomes.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Run(ProcessLocal<Mutex<State>>);
+pub(crate) struct Run(ProcessLocal<Mutex<RunState>>);
 
-struct State {
+struct RunState {
     /// `None` after `cancel`.
     run: Option<UntypedRun>,
     /// Calls that wait for room in the window.
@@ -32,7 +32,7 @@ struct State {
     /// Whether the queue has to wait, although the window has room.
     is_paused: bool,
     /// Whether no more calls will be appended.
-    is_complete: bool,
+    is_input_complete: bool,
 }
 
 /// A function with what its calls share.
@@ -44,7 +44,7 @@ pub(crate) struct Part {
     shared_objects: Py<PyDict>,
 }
 
-impl State {
+impl RunState {
     fn run(&mut self) -> PyResult<&mut UntypedRun> {
         self.run.as_mut().ok_or_else(|| cluster_error("the calls were cancelled"))
     }
@@ -62,7 +62,7 @@ impl State {
         Ok(run.has_room())
     }
 
-    fn send(&mut self) -> PyResult<()> {
+    fn send_queued(&mut self) -> PyResult<()> {
         let Some(run) = &mut self.run else { return Ok(()) };
         run.update_window();
         while !self.is_paused
@@ -71,7 +71,7 @@ impl State {
         {
             run.append(call).map_err(|error| from_cluster_error(error.into()))?;
         }
-        if self.is_complete && self.queue.is_empty() {
+        if self.is_input_complete && self.queue.is_empty() {
             run.seal();
         }
         run.flush();
@@ -80,7 +80,7 @@ impl State {
 }
 
 impl Run {
-    fn state(&self, py: Python<'_>) -> PyResult<MutexGuard<'_, State>> {
+    fn state(&self, py: Python<'_>) -> PyResult<MutexGuard<'_, RunState>> {
         Ok(self.0.get()?.lock_py_attached(py).unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -88,7 +88,7 @@ impl Run {
     fn without_gil<T: Send>(
         &self,
         py: Python<'_>,
-        work: impl FnOnce(&mut State) -> PyResult<T> + Send,
+        work: impl FnOnce(&mut RunState) -> PyResult<T> + Send,
     ) -> PyResult<T> {
         let state = self.0.get()?;
         py.detach(|| work(&mut state.lock().unwrap_or_else(PoisonError::into_inner)))
@@ -142,16 +142,16 @@ impl Run {
     ) -> PyResult<Self> {
         let (per_slot, calls, grows) = ahead;
         let ahead = ReadAhead { per_slot, calls, grows };
-        let open = || options.settings.open(name, keep.map(duration), ahead);
+        let open = || options.settings.open(name, keep.map(duration_from_seconds), ahead);
         let mut run = py.detach(open).map_err(from_cluster_error)?;
         run.update_window();
         let run = Some(run);
         let queue = VecDeque::new();
-        Ok(Self(ProcessLocal::new(Mutex::new(State {
+        Ok(Self(ProcessLocal::new(Mutex::new(RunState {
             run,
             queue,
             is_paused: false,
-            is_complete: false,
+            is_input_complete: false,
         }))))
     }
 
@@ -181,7 +181,7 @@ impl Run {
         let mut buffer = Vec::new();
         for call in calls.try_iter()? {
             let call = call?;
-            let has_room = match (part, delayed::parts_of(&call)) {
+            let has_room = match (part, delayed::split_call(&call)) {
                 (Some(part), Some((function, args, kwargs))) if function.is(&part.function) => {
                     self.try_append_plain(part, (&args, &kwargs), None, may_queue, &mut buffer)?
                 }
@@ -256,7 +256,7 @@ impl Run {
     }
 
     fn send(&self, py: Python<'_>) -> PyResult<()> {
-        self.without_gil(py, State::send)
+        self.without_gil(py, RunState::send_queued)
     }
 
     fn pause(&self, py: Python<'_>, is_paused: bool) -> PyResult<()> {
@@ -266,14 +266,14 @@ impl Run {
 
     fn complete(&self, py: Python<'_>, drop_queue: bool) -> PyResult<()> {
         self.without_gil(py, |state| {
-            state.is_complete = true;
+            state.is_input_complete = true;
             if drop_queue {
                 state.queue.clear();
             }
             if let Some(run) = &mut state.run {
                 run.set_total(Some((run.appended() + state.queue.len()) as u64));
             }
-            state.send()
+            state.send_queued()
         })
     }
 
@@ -335,7 +335,7 @@ impl Run {
             let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
             Ok(state.run()?.wait(Some(time)).then_some(()))
         };
-        Ok(interruptible(py, timeout, wait)?.is_some())
+        Ok(wait_interruptibly(py, timeout, wait)?.is_some())
     }
 
     fn notify(&self, py: Python<'_>, watch: &Watch, number: u64) -> PyResult<()> {

@@ -81,7 +81,7 @@ pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
     run_interruptibly(py, || Cluster::from_env()?.wait_all())
 }
 
-type Fields = Vec<(String, String)>;
+type LogFields = Vec<(String, String)>;
 
 /// What tasks log, until the session ends.
 #[pyclass(frozen, module = "allhands._native")]
@@ -89,7 +89,7 @@ pub(crate) struct Lines(ProcessLocal<Mutex<Receiver<Line>>>);
 
 #[pymethods]
 impl Lines {
-    fn next(&self, py: Python<'_>) -> PyResult<Option<(String, Fields)>> {
+    fn next(&self, py: Python<'_>) -> PyResult<Option<(String, LogFields)>> {
         let Ok(lines) = self.0.get() else { return Ok(None) };
         let next = |time| match lines.lock().map(|lines| lines.recv_timeout(time)) {
             Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),

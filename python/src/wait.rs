@@ -14,14 +14,14 @@ use crate::error::{cluster_error, from_cluster_error};
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The shortest pause between two polls.
-const PAUSE_MIN: Duration = Duration::from_micros(200);
+const POLL_INTERVAL_MIN: Duration = Duration::from_micros(200);
 
 /// The Python function that sleeps between polls, if [`poll_with`] has set one.
-static SLEEP: OnceLock<Py<PyAny>> = OnceLock::new();
+static SLEEP_FUNCTION: OnceLock<Py<PyAny>> = OnceLock::new();
 
 /// Calls `wait` until it returns a value, `timeout` seconds have passed, or a signal handler
 /// raises.
-pub(crate) fn interruptible<T: Send>(
+pub(crate) fn wait_interruptibly<T: Send>(
     py: Python<'_>,
     timeout: Option<f64>,
     wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
@@ -35,7 +35,7 @@ pub(crate) fn interruptible<T: Send>(
     )
 }
 
-/// Like [`interruptible`], but checks for signals after each `step`.
+/// Like [`wait_interruptibly`], but checks for signals after each `step`.
 pub(crate) fn wait_in_steps<T: Send>(
     py: Python<'_>,
     timeout: Option<f64>,
@@ -43,8 +43,8 @@ pub(crate) fn wait_in_steps<T: Send>(
     wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
 ) -> PyResult<Option<T>> {
     let begun = Instant::now();
-    let timeout = timeout.map_or(Duration::MAX, duration);
-    let sleep = SLEEP.get();
+    let timeout = timeout.map_or(Duration::MAX, duration_from_seconds);
+    let sleep = SLEEP_FUNCTION.get();
     loop {
         let left = timeout.saturating_sub(begun.elapsed());
         let time = if sleep.is_some() { Duration::ZERO } else { left.min(step) };
@@ -55,7 +55,7 @@ pub(crate) fn wait_in_steps<T: Send>(
         if let Some(sleep) = sleep {
             // The pause grows with the time waited, so a short wait ends promptly and a long one
             // polls rarely.
-            let pause = (begun.elapsed() / 8).clamp(PAUSE_MIN, SIGNAL_CHECK_INTERVAL).min(left);
+            let pause = (begun.elapsed() / 8).clamp(POLL_INTERVAL_MIN, SIGNAL_CHECK_INTERVAL).min(left);
             sleep.call1(py, (pause.as_secs_f64(),))?;
         }
         py.check_signals()?;
@@ -65,7 +65,7 @@ pub(crate) fn wait_in_steps<T: Send>(
 /// Makes all waits poll, and call `sleep` in between: green threads must not block their thread.
 #[pyfunction]
 pub(crate) fn poll_with(sleep: Py<PyAny>) {
-    _ = SLEEP.set(sleep);
+    _ = SLEEP_FUNCTION.set(sleep);
 }
 
 /// Runs `work`, which may wait for the cluster without a timeout. In a program it runs on another
@@ -87,9 +87,9 @@ pub(crate) fn run_interruptibly<T: Send + 'static>(
             "a background thread of allhands has panicked; this is a bug in allhands",
         )),
     };
-    Ok(interruptible(py, None, wait)?.expect("there is no timeout"))
+    Ok(wait_interruptibly(py, None, wait)?.expect("there is no timeout"))
 }
 
-pub(crate) fn duration(seconds: f64) -> Duration {
+pub(crate) fn duration_from_seconds(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
 }
